@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 import torch
 
 from zoofleet._catalog import ModelName
+from zoofleet._serving.free_memory import return_free_memory
 from zoofleet.worker.plan import Plan
 
 __all__ = ["Activations"]
@@ -80,6 +81,7 @@ class Activations:
         if self._device.type == "cuda":
             torch.cuda.reset_peak_memory_stats(self._device)
             return torch.cuda.memory_allocated(self._device)
+        return_free_memory()  # what the allocator has kept would be used unseen
         with contextlib.suppress(OSError):  # a kernel without it, or one that does not let us
             Path("/proc/self/clear_refs").write_text(_RESET_PEAK)
         return _status("VmRSS")

@@ -23,7 +23,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 import zoofleet
 from zoofleet import _catalog
-from zoofleet._serving.free_memory import keep_returning
+from zoofleet._serving.free_memory import keep_returning, reuse_large_blocks
 from zoofleet._serving.handlers import SERVER_OPTIONS
 from zoofleet._serving.interceptors import interceptors
 from zoofleet._serving.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
@@ -298,6 +298,8 @@ async def serve(config: WorkerConfig) -> None:
     """
     # EXACT means float32; cuDNN would otherwise convolve in TF32.
     torch.backends.cudnn.allow_tf32 = False
+    if find_device(config.device).type == "cpu":
+        reuse_large_blocks()
     try:
         await serve_until_signal(Worker(config))
     except DeviceHungError:

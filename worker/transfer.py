@@ -19,6 +19,8 @@ from typing import Any, Final, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
+from zoofleet._serving.free_memory import return_free_memory
+
 __all__ = ["CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
 
 _Outputs: TypeAlias = Sequence[Mapping[str, Tensor]]
@@ -85,7 +87,8 @@ class HostTransfer(Transfer):
         return lambda: outputs
 
     def release(self) -> None:
-        """Do nothing: the host's allocator keeps no large memory."""
+        """Give what the allocator has kept back to the system."""
+        return_free_memory()
 
 
 class Event(Protocol):

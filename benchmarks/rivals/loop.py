@@ -21,6 +21,7 @@ from itertools import islice
 
 from benchmarks.rivals.engine import Engine, add_arguments, media_of
 
+from zoofleet._serving.free_memory import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.batcher import use_threads
@@ -103,6 +104,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add_arguments(parser)
     arguments = parser.parse_args()
+    reuse_large_blocks()  # as a worker does, or this would be no limit
     media = media_of(arguments)
     engine = Engine(arguments.model, Precision[arguments.precision], arguments.threads)
     engine.wait(media[0])

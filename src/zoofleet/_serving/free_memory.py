@@ -1,4 +1,4 @@
-"""Gives memory that a process has freed back to the system, which glibc's allocator would keep."""
+"""Tells glibc's allocator when to keep the memory that a process has freed, and when to give it to the system."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ import ctypes
 from contextlib import suppress
 from typing import Final
 
-__all__ = ["keep_returning", "return_free_memory", "share_heap"]
+__all__ = ["keep_returning", "return_free_memory", "reuse_large_blocks", "share_heap"]
 
 _INTERVAL: Final = 60.0
 """Seconds between two returns. Each takes some milliseconds, in which the process's threads may wait for memory."""
 
-_M_ARENA_MAX: Final = -8  # from glibc's malloc.h
+# From glibc's malloc.h.
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_MAX: Final = -4
+_M_ARENA_MAX: Final = -8
 
 
 def share_heap() -> None:
@@ -22,6 +25,19 @@ def share_heap() -> None:
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL("libc.so.6").mallopt(_M_ARENA_MAX, 1)
+
+
+def reuse_large_blocks() -> None:
+    """Keep freed blocks of any size for later ones, until `return_free_memory`. Call it before threads are started.
+
+    By default a large block goes back to the system at once, which then clears each page of the next one. For the
+    activations of a forward pass on a CPU that takes up to a fifth of its time. Does nothing without glibc.
+    """
+    share_heap()  # a thread's own heap takes no block above 64 MiB
+    with suppress(OSError, AttributeError):
+        libc = ctypes.CDLL("libc.so.6")
+        libc.mallopt(_M_MMAP_MAX, 0)
+        libc.mallopt(_M_TRIM_THRESHOLD, -1)
 
 
 def return_free_memory() -> None:

@@ -1,21 +1,21 @@
 """Searches the fastest plan of each builder as a worker does, and writes what it finds to docs/data/plans.json.
 
 Each model is searched in a process of its own, and its row is written at once: a run that was ended goes on where it
-was. Rows of the same machine and torch are skipped, unless they failed and `--again` is given. The table in
-docs/benchmarks.md is drawn from the file.
+was. Rows of the same machine and torch are skipped, unless they are named, or failed and `--again` is given.
+The table in docs/benchmarks.md is drawn from the file.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
 import os
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +26,9 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import PlanState
+from zoofleet.worker.plan import EXACT, PlanState
 from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.runners import published
 
 ROOT = Path(__file__).resolve().parents[1]
 DATA = ROOT / "docs" / "data" / "plans.json"
@@ -47,7 +48,12 @@ FRAMES = 16
 def machine() -> dict[str, str]:
     """What rows depend on."""
     here = Machine.here()
-    return {"cpu": here.cpu, "torch": torch.__version__}
+    return {"cpu": f"{here.cpu} ({here.isa})", "torch": torch.__version__}
+
+
+def operations(name: str) -> float:
+    """GFLOPs of an item, by the catalog."""
+    return float(published(ModelName.parse(name)).meta.get("_ops", 0))
 
 
 def search(name: str) -> dict[str, Any]:
@@ -78,7 +84,6 @@ def search(name: str) -> dict[str, Any]:
         "shares": faster[status.plan.name]["shares"] if status.plan.name in faster else [],
         "deviation": status.deviation,
         "memory_bytes": status.memory_bytes,
-        "seconds": {trial["name"]: trial["seconds"] for trial in trials},
         "trials": {trial["name"]: trial["shares"] if trial["is_valid"] else trial["message"] for trial in trials},
         "message": status.message,
     }
@@ -111,20 +116,15 @@ def write(rows: Mapping[str, Any]) -> None:
 
 def table(rows: Mapping[str, Any]) -> str:
     """Draw the rows in Markdown, by name."""
-    lines = [
-        "| model | plan | EXACT, ms | FAST, ms | speed-up | deviation | built in |",
-        "| --- | --- | --- | --- | --- | --- | --- |",
-    ]
+    lines = ["| model | plan | EXACT, ms | FAST, ms | speed-up | deviation |", "| --- " * 6 + "|"]
     for name, each in sorted(rows.items()):
         if each["state"] != "READY":
-            lines.append(
-                f"| {name} | none: {each['message'].splitlines()[0][:80] if each['message'] else ''} | | | | | |"
-            )
+            lines.append(f"| {name} | none: {' '.join(each['message'].split())[:80]} | | | | |")
             continue
         exact, fast = each["exact_milliseconds"], each["milliseconds"]
-        built = math.fsum(each["seconds"].values())
-        times = f"{exact:.2f} | {fast:.2f} | {exact / fast:.2f} | {each['deviation']:.1e}" if fast else "| | |"
-        lines.append(f"| {name} | {each['plan']} | {times} | {built:.0f} s |")
+        times = f"{exact:.1f} | {fast:.1f} | {exact / fast:.2f}" if fast else "| | 1.00"
+        plan = "EXACT" if each["plan"] == EXACT.name else each["plan"]
+        lines.append(f"| {name} | {plan} | {times} | {each['deviation']:.1g} |")
     machines = sorted({f"{each['cpu']}, torch {each['torch']}" for each in rows.values()})
     return "\n".join([*lines, "", f"{len(rows)} models; {'; '.join(machines)}; one thread, batches of up to 4."])
 
@@ -139,6 +139,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", help="builders; all of them by default")
     parser.add_argument("--again", action="store_true", help="search again where the last search failed")
+    parser.add_argument("--jobs", type=int, default=1, help="searches at once, each on one core")
     parser.add_argument("--one", help=argparse.SUPPRESS)
     given = parser.parse_args(arguments)
     if given.one:
@@ -146,13 +147,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
         return
     rows: dict[str, Any] = json.loads(DATA.read_text()) if DATA.exists() else {}
     here = machine()
-    for name in given.names or sorted(_catalog.builders(), key=lambda each: _catalog.builders()[each].num_params):
-        known = rows.get(name)
-        if known and {key: known[key] for key in here} == here and (known["state"] == "READY" or not given.again):
-            continue
-        rows[name] = row(name)
-        write(rows)
-        print(name, rows[name]["state"], rows[name].get("plan"), rows[name].get("shares"), flush=True)
+    known = {
+        name
+        for name, each in rows.items()
+        if here.items() <= each.items() and (each["state"] == "READY" or not given.again)
+    }
+    names = given.names or [name for name in sorted(_catalog.builders(), key=operations) if name not in known]
+    pool = ThreadPoolExecutor(given.jobs)
+    searches = {pool.submit(row, name): name for name in names}
+    try:
+        for done in as_completed(searches):
+            name = searches[done]
+            rows[name] = found = done.result()
+            write(rows)
+            print(name, found["state"], found.get("plan"), found.get("shares"), found["message"], flush=True)
+    finally:
+        pool.shutdown(cancel_futures=True)
 
 
 if __name__ == "__main__":

@@ -212,7 +212,7 @@ class WorkerConfig(LimitSettings):
     plan_timeout: float = setting(
         900.0,
         "How long the search for the fastest way of running a model may take, in the background, before it ends with "
-        "what it has found.",
+        "what it has found. Time in which it waits for a busy CPU does not count.",
         unit="seconds",
         more_than=0,
         panel=_DEVICE,

@@ -18,7 +18,7 @@ from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plan import Plan
-from zoofleet.worker.plans.deviation import Deviation, compare
+from zoofleet.worker.plans.deviation import Deviation, Reference
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.regions import region_paths
 from zoofleet.worker.plans.rungs import ladder
@@ -92,7 +92,7 @@ def _plan(runner: Runner[Any], dtype: torch.dtype, spoil: Callable[[nn.Module], 
 
 
 def _compare(runner: Runner[Any], plan: nn.Module, coarsest: torch.dtype) -> Deviation:
-    return compare(kind_of(runner.name), runner.module, plan, lambda module: _run(runner, module), coarsest)
+    return Reference(kind_of(runner.name), runner.module, lambda module: _run(runner, module)).compare(plan, coarsest)
 
 
 def _run(runner: Runner[Any], module: nn.Module) -> Sequence[Raw]:

@@ -13,10 +13,11 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.models import get_model
+from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.models.vision_transformer import VisionTransformer
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plans.assembly import _Package
+from zoofleet.worker.plans.assembly import Folds, Part, _Package, part_of
 from zoofleet.worker.plans.child import _Builder
 from zoofleet.worker.plans.compiled import CompiledCode
 from zoofleet.worker.plans.examples import examples
@@ -102,3 +103,30 @@ def test_code_that_calls_operators_of_others_is_left_to_torchs_loader(tmp_path: 
     assert CompiledCode.can_load(tmp_path)
     (folder / "code.wrapper.json").touch()  # the calls that only the loader can make
     assert not CompiledCode.can_load(tmp_path)
+
+
+def test_frozen_norms_are_folded_as_published_detectors_have_them() -> None:
+    norm = FrozenBatchNorm2d(4)
+    for buffer in norm.buffers():
+        buffer.uniform_(0.5, 2)
+    model = nn.Sequential(nn.Sequential(nn.Conv2d(3, 4, 3, bias=False), norm, nn.ReLU(), nn.BatchNorm2d(4))).eval()
+    pictures = torch.randn(2, 3, 8, 8)
+    with Folds(model) as folds:
+        expected = model(pictures)
+    assert folds.within("0") == (("0", "1"),)
+    folded = part_of(model, Part("0", folds.within("0")), Rung("folded float32", "float32"))
+    assert isinstance(folded.get_submodule("1"), nn.Identity)
+    torch.testing.assert_close(folded(pictures), expected)
+
+
+def test_a_slow_model_runs_few_items_in_its_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "mobilenet_v3_small@random"
+    runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
+    sizes: list[int] = []
+    runner.module.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))  # plans copy the hook
+    monkeypatch.setattr("time.thread_time", lambda: 30.0 * sum(sizes))
+    request = Request(name, (), "cpu", 1, str(tmp_path))
+    builder = _Builder(runner, examples(runner, (), 8), examples(runner, (), 1), request)
+    assert builder.trial(Rung("folded float32", "float32")).is_valid
+    assert sum(sizes) < 10
+    assert set(sizes) == {1, 2}

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.fusion import fuse_conv_bn_eval
 from torch.utils import _pytree as pytree
+from torch.utils.weak import WeakTensorKeyDictionary
 
+from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.worker.plans.compiled import CompiledCode
 from zoofleet.worker.plans.int8 import load_int8
-from zoofleet.worker.plans.regions import Region, arranged
+from zoofleet.worker.plans.regions import arranged
 from zoofleet.worker.plans.rungs import DTYPES, Rung
 
-__all__ = ["Part", "assemble", "folds", "memory_bytes", "submodule"]
+__all__ = ["Folds", "Part", "assemble", "memory_bytes", "submodule"]
 
-_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, FrozenBatchNorm2d)
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
@@ -47,37 +52,46 @@ class Part:
         return cls(**{**fields, "folds": tuple((conv, norm) for conv, norm in fields["folds"])})
 
 
-def folds(module: nn.Module, region: Region, run: Callable[[], Any]) -> tuple[tuple[str, str], ...]:
-    """Find the batch norms whose input is a convolution's output, by running the model once.
+class Folds:
+    """Finds the batch norms whose input is a convolution's output, while a model runs once within its scope.
 
     A convolution that something else reads too is found as well: the plan then strays, and is not taken.
     """
-    inside = submodule(module, region.path)
-    made: list[tuple[Tensor, str]] = []  # kept, so that no later tensor takes an id over
-    calls: dict[str, int] = {}
-    pairs: list[tuple[str, str]] = []
 
-    def convolved(name: str, output: Tensor) -> None:
-        calls[name] = calls.get(name, 0) + 1
-        made.append((output, name))
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self._hooks = ExitStack()
+        self._makers = WeakTensorKeyDictionary()  # the convolution that made a tensor
+        self._calls: Counter[str] = Counter()
+        self._pairs: list[tuple[str, str]] = []
 
-    def normalised(name: str, value: Tensor) -> None:
-        calls[name] = calls.get(name, 0) + 1
-        pairs.extend((conv, name) for output, conv in made if output is value)
+    def __enter__(self) -> Self:
+        for name, child in self._module.named_modules():
+            if isinstance(child, (*_CONVOLUTIONS, *_NORMS)):
+                self._hooks.enter_context(child.register_forward_hook(partial(self._ran, name)))
+        return self
 
-    hooks = []
-    for name, child in inside.named_modules():
+    def __exit__(self, *_: object) -> None:
+        self._hooks.close()
+
+    def within(self, path: str) -> tuple[tuple[str, str], ...]:
+        """Return the pairs of a convolution and its batch norm in a region, by their names there."""
+        prefix = f"{path}." if path else ""
+        # Modules that run several times, as heads over levels do, may have norms of their own for each.
+        return tuple(
+            (conv.removeprefix(prefix), norm.removeprefix(prefix))
+            for conv, norm in self._pairs
+            if all(name.startswith(prefix) and self._calls[name] == 1 for name in (conv, norm))
+        )
+
+    def _ran(self, name: str, child: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> None:
+        if not output.numel():  # a head that got no box
+            return
+        self._calls[name] += 1
         if isinstance(child, _CONVOLUTIONS):
-            hooks.append(child.register_forward_hook(lambda _, __, output, name=name: convolved(name, output)))
-        elif isinstance(child, _NORMS):
-            hooks.append(child.register_forward_pre_hook(lambda _, given, name=name: normalised(name, given[0])))
-    try:
-        run()
-    finally:
-        for hook in hooks:
-            hook.remove()
-    # Modules that run several times, as heads over levels do, may have norms of their own for each.
-    return tuple((conv, norm) for conv, norm in dict.fromkeys(pairs) if calls[conv] == 1 and calls[norm] == 1)
+            self._makers[output] = name
+        elif given[0] in self._makers:
+            self._pairs.append((self._makers[given[0]], name))
 
 
 def submodule(module: nn.Module, path: str) -> nn.Module:

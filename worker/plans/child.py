@@ -10,9 +10,9 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import statistics
 import sys
 import time
-import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -20,14 +20,15 @@ from typing import Any, Final
 import torch
 
 from zoofleet._catalog import ModelName
+from zoofleet._serving.free_memory import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.worker.batcher import use_threads
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plan import EXACT, Plan
-from zoofleet.worker.plans.assembly import Part, assemble, folds, part_of
-from zoofleet.worker.plans.deviation import compare
+from zoofleet.worker.plans.assembly import Folds, Part, assemble, part_of
+from zoofleet.worker.plans.deviation import Reference
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.guard import end_with_parent
 from zoofleet.worker.plans.int8 import int8_builder, save_int8
@@ -35,13 +36,15 @@ from zoofleet.worker.plans.regions import Region, regions
 from zoofleet.worker.plans.rungs import DTYPES, Rung, ladder
 from zoofleet.worker.plans.trial import Request, Trial
 from zoofleet.worker.runner import Prepared, Raw, Runner
-from zoofleet.worker.transfer import transfer_for
 
-_NICENESS: Final = 19
-"""Serving goes first."""
+_NICENESS: Final = 10
+"""Serving goes first. The search gets a tenth of a core that is busy, so that it ends beside a long job too."""
 
-_BATCHES: Final = (1, 4)
-"""Items of the batches that are timed."""
+_BATCH: Final = 4
+"""Most items of the batch that is timed beside a single item."""
+
+_BATCH_SECONDS: Final = 0.5
+"""How long a batch of examples may take by EXACT. A slower model has smaller ones, and fewer examples."""
 
 _EXAMPLES: Final[Mapping[TaskKind, int]] = {TaskKind.CLASSIFY: 8}
 """Items on which a plan is held against EXACT; 2 of the kinds that are not here, whose outputs say more each."""
@@ -50,18 +53,26 @@ _CALIBRATION: Final = 32
 """Pictures on which the scales of INT8 activations are measured."""
 
 _ROUNDS: Final = 7
-_ROUNDS_SECONDS: Final = 20.0
-"""A plan is measured that often, or for that long if that is less; twice at least. The least time counts, since what
-disturbs a measurement only adds to it."""
+_ROUNDS_SECONDS: Final = 10.0
+"""A plan and EXACT are measured in turns that often, or until the number of rounds times their seconds is that much: a
+long round is disturbed less. The median of the rounds' ratios counts, since a machine changes its speed between them.
+"""
+
+_MANY_PACKAGES: Final = 3
+"""From so many packages on, to precompile torch's headers takes less time than to read them for each."""
 
 _HOPELESS: Final = 1.5
-"""A plan that takes that many times as long as EXACT in a round is not measured again."""
+"""A plan that takes that many times as long as EXACT in two rounds is not measured again."""
+
+_TRIED: Final = Plan("tried", Precision.FAST)
+"""What the runner knows each plan by, one after the other, so that no earlier one stays in memory."""
 
 
 def main() -> None:
     """Climb the ladder, and report each rung."""
     request = Request.from_json(sys.argv[1])
     report = _reporter()
+    reuse_large_blocks()  # as the worker does
     end_with_parent()
     os.nice(_NICENESS)
     use_threads(request.threads)
@@ -73,8 +84,9 @@ def main() -> None:
         upright = examples(runner, request.shape_class, 1, is_upright=True)
     builder = _Builder(runner, items, upright, request)
     for rung in ladder(device, int8=request.int8 and int8_builder(runner.name) is not None):
-        report({"begins": rung.name})
-        report(dataclasses.asdict(builder.trial(rung)))
+        if builder.differs(rung):
+            report({"begins": rung.name})
+            report(dataclasses.asdict(builder.trial(rung)))
 
 
 class _Builder:
@@ -91,14 +103,22 @@ class _Builder:
         self._runner = runner
         self._request = request
         self._kind = kind_of(runner.name)
-        most = items[0].max_batch
-        self._timed = [items[:size] for size in dict.fromkeys(min(size, most) for size in _BATCHES)]
-        size = min(4, most)
+        # The thread's own time leaves out what others took of the core, but is right for one thread alone.
+        self._clock = time.thread_time if request.device == "cpu" and request.threads == 1 else time.perf_counter
+        start = self._clock()
+        with Folds(runner.module) as self._folds:
+            self._regions = regions(self._kind, runner.module, lambda: self._outputs(items[:1], EXACT))
+        # On CUDA that first run says nothing of later ones.
+        fitting = int(_BATCH_SECONDS / (self._clock() - start)) if request.device == "cpu" else _BATCH
+        size = max(min(_BATCH, items[0].max_batch, len(items), fitting), 1)
+        self._timed = [items[:count] for count in sorted({1, size})]
+        items, size = items[: 2 * size], max(size, 2)  # compiled code may be right for one item, and wrong for several
         self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), others]
-        with torch.no_grad():
-            run = self._run_example
-            self._regions = regions(self._kind, runner.module, run)
-            self._folds = [folds(runner.module, region, run) for region in self._regions]
+        self._reference = Reference(self._kind, runner.module, self._raw)
+
+    def differs(self, rung: Rung) -> bool:
+        """Return whether a rung is anything else than EXACT: not every model has batch norms to fold."""
+        return rung != Rung(rung.name, "float32") or bool(self._folds.within(""))
 
     def trial(self, rung: Rung) -> Trial:
         """Build a rung, hold it against EXACT, and measure both."""
@@ -109,31 +129,31 @@ class _Builder:
                 return Trial(rung.name, message="no part of the model can be replaced")
             seconds = time.monotonic() - start
             form = assemble(self._runner.module, rung, parts, Path(self._request.folder))
-            plan = Plan(rung.name, Precision.FAST)
-            self._runner.forms[plan] = form
             coarsest = torch.bfloat16 if rung.tf32 else None if rung.dtype == "int8" else DTYPES[rung.dtype]
-            deviation = compare(self._kind, self._runner.module, form, self._raw, coarsest)
+            deviation = self._reference.compare(form, coarsest)
         except Exception as error:  # noqa: BLE001 - a compiler may raise anything, and the next rung may do
             return Trial(rung.name, message=_shortened(error), seconds=time.monotonic() - start)
         trial = Trial(rung.name, parts=parts, deviation=1 - deviation.cosine, seconds=seconds, message=str(deviation))
         if not deviation.is_accepted:
             return dataclasses.replace(trial, message=f"strays from EXACT: {deviation}")
-        return self._measured(trial, plan)
+        return self._measured(trial, form)
 
     def _part(self, index: int, rung: Rung) -> Part:
         region = self._regions[index]
-        part = Part(region.path, self._folds[index])
+        part = Part(region.path, self._folds.within(region.path))
         if rung.dtype == "int8":
             return self._int8(region)
         if not rung.is_compiled:
             return part
+        from zoofleet.worker.plans.compiling import compile_package
+
         name = f"{index}-{rung.dtype}"
-        inner = part_of(self._runner.module, part, rung)
-        # Where batches run side by side, each has one thread.
-        threads = self._request.threads
-        if transfer_for(torch.device(self._request.device)).lanes(threads) > 1:
-            threads = 1
-        _compile(inner, region, DTYPES[rung.dtype], Path(self._request.folder, name), threads)
+        compile_package(
+            region.export(part_of(self._runner.module, part, rung), DTYPES[rung.dtype]),
+            Path(self._request.folder, name),
+            threads=self._request.threads,
+            is_one_of_many=len(self._regions) >= _MANY_PACKAGES,
+        )
         return dataclasses.replace(part, package=name)
 
     def _int8(self, region: Region) -> Part:
@@ -141,77 +161,40 @@ class _Builder:
         assert builder is not None  # noqa: S101 - the ladder has no INT8 otherwise
         drawn = examples(self._runner, self._request.shape_class, _CALIBRATION + _EXAMPLES[self._kind])
         pictures = torch.stack([item.inputs[0] for item in drawn[-_CALIBRATION:]])  # others than those compared
-        save_int8(self._runner.module, builder, torch.split(pictures, _BATCHES[-1]), Path(self._request.folder, name))
+        save_int8(self._runner.module, builder, torch.split(pictures, _BATCH), Path(self._request.folder, name))
         return Part(region.path, package=name, int8_builder=builder)
 
-    def _measured(self, trial: Trial, plan: Plan) -> Trial:
-        """Time a plan and EXACT in turns, so that what disturbs the machine meets both."""
-        for batch in self._timed:  # what is done once for each shape does not count
-            self._outputs(batch, EXACT)
-            self._outputs(batch, plan)
-        best = {(one, size): float("inf") for one in (EXACT, plan) for size in range(len(self._timed))}
-        deadline = time.monotonic() + _ROUNDS_SECONDS
+    def _measured(self, trial: Trial, form: torch.nn.Module) -> Trial:
+        """Time a plan and EXACT in turns, so that what disturbs the machine meets both. Both have run before."""
+        self._runner.forms[_TRIED] = form
+        rounds: list[list[tuple[float, float]]] = [[] for _ in self._timed]  # for each batch: EXACT's, the plan's
+        start = self._clock()
         for done in range(_ROUNDS):
-            for size, batch in enumerate(self._timed):
-                for one in (EXACT, plan):
-                    best[one, size] = min(best[one, size], self._seconds(batch, one))
-            shares = [best[plan, size] / best[EXACT, size] for size in range(len(self._timed))]
-            if max(shares) > _HOPELESS or (done and time.monotonic() > deadline):
+            for pairs, batch in zip(rounds, self._timed, strict=True):
+                pairs.append((self._seconds(batch, EXACT), self._seconds(batch, _TRIED)))
+            shares = tuple(statistics.median(tried / exact for exact, tried in pairs) for pairs in rounds)
+            if (done and min(shares) > _HOPELESS) or (self._clock() - start) * (done + 1) > _ROUNDS_SECONDS:
                 break
-        count = len(self._timed[-1])
-        last = len(self._timed) - 1
+        exact = statistics.median(exact for exact, _ in rounds[-1]) / len(self._timed[-1]) * 1e3
         return dataclasses.replace(
-            trial,
-            is_valid=True,
-            milliseconds=best[plan, last] / count * 1e3,
-            exact_milliseconds=best[EXACT, last] / count * 1e3,
-            shares=tuple(shares),
+            trial, is_valid=True, milliseconds=exact * shares[-1], exact_milliseconds=exact, shares=shares
         )
 
     def _seconds(self, batch: list[Prepared], plan: Plan) -> float:
-        # The thread's own time leaves out what others took of the core, but is right for one thread alone.
-        on_cpu = self._request.device == "cpu"
-        clock = time.thread_time if on_cpu and self._request.threads == 1 else time.perf_counter
-        start = clock()
+        start = self._clock()
         self._outputs(batch, plan)
-        if not on_cpu:
+        if self._request.device != "cpu":
             torch.cuda.synchronize()
-        return clock() - start
+        return self._clock() - start
 
     @torch.inference_mode()
     def _raw(self, module: torch.nn.Module) -> list[Raw]:
-        plan = Plan("compared", Precision.FAST)
-        self._runner.forms[plan] = module
-        return [raw for batch in self._compared for raw in self._runner.forward(batch, plan)]
-
-    def _run_example(self) -> Any:
-        return self._runner.outputs(self._timed[-1], EXACT)
+        self._runner.forms[_TRIED] = module
+        return [raw for batch in self._compared for raw in self._runner.forward(batch, _TRIED)]
 
     @torch.inference_mode()
     def _outputs(self, batch: list[Prepared], plan: Plan) -> Any:
         return self._runner.outputs(batch, plan)
-
-
-def _compile(module: torch.nn.Module, region: Region, dtype: torch.dtype, path: Path, threads: int) -> None:
-    """Compile a region into a package, with its weights frozen into it, and lay that out as a folder.
-
-    The number of threads of its loops is built in. Convolutions and products take as many as their caller may use.
-
-    A worker that loads a package file lays it out in the temporary directory, and leaves it there when it is killed.
-    """
-    import torch._inductor
-    from torch._inductor import config
-
-    config.compile_threads = 1
-    config.freezing = True
-    config.cpp.threads = threads
-    with torch.no_grad():
-        file = torch._inductor.aoti_compile_and_package(
-            region.export(module, dtype), package_path=str(path.with_suffix(".pt2"))
-        )
-    with zipfile.ZipFile(file) as package:
-        package.extractall(path.parent)  # into a folder of the file's name without its ending
-    Path(file).unlink()
 
 
 def _reporter() -> Callable[[Any], None]:

@@ -27,7 +27,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.ops import box_iou
 from zoofleet.worker.plans.regions import calls
 
-__all__ = ["Deviation", "compare"]
+__all__ = ["Deviation", "Reference"]
 
 _MIN_COSINE: Final = 0.995
 """Least cosine of an output: an error of a tenth. In bfloat16 RAFT's feature encoder, of 20 instance norms, is furthest
@@ -61,6 +61,12 @@ _MIN_DETECTIONS: Final = 0.9
 
 _MAX_END_POINT_ERROR: Final = 0.1
 """Largest mean distance of flows, as a share of the mean flow: twelve rounds of a random RAFT made 0.02."""
+
+_ENOUGH: Final[Mapping[TaskKind, float]] = {
+    TaskKind.SEGMENT: _MIN_PIXELS,
+    TaskKind.DETECT: _MIN_DETECTIONS,
+    TaskKind.ESTIMATE_FLOW: 1 - _MAX_END_POINT_ERROR,
+}
 
 _Leaves = Sequence[Tensor]
 
@@ -97,61 +103,63 @@ class Deviation:
         )
 
 
-@torch.inference_mode()
-def compare(
-    kind: TaskKind,
-    exact: nn.Module,
-    plan: nn.Module,
-    run: Callable[[nn.Module], Sequence[Mapping[str, Tensor]]],
-    coarsest: torch.dtype | None = torch.float32,
-) -> Deviation:
-    """Compare a plan with EXACT.
+class Reference:
+    """What EXACT gives on fixed pictures, computed once for all plans of a model.
 
     Args:
-        kind: the models' kind of task.
+        kind: the model's kind of task.
         exact: the model in float32, in evaluation mode.
-        plan: what runs in its place; its submodules at the regions' paths take what EXACT's take.
-        run: runs a model on fixed pictures, of more than one size where the plan takes more than one, and returns
-            each item's raw output, as a runner's `forward` does.
-        coarsest: the coarsest arithmetic that the plan may use: torch.float32; torch.float16; or torch.bfloat16, which
-            is coarser than TF32 too. None for INT8, which torch converts no region to: there is no yardstick then, and
-            the cosine and the decisions judge alone.
+        run: runs a model on fixed pictures, of more than one size where plans take more than one, and returns each
+            item's raw output, as a runner's `forward` does.
     """
-    expected: list[Mapping[str, Tensor]] = []
-    made = calls(kind, exact, lambda: expected.extend(run(exact)))
-    outputs: list[_Output] = []
-    agreements: list[float] = []
-    for path, each in made.items():
-        region, instead = exact.get_submodule(path), plan.get_submodule(path)
-        own: list[_Output] = []
-        merely: nn.Module | None = region
-        if coarsest != torch.float32:
-            merely = None if coarsest is None else copy.deepcopy(region).to(coarsest)
-        for arguments in each:
-            wanted, given = _leaves(region(*arguments)), _leaves(instead(*arguments))
-            own = own or [_Output() for _ in wanted]
-            for output, one, other, rough in zip(own, wanted, given, _roughly(merely, arguments, wanted), strict=True):
-                output.plan.add(one, other)
-                output.yardstick.add(one, rough)
-            if kind in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP, TaskKind.SEGMENT):
-                agreements.append(_same_labels(wanted[0], given[0]))
-        outputs += own
-    if kind is TaskKind.DETECT:
-        agreements = [_same_detections(*pair) for pair in zip(expected, run(plan), strict=True)]
-    elif kind is TaskKind.ESTIMATE_FLOW:
-        agreements = [1 - _end_point_error(*pair) for pair in zip(expected, run(plan), strict=True)]
-    enough = {
-        TaskKind.SEGMENT: _MIN_PIXELS,
-        TaskKind.DETECT: _MIN_DETECTIONS,
-        TaskKind.ESTIMATE_FLOW: 1 - _MAX_END_POINT_ERROR,
-    }
-    return Deviation(
-        min(output.plan.cosine for output in outputs),
-        max(output.plan.error for output in outputs),
-        max(output.excess for output in outputs),
-        min(agreements),
-        enough.get(kind, 1.0),
-    )
+
+    def __init__(
+        self, kind: TaskKind, exact: nn.Module, run: Callable[[nn.Module], Sequence[Mapping[str, Tensor]]]
+    ) -> None:
+        self._kind = kind
+        self._exact = exact
+        self._run = run
+        self._expected: list[Mapping[str, Tensor]] = []
+        self._calls = calls(kind, exact, lambda: self._expected.extend(run(exact)))
+
+    @torch.inference_mode()
+    def compare(self, plan: nn.Module, coarsest: torch.dtype | None = torch.float32) -> Deviation:
+        """Compare a plan with EXACT.
+
+        Args:
+            plan: what runs in the model's place; its submodules at the regions' paths take what EXACT's take.
+            coarsest: the coarsest arithmetic that the plan may use: torch.float32; torch.float16; or torch.bfloat16,
+                which is coarser than TF32 too. None for INT8, which torch converts no region to: there is no yardstick
+                then, and the cosine and the decisions judge alone.
+        """
+        outputs: list[_Output] = []
+        agreements: list[float] = []
+        for path, each in self._calls.items():
+            region, instead = self._exact.get_submodule(path), plan.get_submodule(path)
+            own = [_Output() for _ in _leaves(each[0].output)]
+            merely: nn.Module | None = region
+            if coarsest != torch.float32:
+                merely = None if coarsest is None else copy.deepcopy(region).to(coarsest)
+            for call in each:
+                wanted, given = _leaves(call.output), _leaves(instead(*call.arguments))
+                roughly = _roughly(merely, call.arguments, wanted)
+                for output, one, other, rough in zip(own, wanted, given, roughly, strict=True):
+                    output.plan.add(one, other)
+                    output.yardstick.add(one, rough)
+                if self._kind in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP, TaskKind.SEGMENT):
+                    agreements.append(_same_labels(wanted[0], given[0]))
+            outputs += own
+        if self._kind is TaskKind.DETECT:
+            agreements = [_same_detections(*pair) for pair in zip(self._expected, self._run(plan), strict=True)]
+        elif self._kind is TaskKind.ESTIMATE_FLOW:
+            agreements = [1 - _end_point_error(*pair) for pair in zip(self._expected, self._run(plan), strict=True)]
+        return Deviation(
+            min(output.plan.cosine for output in outputs),
+            max(output.plan.error for output in outputs),
+            max(output.excess for output in outputs),
+            min(agreements),
+            _ENOUGH.get(self._kind, 1.0),
+        )
 
 
 @dataclass(slots=True)

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 import torch
 from torch import Tensor
 
@@ -34,6 +35,7 @@ from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.rungs import compiler, hardware, ladder
 from zoofleet.worker.plans.trial import Request, Trial
 from zoofleet.worker.runner import Runner
+from zoofleet.worker.transfer import transfer_for
 
 __all__ = ["Planner"]
 
@@ -135,7 +137,7 @@ class Planner:
 
     def _key(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> dict[str, Any]:
         """Return all that a search's result depends on."""
-        device = runner.device
+        device, threads = runner.device, self._config.resolved_threads()
         return {
             "version": [_VERSION, regions.VERSION],
             "model": str(runner.name),
@@ -144,7 +146,7 @@ class Planner:
             "torch": torch.__version__,
             "device": str(device),
             "hardware": hardware(device),
-            "threads": self._config.resolved_threads(),
+            "threads": threads // transfer_for(device).lanes(threads),  # of each batch, where they run side by side
             "rungs": [rung.name for rung in ladder(device, int8=self._int8)],
         }
 
@@ -174,7 +176,7 @@ class Planner:
         with (folder / "log").open("w+b") as log:
             with self._child_of(request, folder, log) as child:
                 try:
-                    written, _ = child.communicate(timeout=self._config.plan_timeout)
+                    written = _output_of(child, self._config.plan_timeout)
                     failure = "" if child.returncode == 0 else f"the process ended with exit code {child.returncode}"
                 except subprocess.TimeoutExpired:
                     _kill(child)
@@ -207,7 +209,7 @@ class Planner:
                     stdout=subprocess.PIPE,
                     stderr=log,
                     env=environment,
-                    start_new_session=True,
+                    process_group=0,  # no session of its own, with which Linux shares the CPU whatever its niceness
                 )
                 self._child = child
             yield child
@@ -257,6 +259,27 @@ def _weights_digest(runner: Runner[Any]) -> str:
             digest.update(f"{name} {value.dtype} {tuple(value.shape)}".encode())
             digest.update(value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().data)
     return digest.hexdigest()
+
+
+def _output_of(child: subprocess.Popen[bytes], timeout: float) -> bytes:
+    """Wait until a process ends, and return what it wrote.
+
+    Raises:
+        subprocess.TimeoutExpired: it has taken `timeout` seconds, without those in which it waited for a busy CPU.
+    """
+    left, before = timeout, 0.0
+    while left > 0:
+        step = min(left, 1.0)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return child.communicate(timeout=step)[0]
+        with contextlib.suppress(psutil.NoSuchProcess):  # a compiler that has just ended
+            family = [first := psutil.Process(child.pid), *first.children(recursive=True)]
+            used = sum(sum(each.cpu_times()[:4]) for each in family)  # its own, and that of its ended children
+            if any(each.status() == psutil.STATUS_RUNNING for each in family):
+                step = min(step, max(used - before, 0.0))
+            before = used
+        left -= step
+    raise subprocess.TimeoutExpired(child.args, timeout)
 
 
 def _kill(child: subprocess.Popen[bytes]) -> None:

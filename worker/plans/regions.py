@@ -12,6 +12,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import torch
@@ -23,9 +24,9 @@ from torch.utils import _pytree as pytree
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.detection import Detector
 
-__all__ = ["VERSION", "Range", "Region", "arranged", "calls", "region_paths", "regions"]
+__all__ = ["VERSION", "Call", "Range", "Region", "arranged", "calls", "region_paths", "regions"]
 
-VERSION: Final = 2
+VERSION: Final = 3
 """Raised with each change of what is compiled, so that no older package is taken from a cache."""
 
 Range: TypeAlias = tuple[int, int]
@@ -58,6 +59,14 @@ _BOXES: Final[Range] = (1, 65536)
 
 _SIDES: Final[Range] = (1, 8192)
 """Pixels or cells of a side that varies: presets fix the shorter one, and allow 4 Mi pixels."""
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """What a region was called with, and what it returned."""
+
+    arguments: tuple[Any, ...]
+    output: Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +142,8 @@ def regions(kind: TaskKind, module: nn.Module, run_example: Callable[[], object]
         isinstance(module, Detector) and module.transform.fixed_size is None
     )
     return tuple(
-        Region(path, made[0], tuple(_dynamic(path, resized) for _ in pytree.tree_leaves(made[0])))
-        for path, made in calls(kind, module, run_example).items()
+        Region(path, first.arguments, tuple(_dynamic(path, resized) for _ in pytree.tree_leaves(first.arguments)))
+        for path, (first, *_) in calls(kind, module, run_example).items()
     )
 
 
@@ -145,8 +154,8 @@ def _dynamic(path: str, resized: bool) -> Mapping[int, Range]:
 
 
 @torch.inference_mode()
-def calls(kind: TaskKind, module: nn.Module, run: Callable[[], object]) -> dict[str, list[tuple[Any, ...]]]:
-    """Return what a model's regions are called with, by path, in the order of the calls.
+def calls(kind: TaskKind, module: nn.Module, run: Callable[[], object]) -> dict[str, list[Call]]:
+    """Return the calls of a model's regions, by path, in their order.
 
     Heads for masks and keypoints, which get no box where nothing is found, are called with parts of feature maps.
 
@@ -155,12 +164,13 @@ def calls(kind: TaskKind, module: nn.Module, run: Callable[[], object]) -> dict[
         module: the model, in evaluation mode.
         run: runs the module.
     """
-    made: dict[str, list[tuple[Any, ...]]] = {path: [] for path in region_paths(kind, module)}
+    made: dict[str, list[Call]] = {path: [] for path in region_paths(kind, module)}
 
-    def recorder(path: str) -> Callable[[nn.Module, tuple[Any, ...]], None]:
-        return lambda _, arguments: made[path].append(arguments)
+    def record(path: str, _: nn.Module, arguments: tuple[Any, ...], output: Any) -> None:
+        # A copy, since the model may go on to change it in place.
+        made[path].append(Call(arguments, pytree.tree_map_only(Tensor, Tensor.clone, output)))
 
-    hooks = [module.get_submodule(path).register_forward_pre_hook(recorder(path)) for path in made]
+    hooks = [module.get_submodule(path).register_forward_hook(partial(record, path)) for path in made]
     try:
         run()
     finally:
@@ -170,9 +180,10 @@ def calls(kind: TaskKind, module: nn.Module, run: Callable[[], object]) -> dict[
         head, predictor = f"roi_heads.{branch}_head", f"roi_heads.{branch}_predictor"
         if head in made:
             pool: Any = module.get_submodule(f"roi_heads.{branch}_roi_pool")
-            pooled = _pooled(made["rpn.head"][0][0][0], pool.output_size)
-            made[head] = [(pooled,)]
-            made[predictor] = [(module.get_submodule(head)(pooled),)]
+            features = _pooled(made["rpn.head"][0].arguments[0][0], pool.output_size)
+            for path in (head, predictor):
+                made[path] = [Call((features,), module.get_submodule(path)(features))]
+                features = made[path][0].output
     return made
 
 

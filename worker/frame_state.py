@@ -23,7 +23,7 @@ class FrameState:
 
     Attributes:
         features: what optical flow has computed of the frame for the pair after the present one, by the model's name.
-            Only the device's thread uses it.
+            Only the device's threads use it.
     """
 
     def __init__(self) -> None:

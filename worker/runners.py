@@ -327,12 +327,14 @@ class _FlowRunner(Runner[_FlowOptions]):
         name = str(self.name)
         states = [item.states[place] for place in range(2) for item in batch]
         images = torch.cat(pair)  # (2 * N, 3, h, w)
-        missing = {state: place for place, state in enumerate(states) if name not in state.features}
+        # Read once: the batch of the next pairs may run at the same time, and drops what it has used.
+        known = {state: kept for state in states if (kept := state.features.get(name)) is not None}
+        missing = {state: place for place, state in enumerate(states) if state not in known}
         if missing:
             encoded = self.module.feature_encoder(images[list(missing.values())])
             for state, features in zip(missing, encoded, strict=True):
-                state.features[name] = features.clone()  # or all would stay in memory with one
-        features = torch.stack([state.features[name] for state in states])
+                known[state] = state.features[name] = features.clone()  # or all would stay in memory with one
+        features = torch.stack([known[state] for state in states])
         for state in states[: len(batch)]:
             state.features.pop(name, None)
         return features[: len(batch)], features[len(batch) :]

@@ -194,6 +194,18 @@ def test_a_streams_frames_are_encoded_once_for_optical_flow() -> None:
     assert kept == [state_of(frames[-1])]
 
 
+def test_neighbouring_pairs_of_a_stream_may_run_at_the_same_time() -> None:
+    runner = runner_of("raft_small")
+    frames = [share(picture(136, 128, seed=seed)) for seed in range(2)]
+    pair = runner.prepare(frames, runner.options(num_flow_updates=2))
+    (expected,) = runner.forward([pair], EXACT)
+    # The next pair has encoded the frame that both have, and drops that while this one encodes its other frame.
+    assert pair.states[1].features
+    with runner.module.feature_encoder.register_forward_hook(lambda *_: pair.states[1].features.clear()):
+        (raw,) = runner.forward([pair], EXACT)
+    torch.testing.assert_close(raw, expected, rtol=0, atol=1e-4)
+
+
 def test_models_of_one_preset_share_what_is_made_of_a_frame() -> None:
     first, second, other = (runner_of(name) for name in ("squeezenet1_1", "mobilenet_v3_small", "mobilenet_v3_large"))
     frame = share(picture(300, 260))

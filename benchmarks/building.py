@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 import numpy as np
+from benchmarks.machine import Machine
 from PIL import Image
 
 from zoofleet import Classify, Client, Item, PlanState, Precision
@@ -73,6 +74,7 @@ def main() -> None:
     parser.add_argument("model", nargs="?", default="resnet50@random")
     parser.add_argument("--port", type=int, default=50971)
     given = parser.parse_args()
+    print(f"On: {Machine.here()}\n\n| while | requests | p50 | p99 |\n| --- | --- | --- | --- |")
     image = picture()
     with tempfile.TemporaryDirectory() as cache:
         worker = Worker(cache, given.port)

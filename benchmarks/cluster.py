@@ -22,8 +22,9 @@ from zoofleet._local.redis_server import RedisServer
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """A scheduler with its workers: the client of it, and the processes by role."""
+    """A scheduler with its workers: its address, the client of it, and the processes by role."""
 
+    address: str
     client: AsyncClient
     roles: Mapping[str, Sequence[psutil.Process]]
 
@@ -77,4 +78,4 @@ async def cluster(folder: Path, workers: int, threads: int) -> AsyncIterator[Clu
             async with asyncio.timeout(120):
                 while len([worker async for worker in client.list_workers()]) < workers:  # noqa: ASYNC110 - of another process
                     await asyncio.sleep(0.2)
-            yield Cluster(client, roles)
+            yield Cluster(address, client, roles)

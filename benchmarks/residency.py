@@ -24,6 +24,7 @@ from PIL import Image
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._serving.free_memory import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import ZoofleetError
@@ -120,6 +121,7 @@ def main() -> None:
     parser.add_argument("--switches", type=int, default=500)
     parser.add_argument("--switch-budget-mib", type=float, default=100.0, help="in the second part")
     parser.add_argument("--most-parameters", type=float, default=15e6, help="of the models of the second part")
+    reuse_large_blocks()  # as a worker does
     asyncio.run(run(parser.parse_args()))
 
 

@@ -40,6 +40,7 @@ class Sent:
     """
 
     def __init__(self, channel: grpc.aio.Channel, model: str, *, bulk: bool) -> None:
+        self.answered = asyncio.Event()
         self._kind = kind_of(ModelName.parse(model))
         self._call: grpc.aio.StreamStreamCall[Any, Any] = channel.stream_stream(
             self._kind.path,
@@ -64,7 +65,7 @@ class Sent:
 
     async def _read(self) -> None:
         async for _ in self._call:
-            pass
+            self.answered.set()
 
     async def latencies(self, count: int) -> AsyncIterator[float]:
         """Send one item at a time, and yield the seconds until each has its result."""
@@ -115,11 +116,12 @@ def batches() -> Iterator[list[Ran]]:
         Batcher._note = note  # type: ignore[method-assign]
 
 
-async def measure(worker: Worker, model: str, count: int, *, bulk: bool) -> tuple[list[float], list[float]]:
+async def measure(worker: Worker, model: str, other: str, count: int, *, bulk: bool) -> tuple[list[float], list[float]]:
     """Return the requests' latencies, and the times of the batches meanwhile, in seconds."""
     async with grpc.aio.insecure_channel(worker.address) as channel:
-        flood = Sent(channel, model, bulk=bulk)
+        flood = Sent(channel, other, bulk=bulk)
         flooding = asyncio.create_task(flood.flood())
+        await flood.answered.wait()
         await asyncio.sleep(_WARM_UP_SECONDS)
         single = Sent(channel, model, bulk=False)
         [_ async for _ in single.latencies(1)]
@@ -127,11 +129,13 @@ async def measure(worker: Worker, model: str, count: int, *, bulk: bool) -> tupl
         single = Sent(channel, model, bulk=False)
         with batches() as ran:
             latencies = [seconds async for seconds in single.latencies(count)]
+            while bulk and all(batch.interactive_share == 1 for batch in ran):  # noqa: ASYNC110 - of other threads
+                await asyncio.sleep(0.1)
         single.cancel()
         flooding.cancel()
         flood.cancel()
         await asyncio.wait([flooding])
-    return latencies, [batch.seconds for batch in ran]
+    return latencies, [batch.seconds for batch in ran if not bulk or batch.interactive_share < 1]
 
 
 def _row(name: str, latencies: Sequence[float], times: Sequence[float]) -> str:
@@ -144,15 +148,17 @@ async def main() -> None:
     """Measure, and print a table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default="resnet18@random")
+    parser.add_argument("--bulk-model", help="of the bulk stream, where that is another one")
     parser.add_argument("--count", type=int, default=40, help="requests to send")
     parser.add_argument("--device", default="auto")
     arguments = parser.parse_args()
+    other = arguments.bulk_model or arguments.model
     worker = Worker(WorkerConfig(schedulers=(), device=arguments.device))
     await worker.start()
-    print(f"{arguments.model}, milliseconds")
+    print(f"{arguments.model} beside {other}, milliseconds")
     print(f"{'bulk stream':20} {'p50':>10} {'p95':>10} {'batch':>10} {'p50 / batch':>12}")
     for name, bulk in (("marked as bulk", True), ("not marked", False)):
-        print(_row(name, *await measure(worker, arguments.model, arguments.count, bulk=bulk)), flush=True)
+        print(_row(name, *await measure(worker, arguments.model, other, arguments.count, bulk=bulk)), flush=True)
     await worker.stop()
 
 

@@ -86,20 +86,18 @@ async def run(arguments: argparse.Namespace) -> None:
                 assert len([result async for result in client.read_results(job.name)]) == 20
             for size in arguments.items:
                 alone = await wait_times(client, size, arguments.jobs)
-                cells = [f"{percentile(alone, share):.2f}" for share in (0.5, 0.99)]
+                cells = [f"{percentile(alone, share):.3f}" for share in (0.5, 0.99)]
                 for model in (MODEL, _SLOW_MODEL):
                     async with flood(client, model, _FLOOD * max(size, 100)):
                         beside = await wait_times(client, size, arguments.jobs)
-                    cells += [f"{percentile(beside, share):.2f}" for share in (0.5, 0.99)]
+                    cells += [f"{percentile(beside, share):.3f}" for share in (0.5, 0.99)]
                     cells.append(f"{percentile(beside, 0.99) / percentile(alone, 0.99):.2f}")
                 print(f"| {size} | {' | '.join(cells)} |", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--items", type=int, nargs="+", default=[100, 200, 1000], help="items in a job of the small one's"
-    )
+    parser.add_argument("--items", type=int, nargs="+", default=[1, 100, 200], help="items in a job of the small one's")
     parser.add_argument("--jobs", type=int, default=10, help="jobs of the small tenant's, each time")
     parser.add_argument("--milliseconds", type=float, default=5.0, help="what an item of the small tenant's takes")
     arguments = parser.parse_args()

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 import torch
 
@@ -27,84 +27,22 @@ from zoofleet.worker.batch_sizes import BatchSizes
 from zoofleet.worker.costs import ItemCosts
 from zoofleet.worker.measurements import Measurements
 from zoofleet.worker.plan import EXACT, Plan
-from zoofleet.worker.runner import Prepared, Raw, Runner
+from zoofleet.worker.runner import Raw
 from zoofleet.worker.transfer import Transfer
-from zoofleet.worker.turns import Group, Taken, Turns
+from zoofleet.worker.turns import Entry, Taken, Turns
 
-__all__ = ["Batch", "Batcher", "Entry", "is_late", "use_threads"]
+__all__ = ["Batch", "Batcher", "use_threads"]
 
 _log: Final = logging.getLogger(__name__)
 
 _BULK_ROOM: Final = 0.75
 """Share of the waiting inputs' bytes from which on no more bulk items are prepared: interactive ones find room."""
 
+_OVERTAKES: Final = 2.0
+"""An item overtakes batches that take that many times as long as it does on one thread, or longer."""
+
 _NO_MEMORY: Final = "DefaultCPUAllocator"
 """What the RuntimeError of torch's CPU allocator names, which has no type of its own."""
-
-
-class Entry:
-    """A prepared item that waits for the device.
-
-    Args:
-        runner: the model to run.
-        plan: how to run it.
-        prepared: the model's input.
-        done: called once, in the device's thread, with the output or the error in its place. Must return quickly.
-        bulk: whether it yields to items that somebody waits for.
-        deadline: the time after which it does not run, in milliseconds since the epoch; None for never.
-
-    Attributes:
-        decode_seconds: how long its input took to be made; whoever made it sets this.
-        queued: when it was queued, by the batcher's clock.
-        forward: when its batch began and when the outputs were there, by the same clock; set once it has run.
-        group: what the item has in common with those that may share its batch.
-        cancelled: whether the item is to be dropped unless it has begun to run. May be set from any thread.
-    """
-
-    __slots__ = (
-        "bulk",
-        "cancelled",
-        "deadline",
-        "decode_seconds",
-        "done",
-        "forward",
-        "group",
-        "plan",
-        "prepared",
-        "queued",
-        "runner",
-    )
-
-    def __init__(
-        self,
-        runner: Runner[Any],
-        plan: Plan,
-        prepared: Prepared,
-        done: Callable[[Raw | ZoofleetError], object],
-        *,
-        bulk: bool = False,
-        deadline: int | None = None,
-    ) -> None:
-        self.runner = runner
-        self.plan = plan
-        self.prepared = prepared
-        self.done = done
-        self.bulk = bulk
-        self.deadline = deadline
-        self.group: Group = (str(runner.name), plan, prepared.key)
-        self.cancelled = False
-        self.decode_seconds = self.queued = 0.0
-        self.forward = (0.0, 0.0)
-
-    @property
-    def is_unwanted(self) -> bool:
-        """Whether it need not run any more."""
-        return self.cancelled or is_late(self.deadline)
-
-    def fall_back(self) -> None:
-        """Run it by EXACT, since its plan has failed."""
-        self.plan = EXACT
-        self.group = (str(self.runner.name), EXACT, self.prepared.key)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -148,6 +86,7 @@ class _Lane:
         running: the one that the device is in, None while there is none.
         landed: when its last batch was done, by the device's time.
         threads: CPU threads that its batch computes on, 0 while it waits for one.
+        bulk_seconds: how long that batch is expected to take where all of it is bulk, else 0.
         work: notified when there may be one.
     """
 
@@ -156,6 +95,7 @@ class _Lane:
     running: Batch | None = None
     landed: float = 0.0
     threads: int = 0
+    bulk_seconds: float = 0.0
 
 
 class Batcher:
@@ -169,6 +109,9 @@ class Batcher:
     Two CPU threads compute a batch each where more wait than one: together on one batch, they would wait for each other
     after each operator, and for the Python between them. A batch that is alone gets both, always from the same thread,
     since OpenMP has a team for each.
+
+    A forward pass cannot be interrupted. So where a CPU is taken up by long batches of bulk, a short interactive item
+    overtakes them on a further thread, and the system shares the cores between them.
 
     Args:
         threads: CPU threads that compute.
@@ -212,19 +155,21 @@ class Batcher:
         self._lock = threading.Lock()
         self._room = threading.Condition(self._lock)
         self._lanes = [_Lane(threading.Condition(self._lock)) for _ in range(transfer.lanes(threads))]
-        self._running = [threading.Thread(target=self._run, args=(x,), name="device", daemon=True) for x in self._lanes]
+        self._overtaking = _Lane(threading.Condition(self._lock)) if transfer.is_time_shared else None
+        self._all = [*self._lanes, self._overtaking] if self._overtaking else self._lanes
+        self._running = [threading.Thread(target=self._run, args=(x,), name="device", daemon=True) for x in self._all]
         for thread in self._running:
             thread.start()
 
     @property
     def lane_count(self) -> int:
-        """How many batches may compute at once."""
+        """How many batches may compute at once, beside one short item."""
         return len(self._lanes)
 
     @property
     def running(self) -> Batch | None:
         """The forward pass that the device has been in for the longest, None while it is idle."""
-        batches = [batch for lane in self._lanes if (batch := lane.running) is not None]
+        batches = [batch for lane in self._all if (batch := lane.running) is not None]
         return min(batches, key=lambda batch: batch.start_time, default=None)
 
     @property
@@ -269,7 +214,7 @@ class Batcher:
     def _refuse(self) -> None:
         with self._lock:
             self._closed = True
-            for lane in self._lanes:
+            for lane in self._all:
                 lane.work.notify()
             self._room.notify_all()
         self.has_taken()
@@ -280,10 +225,10 @@ class Batcher:
             with self._lock:
                 if not lane.flights:
                     self._pass_time()
-                    lane.threads = 0
+                    lane.threads, lane.bulk_seconds = 0, 0.0
                     lane.work.wait_for(lambda: self._closed or (self._turns and self._may_begin(lane)))
                 if self._closed:
-                    left = self._turns.clear()
+                    left = self._turns.clear() if lane is self._lanes[0] else []
                     break
                 taken = self._take(lane) if self._turns else None
             if threads != lane.threads:
@@ -304,26 +249,42 @@ class Batcher:
 
     def _may_begin(self, lane: _Lane) -> bool:
         """Whether a lane that waits may take a batch: the first one always, another one beside that."""
+        if lane is self._overtaking:
+            return self._overtaker() is not None
         first = self._lanes[0]
         return lane is first or 0 < first.threads < self._threads
 
+    def _overtaker(self) -> str | None:
+        """Return the model of an interactive item that should not wait for the batches that run, if there is one."""
+        wait = min(lane.bulk_seconds for lane in self._lanes if lane.threads or self._may_begin(lane))
+        if not wait:
+            return None
+        most = wait / _OVERTAKES / self._threads  # in seconds of the whole device
+        return self._turns.first_interactive(lambda model: 0 < self.costs.of(model) <= most)
+
     def _wake(self) -> None:
         """Let a lane look for work, if one may."""
-        for lane in self._lanes:
+        for lane in self._all:
             if not lane.threads and self._may_begin(lane):
                 lane.work.notify()
                 return
 
     def _take(self, lane: _Lane) -> Taken:
-        taken = self._turns.take()
+        overtaker = self._overtaker() if lane is self._overtaking else None
+        taken = self._turns.take_interactive(overtaker) if overtaker else self._turns.take(len(self._lanes))
         self._bytes -= sum(entry.prepared.nbytes for entry in (*taken.batch, *taken.dropped))
         self._room.notify_all()
         self._pass_time()
-        if self._turns or any(other.threads for other in self._lanes if other is not lane):
+        if overtaker:
+            lane.threads = 1
+        elif self._turns or any(other.threads for other in self._all if other is not lane):
             lane.threads = self._threads // len(self._lanes)
-            self._wake()
         else:
             lane.threads = self._threads
+        if all(entry.bulk for entry in taken.batch):
+            lane.bulk_seconds = self.costs.of(taken.group[0]) * len(taken.batch) * self._threads / lane.threads
+        if self._turns:
+            self._wake()
         return taken
 
     @staticmethod
@@ -394,7 +355,7 @@ class Batcher:
         Called under the lock, and before the number of batches changes.
         """
         now = self._clock()
-        self._device_time += (now - self._seen) / max(sum(lane.threads > 0 for lane in self._lanes), 1)
+        self._device_time += (now - self._seen) / max(sum(lane.threads > 0 for lane in self._all), 1)
         self._seen = now
         return self._device_time
 
@@ -450,11 +411,6 @@ def _is_out_of_memory(error: Exception) -> bool:
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or (
         isinstance(error, RuntimeError) and _NO_MEMORY in str(error)
     )
-
-
-def is_late(deadline: int | None) -> bool:
-    """Return whether a deadline in milliseconds since the epoch has passed; one that is None never does."""
-    return deadline is not None and deadline <= time.time() * 1000
 
 
 def use_threads(count: int) -> None:

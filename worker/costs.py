@@ -28,6 +28,11 @@ class ItemCosts:
             self._warm.add(model)
         self._sums[model] = known_seconds * _KEPT + seconds, known_count * _KEPT + count
 
+    def of(self, model: str) -> float:
+        """Return the device seconds of an item of a model; 0 before it has run."""
+        seconds, count = self._sums.get(model, (0.0, 1.0))
+        return seconds / count
+
     def seconds(self) -> Mapping[str, float]:
         """Return the device seconds of an item by model, for those that have run. May be called in any thread."""
-        return {model: seconds / count for model, (seconds, count) in list(self._sums.items())}
+        return {model: self.of(model) for model in list(self._sums)}

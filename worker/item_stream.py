@@ -25,11 +25,11 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.batcher import Entry, is_late
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.item_trace import traced_run
 from zoofleet.worker.items import EncodedItem
 from zoofleet.worker.pipeline import Pipeline, Work
+from zoofleet.worker.turns import Entry, is_late
 from zoofleet.worker.video_segment import Segments
 from zoofleet.worker.vision_task import VisionTask
 

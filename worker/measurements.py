@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from zoofleet._serving.buckets import OTHER, SECONDS, Buckets, Names
 
 if TYPE_CHECKING:
-    from zoofleet.worker.batcher import Entry
+    from zoofleet.worker.turns import Entry
 
 __all__ = ["Measurements", "ModelMeasurements"]
 

@@ -19,7 +19,7 @@ from zoofleet._serving.faults import fault
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import CancelledError, ResourceExhaustedError, ZoofleetError
-from zoofleet.worker.batcher import Batcher, Entry, use_threads
+from zoofleet.worker.batcher import Batcher, use_threads
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.decoders import Decoders
 from zoofleet.worker.devices import find_device
@@ -29,6 +29,7 @@ from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.residency import ModelUse, Residency
 from zoofleet.worker.runner import Raw
 from zoofleet.worker.transfer import transfer_for
+from zoofleet.worker.turns import Entry
 
 __all__ = ["Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
 

@@ -35,6 +35,9 @@ class Transfer(ABC):
     depth: int = 1
     """How many batches may be in flight, the next one behind the last."""
 
+    is_time_shared: bool = False
+    """Whether a further thread gets its share of the device at once, whatever runs there."""
+
     def lanes(self, threads: int) -> int:
         """Return how many batches may compute side by side, each on one of so many CPU threads."""
         return 1
@@ -63,6 +66,8 @@ class Transfer(ABC):
 
 class HostTransfer(Transfer):
     """Where the device is the CPU, nothing is copied but into the batch."""
+
+    is_time_shared = True
 
     def lanes(self, threads: int) -> int:
         """Return 2 for two threads.

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-from zoofleet.worker.plan import Plan
+from zoofleet.errors import ZoofleetError
+from zoofleet.worker.plan import EXACT, Plan
+from zoofleet.worker.runner import Prepared, Raw, Runner
 
-if TYPE_CHECKING:
-    from zoofleet.worker.batcher import Entry
-
-__all__ = ["BULK_SHARE", "Group", "Taken", "Turns"]
+__all__ = ["BULK_SHARE", "Entry", "Group", "Taken", "Turns", "is_late"]
 
 Group: TypeAlias = tuple[str, Plan, tuple[int, ...]]
 """What the items of a batch have in common: the model's name, the plan, and the key."""
@@ -24,6 +24,76 @@ _IDLE_RIVALS: Final = 64
 """Rivals that do not wait, from which number on those are forgotten whose turn has long been made up for."""
 
 _Rival = TypeVar("_Rival", bound=Hashable)
+
+
+class Entry:
+    """A prepared item that waits for the device.
+
+    Args:
+        runner: the model to run.
+        plan: how to run it.
+        prepared: the model's input.
+        done: called once, in the device's thread, with the output or the error in its place. Must return quickly.
+        bulk: whether it yields to items that somebody waits for.
+        deadline: the time after which it does not run, in milliseconds since the epoch; None for never.
+
+    Attributes:
+        decode_seconds: how long its input took to be made; whoever made it sets this.
+        queued: when it was queued, by the batcher's clock.
+        forward: when its batch began and when the outputs were there, by the same clock; set once it has run.
+        group: what the item has in common with those that may share its batch.
+        cancelled: whether the item is to be dropped unless it has begun to run. May be set from any thread.
+    """
+
+    __slots__ = (
+        "bulk",
+        "cancelled",
+        "deadline",
+        "decode_seconds",
+        "done",
+        "forward",
+        "group",
+        "plan",
+        "prepared",
+        "queued",
+        "runner",
+    )
+
+    def __init__(
+        self,
+        runner: Runner[Any],
+        plan: Plan,
+        prepared: Prepared,
+        done: Callable[[Raw | ZoofleetError], object],
+        *,
+        bulk: bool = False,
+        deadline: int | None = None,
+    ) -> None:
+        self.runner = runner
+        self.plan = plan
+        self.prepared = prepared
+        self.done = done
+        self.bulk = bulk
+        self.deadline = deadline
+        self.group: Group = (str(runner.name), plan, prepared.key)
+        self.cancelled = False
+        self.decode_seconds = self.queued = 0.0
+        self.forward = (0.0, 0.0)
+
+    @property
+    def is_unwanted(self) -> bool:
+        """Whether it need not run any more."""
+        return self.cancelled or is_late(self.deadline)
+
+    def fall_back(self) -> None:
+        """Run it by EXACT, since its plan has failed."""
+        self.plan = EXACT
+        self.group = (str(self.runner.name), EXACT, self.prepared.key)
+
+
+def is_late(deadline: int | None) -> bool:
+    """Return whether a deadline in milliseconds since the epoch has passed; one that is None never does."""
+    return deadline is not None and deadline <= time.time() * 1000
 
 
 class _FairTurns(Generic[_Rival]):
@@ -64,6 +134,10 @@ class _FairTurns(Generic[_Rival]):
     def leave(self, rival: _Rival) -> None:
         """Let a rival wait no more. What it has used stays known."""
         self._waiting.discard(rival)
+
+    def first(self, wanted: Callable[[_Rival], bool]) -> _Rival | None:
+        """Return which of the wanted rivals would go first, without giving it a turn. None where none of them waits."""
+        return min(filter(wanted, self._waiting), key=self._tags.__getitem__, default=None)
 
     def next(self) -> _Rival:
         """Return the rival whose turn begins. What it uses is charged later, and others may have turns until then."""
@@ -113,6 +187,7 @@ class Turns:
         self._models: tuple[_FairTurns[str], _FairTurns[str]] = (_FairTurns(), _FairTurns())
         self._groups: dict[tuple[bool, str], _FairTurns[Group]] = {}
         self._queues: dict[tuple[bool, Group], deque[Entry]] = {}
+        self._count = 0
 
     def __bool__(self) -> bool:
         return bool(self._traffic)
@@ -127,17 +202,33 @@ class Turns:
             self._models[bulk].join(group[0])
             self._traffic.join(bulk)
         queue.append(entry)
+        self._count += 1
 
-    def take(self) -> Taken:
-        """Take the items whose turn it is. There must be some that wait."""
+    def take(self, takers: int = 1) -> Taken:
+        """Take the items whose turn it is. There must be some that wait.
+
+        Args:
+            takers: how many batches run side by side. Each takes no more than its part of all that waits, so that they
+                end together (guided self-scheduling: Polychronopoulos and Kuck 1987).
+        """
         bulk = self._traffic.next()
         group = self._groups[bulk, self._models[bulk].next()].next()
-        most = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group))
+        most = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group), -(-self._count // takers))
         waiting = len(self._queues.get((True, group), ()))
         kept = min(max(most // BULK_SHARE, int(bulk)), waiting)  # a turn of bulk's has an item of bulk's
         taken = Taken(group, [], [])
         self._fill(taken, False, most - kept)
         self._fill(taken, True, most)
+        return taken
+
+    def first_interactive(self, wanted: Callable[[str], bool]) -> str | None:
+        """Return the first of the wanted models of which interactive items wait. None where there is none."""
+        return self._models[False].first(wanted)
+
+    def take_interactive(self, model: str) -> Taken:
+        """Take one interactive item of a model out of turn. There must be one that waits."""
+        taken = Taken(self._groups[False, model].next(), [], [])
+        self._fill(taken, False, 1)
         return taken
 
     def charge(self, taken: Taken, seconds: float) -> None:
@@ -165,6 +256,7 @@ class Turns:
             return
         while queue and len(taken.batch) < most:
             entry = queue.popleft()
+            self._count -= 1
             (taken.dropped if entry.is_unwanted else taken.batch).append(entry)
         if not queue:
             del self._queues[bulk, group]

@@ -10,7 +10,8 @@ import pytest
 from tests.worker.calls import small_clip
 
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher, Entry
+from zoofleet.worker.batcher import Batcher
+from zoofleet.worker.turns import Entry
 
 
 @pytest.fixture

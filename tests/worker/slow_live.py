@@ -22,7 +22,8 @@ from tests.worker.video_files import video
 from zoofleet import FrameResults
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher, Entry
+from zoofleet.worker.batcher import Batcher
+from zoofleet.worker.turns import Entry
 
 TASK: Final = vision_pb2.Task(model="squeezenet1_1@random")
 _RATE: Final = 25

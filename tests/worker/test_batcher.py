@@ -13,11 +13,12 @@ from tests.worker.fake_runner import never
 from zoofleet._catalog import ModelName
 from zoofleet.errors import CancelledError, UnavailableError, ZoofleetError
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.batcher import Batcher, Entry
+from zoofleet.worker.batcher import Batcher
 from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plan import EXACT
 from zoofleet.worker.runner import Prepared, Raw, Runner
 from zoofleet.worker.transfer import HostTransfer
+from zoofleet.worker.turns import Entry
 
 AnyRunner: TypeAlias = Runner[Any]
 

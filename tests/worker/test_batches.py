@@ -14,10 +14,11 @@ from tests.worker.fake_runner import Clock, FakeRunner, never, numbered
 
 from zoofleet.errors import CancelledError, InternalError, InvalidArgumentError, ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.batch_sizes import BatchSizes
-from zoofleet.worker.batcher import Batcher, Entry
+from zoofleet.worker.batcher import Batcher
 from zoofleet.worker.plan import EXACT
 from zoofleet.worker.runner import Raw
 from zoofleet.worker.transfer import HostTransfer
+from zoofleet.worker.turns import Entry
 
 CULPRIT = 11
 
@@ -271,11 +272,11 @@ class Lanes:
         self.began.put((numbers[0], torch.get_num_threads()))
         assert self.gates[numbers[0]].wait(60)
 
-    def add(self, *numbers: int) -> None:
+    def add(self, *numbers: int, bulk: bool = False) -> None:
         """Add items, which are of two models in turn, so that no two in a row share a batch."""
         for number in numbers:
             runner = self._runners[number % 2]
-            self.batcher.add(Entry(runner.as_runner, EXACT, numbered(number), self.answers.put))
+            self.batcher.add(Entry(runner.as_runner, EXACT, numbered(number), self.answers.put, bulk=bulk))
 
 
 @pytest.fixture
@@ -322,3 +323,44 @@ def test_batches_that_run_at_once_share_the_devices_time(lanes: Lanes) -> None:
     for _ in range(3):
         lanes.answers.get(timeout=60)
     assert lanes.batcher.costs.seconds() == {"alexnet@random": 1.5, "raft_small@random": 1.5}
+
+
+def test_two_batches_divide_the_last_items_between_them(lanes: Lanes) -> None:
+    lanes.batcher._sizes._settled["raft_small@random", EXACT] = 8
+    lanes.add(0)
+    lanes.began.get(timeout=60)
+    lanes.add(1, 3, 5, 7)
+    lanes.gates[0].set()
+    assert {lanes.began.get(timeout=60), lanes.began.get(timeout=60)} == {(1, 1), (5, 1)}
+
+
+def test_short_interactive_items_overtake_long_batches_of_bulk_one_by_one(lanes: Lanes) -> None:
+    lanes.batcher.costs.ran("alexnet@random", 1, 0.01)
+    lanes.batcher.costs.ran("raft_small@random", 1, 1.0)
+    lanes.add(1, bulk=True)
+    assert lanes.began.get(timeout=60) == (1, 2)
+    lanes.add(3, 0, 2)  # the first one is long, and must not keep the others back
+    for number in (0, 2):
+        assert lanes.began.get(timeout=60) == (number, 1)
+        lanes.clock.now += 0.01
+        lanes.gates[number].set()
+        answer: Any = lanes.answers.get(timeout=60)
+        assert answer == {"number": number}
+    lanes.gates[1].set()
+    assert lanes.began.get(timeout=60)[0] == 3
+
+
+@pytest.mark.parametrize(
+    ("seconds", "runs_bulk", "comes_bulk"),
+    [(0.5, True, False), (None, True, False), (0.01, False, False), (0.01, True, True)],
+    ids=["a long item", "an unknown one", "beside an interactive batch", "bulk"],
+)
+def test_nothing_else_overtakes(lanes: Lanes, seconds: float | None, runs_bulk: bool, comes_bulk: bool) -> None:
+    if seconds is not None:
+        lanes.batcher.costs.ran("alexnet@random", 1, seconds)
+    lanes.batcher.costs.ran("raft_small@random", 1, 1.0)
+    lanes.add(1, bulk=runs_bulk)
+    lanes.began.get(timeout=60)
+    lanes.add(0, bulk=comes_bulk)
+    with pytest.raises(queue.Empty):
+        lanes.began.get(timeout=0.1)

@@ -25,7 +25,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker
-from zoofleet.worker.batcher import Batcher, Entry
+from zoofleet.worker.batcher import Batcher
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plan import EXACT, Plan, PlanState, PlanStatus
@@ -38,6 +38,7 @@ from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.plans.rungs import Rung
 from zoofleet.worker.runner import Prepared, Runner
 from zoofleet.worker.transfer import transfer_for
+from zoofleet.worker.turns import Entry
 
 NAME = "mobilenet_v3_small@random"
 CHILD = str(Path(__file__).with_name("faulty_child.py"))
@@ -161,6 +162,24 @@ def test_a_compiler_that_hangs_is_ended_and_the_failure_is_remembered(
     never(monkeypatch)
     again = make_runner(ModelName.parse(NAME), torch.device("cpu"), WorkerConfig())
     assert "not done after 5 s" in search(again).message
+
+
+def test_time_in_which_a_search_waits_for_the_cpu_does_not_count() -> None:
+    def computing(seconds: float, niceness: int) -> subprocess.Popen[bytes]:
+        program = (
+            f"import os, time; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); os.nice({niceness})\n"
+            f"while time.process_time() < {seconds}: pass\n"
+            "print('done')"
+        )
+        return subprocess.Popen([sys.executable, "-S", "-c", program], stdout=subprocess.PIPE)
+
+    with computing(SECONDS, 0) as serving, computing(0.4, 10) as searching:  # which gets a tenth of the core
+        try:
+            assert planner_module._output_of(searching, 2.0) == b"done\n"
+            with pytest.raises(subprocess.TimeoutExpired):  # what it computes does count
+                planner_module._output_of(serving, 0.5)
+        finally:
+            serving.kill()
 
 
 def test_a_search_ends_with_its_worker(tmp_path: Path) -> None:

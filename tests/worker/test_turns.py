@@ -9,9 +9,8 @@ import pytest
 from tests.worker.fake_runner import Clock, FakeRunner, numbered
 
 from zoofleet.worker.batch_sizes import BatchSizes
-from zoofleet.worker.batcher import Entry
 from zoofleet.worker.plan import EXACT
-from zoofleet.worker.turns import Taken, Turns
+from zoofleet.worker.turns import Entry, Taken, Turns
 
 QUICK, SLOW = "squeezenet1_1@random", "raft_large@random"
 

@@ -22,9 +22,10 @@ from zoofleet._wire.traffic import name_metadata
 from zoofleet.scheduler import Scheduler, SchedulerConfig
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher, Entry
+from zoofleet.worker.batcher import Batcher
 from zoofleet.worker.decoders import Decoders
 from zoofleet.worker.item_stream import ItemStream
+from zoofleet.worker.turns import Entry
 
 TASK = vision_pb2.Task(model="shufflenet_v2_x0_5@random")
 IMAGE = png(32, 32, [bytes(32)] * 32)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
@@ -33,7 +34,7 @@ class Activations:
     """The memory that forward passes have taken by (model, plan, key, batch).
 
     On a CUDA device that is the peak of torch's allocator, on a CPU the peak of the process's resident memory, both
-    beyond what there was before. A forward pass of a shape that has been measured costs nothing.
+    beyond what there was before. Only the most counts, so a pass is not measured once one as large is known.
 
     Args:
         device: the device that models run on.
@@ -46,6 +47,7 @@ class Activations:
         """How many forward passes may run at once."""
         self._device = device
         self._taken: OrderedDict[_Shape, tuple[int, int]] = OrderedDict()  # bytes, and how often measured
+        self._known: dict[tuple[ModelName, Plan], int] = {}  # the largest extent that was measured often enough
         self._lock = threading.Lock()
 
     def most(self, model: ModelName) -> int:
@@ -59,17 +61,18 @@ class Activations:
         with self._lock:
             least, runs = self._taken.pop((model, plan, key, count), (size, 0))
             self._taken[model, plan, key, count] = (min(least, size), runs + 1)
+            if runs + 1 >= _RUNS:
+                self._known[model, plan] = max(self._known.get((model, plan), 0), _extent(key, count))
             while len(self._taken) > _SHAPES:
-                self._taken.popitem(last=False)
+                forgotten, _ = self._taken.popitem(last=False)
+                self._known.pop(forgotten[:2], None)
         if self.most(model) > before:
             self.on_growth()
 
     @contextlib.contextmanager
     def measured(self, model: ModelName, plan: Plan, key: tuple[int, ...], count: int) -> Iterator[None]:
-        """Measure the forward pass of the block, in the device's thread, unless its shape is known well enough."""
-        with self._lock:
-            _, runs = self._taken.get((model, plan, key, count), (0, 0))
-        if runs >= _RUNS:
+        """Measure the forward pass of the block, in the device's thread, unless one as large is known."""
+        if _extent(key, count) <= self._known.get((model, plan), 0):
             yield
             return
         before = self._start()
@@ -90,6 +93,11 @@ class Activations:
         if self._device.type == "cuda":
             return torch.cuda.max_memory_allocated(self._device)
         return _status("VmHWM")
+
+
+def _extent(key: tuple[int, ...], count: int) -> int:
+    """Return what a batch's memory grows with: a key has the lengths of an item's input, where those vary."""
+    return count * abs(math.prod(key))
 
 
 def _status(field: str) -> int:

@@ -41,6 +41,16 @@ def test_what_others_took_during_one_run_is_forgotten_with_the_next() -> None:
     assert measuring.most(TINY) < 100e6
 
 
+def test_only_batches_larger_than_the_known_ones_are_measured() -> None:
+    measuring = Activations(CPU)
+    for _ in range(2):
+        run(measuring, 20, count=4)
+    run(measuring, 200, count=3)
+    assert measuring.most(TINY) < 100e6
+    run(measuring, 200, count=5)
+    assert measuring.most(TINY) > 180e6
+
+
 def test_a_failed_pass_tells_nothing() -> None:
     measuring = Activations(CPU)
     with pytest.raises(RuntimeError, match="shape"), measuring.measured(TINY, EXACT, (), 1):

@@ -141,6 +141,8 @@ async def measure_one(setup: Setup, shared: Cluster, effort: Effort) -> dict[str
         # Whole batches, so that no way is at a loss by the last one.
         count = min(max(round(rate * effort.seconds / batch), 2) * batch, effort.most)
         print(f"  {count} items a turn", flush=True)
+        for _ in range(2 if count > 2 * batch else 0):  # the others are told the size of their batches; it finds it out
+            await take_turn(zoofleet, "stream", count)
         rounds: dict[tuple[str, str], list[dict[str, Any]]] = {}
         began = time.monotonic()
         for number in range(effort.rounds):

@@ -76,10 +76,13 @@ def install() -> None:
             "environment": {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()},
             "folder": os.fsdecode(call["cwd"] or Path.cwd()),
             "leads": call["start_new_session"],
+            "group": call["process_group"],
             "files": list(files),
         }
         self.pid = server.fork(request, list(files.values()))
         self._child_created = True
+        if call["process_group"] >= 0:  # on both sides, as shells do: either may go on first
+            os.setpgid(self.pid, call["process_group"])
         ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
         self._close_pipe_fds(*(call[end] for end in ends))
 
@@ -218,6 +221,8 @@ def _run(request: Mapping[str, Any], files: Sequence[int]) -> None:
     """Be the process that was asked for."""
     if request["leads"]:
         os.setsid()
+    if request["group"] >= 0:
+        os.setpgid(0, request["group"])
     kept = [fcntl.fcntl(file, fcntl.F_DUPFD, _FREE) for file in files]
     for file in files:
         os.close(file)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from fractions import Fraction
@@ -42,6 +43,7 @@ def video(
 ) -> bytes:
     """A video of 25 frames a second, or at other times in milliseconds; Matroska written `live` has unknown sizes."""
     muxing = ({"movflags": flags} if flags else {}) | ({"live": "1"} if live else {})
+    policy = os.sched_getscheduler(0), os.sched_getparam(0)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "video")
         with av.open(str(path), "w", format=container, options=muxing) as writer:
@@ -55,6 +57,8 @@ def video(
                 frame.pts, frame.time_base = round(Fraction(times(index), 1000) / step), step
                 writer.mux(stream.encode(frame))
             writer.mux(stream.encode(None))
+        # Under root, SVT-AV1 makes its caller a real-time thread. All later tests would starve each other's processes.
+        os.sched_setscheduler(0, *policy)
         return path.read_bytes()
 
 

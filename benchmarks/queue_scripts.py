@@ -1,7 +1,8 @@
 """Measures what a claim and a commit cost Redis beside many workers, jobs, tenants and items.
 
 Times are those that redis-server itself counts for its scripts (`INFO commandstats`), so that neither the client nor
-other programs are in them. Run it with `scripts/bench-queue-scripts`.
+other programs are in them. Each state of the queue has a Redis of its own, and they take turns step by step, so that a
+machine that changes its speed changes it for all. Run it with `scripts/bench-queue-scripts`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ import json
 import tempfile
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from benchmarks.machine import Machine
@@ -63,15 +66,11 @@ class Steps:
     async def commit(self, lease: Lease) -> None:
         await self._queue.commit(lease, [ReadyResult(item.index, False, _RESULT) for item in lease.items])
 
-    async def measure(self, count: int, worker: str = "w0") -> tuple[float, float]:
-        """Return what a claim and a commit cost; the cheapest ones count, since other programs disturb the rest."""
-        claims, commits = [], []
-        for _ in range(count):
-            cost, lease = await self._cost(lambda: self.claim(worker))
-            claims.append(cost)
-            cost, _ = await self._cost(lambda lease=lease: self.commit(lease))  # type: ignore[misc]
-            commits.append(cost)
-        return min(claims), min(commits)
+    async def measure(self) -> tuple[float, float]:
+        """Return what a claim and its commit cost."""
+        claim, lease = await self._cost(lambda: self.claim("w0"))
+        commit, _ = await self._cost(lambda: self.commit(lease))
+        return claim, commit
 
     async def _cost(self, step: Callable[[], Awaitable[Any]]) -> tuple[float, Any]:
         await self._store.call("CONFIG", "RESETSTAT")
@@ -80,56 +79,63 @@ class Steps:
         return float(stats["cmdstat_evalsha"]["usec"]), answer
 
 
+async def one(store: Store, queue: Queue) -> None:
+    await put(queue, 50_000)
+
+
+async def workers(store: Store, queue: Queue) -> None:
+    await one(store, queue)
+    steps = Steps(store, queue, 1)
+    for number in range(1, 1000):
+        await store.run("register", f"w{number}", f"w{number}", b"", b"", 3_600_000)
+        await steps.claim(f"w{number}")
+
+
+async def jobs(store: Store, queue: Queue) -> None:
+    await one(store, queue)
+    for _ in range(9_999):
+        await put(queue, 1)
+
+
+async def tenants(store: Store, queue: Queue) -> None:
+    for number in range(100):
+        await put(queue, 2_000, f"tenant-{number}")
+
+
+async def millionth(store: Store, queue: Queue) -> None:
+    await put(queue, 1_000_000)
+    steps = Steps(store, queue, 1000)
+    for _ in range(950):
+        await steps.commit(await steps.claim("w0"))
+
+
+STATES = {
+    "one worker, job and tenant": one,
+    "1,000 workers, each with a chunk": workers,
+    "10,000 jobs": jobs,
+    "100 tenants": tenants,
+    "950,000 finished items of the same job": millionth,
+}
+"""What fills an empty Redis that has one worker."""
+
+
 async def run(arguments: argparse.Namespace) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = []
-    with tempfile.TemporaryDirectory(prefix="zf-scripts-") as folder, RedisServer(Path(folder)) as redis:
-        store = Store(redis.url, 60.0)
-        await store.call("CONFIG", "SET", "appendfsync", "everysec")
-        queue = Queue(store, _LIMITS)
-
-        async def beside(what: str, make: Callable[[], Awaitable[None]]) -> None:
-            """Measure on an empty Redis with one worker and one job, after `make` has added to them."""
-            await store.call("FLUSHALL")
+    async with AsyncExitStack() as stack:
+        steps: dict[tuple[str, int], Steps] = {}
+        for what, fill in STATES.items():
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zf-scripts-"))
+            store = Store(stack.enter_context(RedisServer(Path(folder))).url, 60.0)
+            stack.push_async_callback(store.close)
+            await store.call("CONFIG", "SET", "appendfsync", "everysec")
             await store.run("register", "w0", "w0", b"", b"", 3_600_000)
-            await make()
-            for items in arguments.items:
-                steps = Steps(store, queue, items)
-                await steps.commit(await steps.claim("w0"))  # loads the scripts
-                claim, commit = await steps.measure(arguments.steps)
-                rows.append({"beside": what, "items": items, "claim_us": claim, "commit_us": commit})
-
-        async def one() -> None:
-            await put(queue, 50_000)
-
-        async def workers() -> None:
-            for number in range(1, 1000):
-                await store.run("register", f"w{number}", f"w{number}", b"", b"", 3_600_000)
-            await one()
-            steps = Steps(store, queue, 1)
-            for number in range(1, 1000):
-                await steps.claim(f"w{number}")
-
-        async def jobs() -> None:
-            await one()
-            for _ in range(9_999):
-                await put(queue, 1)
-
-        async def tenants() -> None:
-            for number in range(100):
-                await put(queue, 2_000, f"tenant-{number}")
-
-        async def millionth() -> None:
-            await put(queue, 1_000_000)
-            steps = Steps(store, queue, 1000)
-            for _ in range(950):
-                await steps.commit(await steps.claim("w0"))
-
-        await beside("one worker, job and tenant", one)
-        await beside("1,000 workers, each with a chunk", workers)
-        await beside("10,000 jobs", jobs)
-        await beside("100 tenants", tenants)
-        await beside("950,000 finished items of the same job", millionth)
-        await store.close()
+            queue = Queue(store, _LIMITS)
+            await fill(store, queue)
+            steps |= {(what, items): Steps(store, queue, items) for items in arguments.items}
+        turns = [{key: await each.measure() for key, each in steps.items()} for _ in range(arguments.steps)]
+    rows = []
+    for what, items in steps:
+        claims, commits = zip(*(turn[what, items] for turn in turns), strict=True)
+        rows.append({"beside": what, "items": items, "claim_us": median(claims), "commit_us": median(commits)})
     return rows
 
 
@@ -146,9 +152,7 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--items", type=int, nargs="+", default=[1, 16, 256], help="items of a chunk")
-    parser.add_argument(
-        "--steps", type=int, default=50, help="claims and commits of each kind; the cheapest one counts"
-    )
+    parser.add_argument("--steps", type=int, default=150, help="claims and commits of each kind; the median counts")
     parser.add_argument("--json", type=Path, help="also write the figures here")
     arguments = parser.parse_args()
     print(f"On: {Machine.here()}\n", flush=True)

@@ -363,8 +363,8 @@ def runner_type(name: ModelName) -> type[Runner[Any]]:
 
 
 def published(name: ModelName) -> _catalog.WeightsInfo:
-    """Return the model's weight set; for random weights the builder's default set, in whose place they stand."""
-    info = name.weights_info or next((w for w in _catalog.weights(name.builder) if w.default), None)
+    """Return the model's weight set; for random weights the set in whose place they stand."""
+    info = name.published
     if info is None:
         raise InternalError(f"{name.builder} has no published weights, which say how its input is made")
     return info

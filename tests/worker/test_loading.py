@@ -11,8 +11,11 @@ import pytest
 import torch
 from tests.forked import PYTHON
 
+from zoofleet import _catalog
 from zoofleet._local import up
+from zoofleet.models import get_model
 from zoofleet.worker.devices import default_memory_budget, device_memory
+from zoofleet.worker.runners import published
 
 TRUNCATING = """
 import sys
@@ -76,3 +79,10 @@ def test_up_gives_each_worker_its_share(
 def test_an_operators_word_counts_more_than_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZOOFLEET_DECODE_THREADS", "7")
     assert up._share("cuda:0", ["cuda:0", "cuda:1"], 5) == ["--threads", "5"]
+
+
+@pytest.mark.parametrize("builder", [name for name in _catalog.builders() if name.startswith("vit_")])
+def test_a_random_model_of_one_size_gets_pictures_of_that_size(builder: str) -> None:
+    with torch.device("meta"):
+        model = get_model(builder)
+    assert published(_catalog.ModelName.parse(f"{builder}@random")).transforms["crop_size"] == model.image_size

@@ -121,12 +121,17 @@ class ModelName:
 
     @property
     def published(self) -> WeightsInfo | None:
-        """The row of the weight set, or of the builder's default one where the weights are random.
+        """The row of the weight set, or for random weights of the one that fits them, the default one first.
 
         It says what input and which labels the model has, with random weights, too. None where the builder has no
         published weights.
         """
-        return self.weights_info or next((w for w in weights(self.builder) if w.default), None)
+        # A set of another size is no guide: ViT-H/14's default one takes 518 pixels, the builder without weights 224.
+        return self.weights_info or max(
+            weights(self.builder),
+            key=lambda w: (w.meta.get("num_params") == self.info.num_params, w.default),
+            default=None,
+        )
 
     def __str__(self) -> str:
         return f"{self.builder}@{self.weights}"

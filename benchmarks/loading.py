@@ -1,6 +1,6 @@
 """Loading of cached published weights: what the worker does, beside what `get_model` does as the worker did before.
 
-    python benchmarks/loading.py resnet50 vit_l_16
+    python -m benchmarks.loading resnet50 vit_l_16
 
 Each way runs in a process of its own, in turns, on one thread, with a file of made up numbers in the cache. Prints
 seconds, wall and CPU, the least of a few runs, and the growth of the peak resident memory.
@@ -84,7 +84,7 @@ def main() -> None:
             runs: dict[str, list[list[float]]] = {"before": [], "now": []}
             for _ in range(arguments.runs):
                 for way, found in runs.items():
-                    command = [sys.executable, __file__, "--way", way, builder]
+                    command = [sys.executable, "-m", "benchmarks.loading", "--way", way, builder]
                     found.append(json.loads(subprocess.run(command, check=True, capture_output=True).stdout))
         for way, found in runs.items():
             wall, cpu, peak = (min(column) for column in zip(*found, strict=True))

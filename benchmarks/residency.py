@@ -1,6 +1,6 @@
 """The zoo under a memory budget: every model answers in turn, then random switches between the smaller ones.
 
-    python benchmarks/residency.py --budget-gib 6 --switches 500 --progress residency.jsonl
+    python -m benchmarks.residency --budget-gib 6 --switches 500 --progress residency.jsonl
 
 Runs a worker's residency and pipeline in this process, on the CPU, with `@random` weights and one small item a use.
 Each line of the progress file is a model that has answered; models that stand there are left out the next time. At the

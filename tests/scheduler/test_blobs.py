@@ -281,6 +281,7 @@ async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluste
     shutil.rmtree(tmp_path / "redis")
     cluster.redis.start()
     await until(lambda: answers(cluster.client))
+    await until(lambda: cluster.store.call("GET", keys.BLOB_STORE))  # until then, uploads are told to come again
     kept = await cluster.client.create([bytes(70_000)])
     await until(lambda: has_files(blobs, 1))
     await asyncio.sleep(2.5)  # two more sweeps

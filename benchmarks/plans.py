@@ -24,11 +24,11 @@ from benchmarks.machine import Machine
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet.scheduler.pace import expected_item_seconds
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plan import EXACT, PlanState
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.runners import published
 
 ROOT = Path(__file__).resolve().parents[1]
 DATA = ROOT / "docs" / "data" / "plans.json"
@@ -49,11 +49,6 @@ def machine() -> dict[str, str]:
     """What rows depend on."""
     here = Machine.here()
     return {"cpu": f"{here.cpu} ({here.isa})", "torch": torch.__version__}
-
-
-def operations(name: str) -> float:
-    """GFLOPs of an item, by the catalog."""
-    return float(published(ModelName.parse(name)).meta.get("_ops", 0))
 
 
 def search(name: str) -> dict[str, Any]:
@@ -152,7 +147,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for name, each in rows.items()
         if here.items() <= each.items() and (each["state"] == "READY" or not given.again)
     }
-    names = given.names or [name for name in sorted(_catalog.builders(), key=operations) if name not in known]
+    costs = expected_item_seconds({})
+    names = given.names or [name for name in sorted(costs, key=costs.__getitem__) if name not in known]
     pool = ThreadPoolExecutor(given.jobs)
     searches = {pool.submit(row, name): name for name in names}
     try:

@@ -86,6 +86,7 @@ class _Lane:
         running: the one that the device is in, None while there is none.
         landed: when its last batch was done, by the device's time.
         threads: CPU threads that its batch computes on, 0 while it waits for one.
+        count: the items of that batch.
         bulk_seconds: how long that batch is expected to take where all of it is bulk, else 0.
         work: notified when there may be one.
     """
@@ -95,6 +96,7 @@ class _Lane:
     running: Batch | None = None
     landed: float = 0.0
     threads: int = 0
+    count: int = 0
     bulk_seconds: float = 0.0
 
 
@@ -107,8 +109,8 @@ class Batcher:
     for. A batch that fails is run again in halves, so that only the item at fault ends in an error.
 
     Two CPU threads compute a batch each where more wait than one: together on one batch, they would wait for each other
-    after each operator, and for the Python between them. A batch that is alone gets both, always from the same thread,
-    since OpenMP has a team for each.
+    after each operator, and for the Python between them. A batch that is alone, with no other item on its way, gets
+    both, always from the same thread, since OpenMP has a team for each.
 
     A forward pass cannot be interrupted. So where a CPU is taken up by long batches of bulk, a short interactive item
     overtakes them on a further thread, and the system shares the cores between them.
@@ -133,6 +135,8 @@ class Batcher:
         """Whether nobody waits for the device any more."""
         self.has_taken: Callable[[], object] = lambda: None
         """Called in a device's thread whenever `has_bulk_room` may have become true."""
+        self.expects_more: Callable[[], bool] = lambda: False
+        """Says whether further items are being prepared, for which a batch leaves a thread."""
         self.measured: Callable[[ModelName, Plan, tuple[int, ...], int], AbstractContextManager[None]] = lambda *_: (
             contextlib.nullcontext()
         )
@@ -150,7 +154,7 @@ class Batcher:
         self._seen = clock()  # when the device's time was looked at last
         self._bytes = 0
         self._sizes = BatchSizes()
-        self._turns = Turns(self._sizes.most)
+        self._turns = Turns(self._sizes.most, few_sizes=transfer.wants_few_sizes)
         self._closed = False
         self._lock = threading.Lock()
         self._room = threading.Condition(self._lock)
@@ -225,7 +229,7 @@ class Batcher:
             with self._lock:
                 if not lane.flights:
                     self._pass_time()
-                    lane.threads, lane.bulk_seconds = 0, 0.0
+                    lane.threads, lane.count, lane.bulk_seconds = 0, 0, 0.0
                     lane.work.wait_for(lambda: self._closed or (self._turns and self._may_begin(lane)))
                 if self._closed:
                     left = self._turns.clear() if lane is self._lanes[0] else []
@@ -271,13 +275,15 @@ class Batcher:
 
     def _take(self, lane: _Lane) -> Taken:
         overtaker = self._overtaker() if lane is self._overtaking else None
-        taken = self._turns.take_interactive(overtaker) if overtaker else self._turns.take(len(self._lanes))
+        running = sum(other.count for other in self._lanes if other is not lane)
+        taken = self._turns.take_interactive(overtaker) if overtaker else self._turns.take(len(self._lanes), running)
+        lane.count = len(taken.batch)
         self._bytes -= sum(entry.prepared.nbytes for entry in (*taken.batch, *taken.dropped))
         self._room.notify_all()
         self._pass_time()
         if overtaker:
             lane.threads = 1
-        elif self._turns or any(other.threads for other in self._all if other is not lane):
+        elif self._turns or self.expects_more() or any(other.threads for other in self._all if other is not lane):
             lane.threads = self._threads // len(self._lanes)
         else:
             lane.threads = self._threads

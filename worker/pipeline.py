@@ -174,6 +174,8 @@ class Pipeline:
         self.decoders = Decoders(threads, functools.partial(use_threads, 1), lambda: self.batcher.has_bulk_room)
         """The threads that decode, for the decoding of whole videos too."""
         self.batcher.has_taken = self.decoders.wake
+        self._unprepared: set[Work[Any]] = set()
+        self.batcher.expects_more = lambda: bool(self._unprepared)
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
         self._planner = Planner(config, residency.activations.on_growth)
         self._residency = residency
@@ -186,6 +188,11 @@ class Pipeline:
         """Items answered with an error."""
         self.counts: defaultdict[ModelName, ModelCounts] = defaultdict(ModelCounts)
         """The same by model, with the time that they took."""
+
+    def idle_seconds(self) -> float:
+        """Return for how long there has been no item."""
+        last = max((counts.last_time for counts in self.counts.values()), default=0.0)
+        return 0.0 if self.inflight_count else max(time.time() - last, 0.0)
 
     async def start(self, work: Callable[[], Coroutine[Any, Any, _T]], *, bulk: bool = False) -> asyncio.Task[_T]:
         """Start a task that works on one item, and calls `run` for it, once one of the slots is free.
@@ -280,6 +287,7 @@ class Pipeline:
         # The use is the work's from here on: the device may need the model longer than the caller waits for the answer.
         work = Work(use, spec, encode, ended)
         self.inflight_count += 1
+        self._unprepared.add(work)
         self.decoders.post(functools.partial(self._prepare, work, item), bulk=spec.bulk)
         return work
 
@@ -310,6 +318,7 @@ class Pipeline:
             )
             entry.decode_seconds = time.monotonic() - began
             work.enter(entry)
+            self._unprepared.discard(work)
             self.batcher.add(entry)
         except ZoofleetError as error:
             self._fail(work, error)
@@ -344,6 +353,7 @@ class Pipeline:
         return functools.partial(self._succeeded, work, answer, time.monotonic() - began)
 
     def _fail(self, work: Work[Any], error: ZoofleetError) -> None:
+        self._unprepared.discard(work)
         self._loop.call_soon_threadsafe(self._failure(work, error, "decode"))
 
     def _failure(self, work: Work[Any], error: ZoofleetError, stage: str) -> Callable[[], None]:

@@ -148,7 +148,7 @@ class Worker:
             except UnavailableError:
                 await self._server.stop(None)
                 raise
-        self._parts.start("return of free memory", keep_returning())
+        self._parts.start("return of free memory", keep_returning(self._pipeline.idle_seconds))
         self._parts.start("watch over the device", self._watch_device())
         credentials = own_credentials(self._config)
         for scheduler in dict.fromkeys(self._config.schedulers):

@@ -21,9 +21,12 @@ from torch import Tensor
 
 from zoofleet._serving.free_memory import return_free_memory
 
-__all__ = ["CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
+__all__ = ["CPU_LANES", "CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
 
 _Outputs: TypeAlias = Sequence[Mapping[str, Tensor]]
+
+CPU_LANES: Final = 2
+"""Most batches that compute side by side on a CPU."""
 
 _SLABS: Final = 6
 """Most slabs to copy from: two batches in flight of the two pictures of a pair, and two to be filled meanwhile."""
@@ -37,6 +40,9 @@ class Transfer(ABC):
 
     is_time_shared: bool = False
     """Whether a further thread gets its share of the device at once, whatever runs there."""
+
+    wants_few_sizes: bool = False
+    """Whether it costs less to run a batch in parts than to run it at a size that the device is not used to."""
 
     def lanes(self, threads: int) -> int:
         """Return how many batches may compute side by side, each on one of so many CPU threads."""
@@ -68,6 +74,7 @@ class HostTransfer(Transfer):
     """Where the device is the CPU, nothing is copied but into the batch."""
 
     is_time_shared = True
+    wants_few_sizes = True  # oneDNN generates code for each convolution at each size, and keeps 1024 of them
 
     def lanes(self, threads: int) -> int:
         """Return 2 for two threads.
@@ -75,7 +82,7 @@ class HostTransfer(Transfer):
         More stay together: OpenMP has a team for each thread that calls it, and where the teams have more threads than
         there are cores, it puts them to sleep at each of a model's many barriers.
         """
-        return 2 if threads in (2, 3) else 1
+        return CPU_LANES if threads // CPU_LANES == 1 else 1
 
     def to_device(self, tensors: Sequence[Tensor], memory_format: torch.memory_format) -> Tensor:
         """Stack tensors of one shape and dtype to (N, ...), in one pass."""

@@ -179,10 +179,12 @@ class Turns:
 
     Args:
         most: says how many items of a group may run at once; each item's own `max_batch` holds too.
+        few_sizes: whether a batch that is not full has a power of two of items.
     """
 
-    def __init__(self, most: Callable[[Group], int]) -> None:
+    def __init__(self, most: Callable[[Group], int], *, few_sizes: bool = False) -> None:
         self._most = most
+        self._few_sizes = few_sizes
         self._traffic: _FairTurns[bool] = _FairTurns()
         self._models: tuple[_FairTurns[str], _FairTurns[str]] = (_FairTurns(), _FairTurns())
         self._groups: dict[tuple[bool, str], _FairTurns[Group]] = {}
@@ -204,17 +206,21 @@ class Turns:
         queue.append(entry)
         self._count += 1
 
-    def take(self, takers: int = 1) -> Taken:
+    def take(self, takers: int = 1, running: int = 0) -> Taken:
         """Take the items whose turn it is. There must be some that wait.
 
         Args:
-            takers: how many batches run side by side. Each takes no more than its part of all that waits, so that they
-                end together (guided self-scheduling: Polychronopoulos and Kuck 1987).
+            takers: how many batches run side by side. Each takes no more than its part of what is left to do, so that
+                they end together (guided self-scheduling: Polychronopoulos and Kuck 1987).
+            running: the items of the other batches, which count as half done.
         """
         bulk = self._traffic.next()
         group = self._groups[bulk, self._models[bulk].next()].next()
-        most = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group), -(-self._count // takers))
-        waiting = len(self._queues.get((True, group), ()))
+        full = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group))
+        interactive, waiting = (len(self._queues.get((each, group), ())) for each in (False, True))
+        most = min(full, interactive + waiting, -(-(self._count + running // 2) // takers))
+        if self._few_sizes and most < full:
+            most = 1 << (most.bit_length() - 1)
         kept = min(max(most // BULK_SHARE, int(bulk)), waiting)  # a turn of bulk's has an item of bulk's
         taken = Taken(group, [], [])
         self._fill(taken, False, most - kept)
@@ -245,7 +251,7 @@ class Turns:
     def clear(self) -> list[Entry]:
         """Forget all that waits, and return it."""
         left = [entry for queue in self._queues.values() for entry in queue]
-        self.__init__(self._most)  # type: ignore[misc]
+        self.__init__(self._most, few_sizes=self._few_sizes)  # type: ignore[misc]
         return left
 
     def _fill(self, taken: Taken, bulk: bool, most: int) -> None:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import platform
 import subprocess
 import sys
+import threading
 
 import pytest
+
+from zoofleet._serving import free_memory
 
 PROGRAM = """
 import sys, threading, psutil
@@ -34,3 +38,17 @@ def test_a_threads_large_block_is_kept_until_free_memory_is_returned(reuses: boo
     kept, left = map(int, subprocess.check_output([sys.executable, "-c", PROGRAM, str(reuses)]).split())
     assert (kept > 190) == reuses
     assert left < 10
+
+
+@pytest.mark.parametrize(("idle", "longest", "returns"), [(1.0, 600.0, True), (0.0, 600.0, False), (0.0, 0.05, True)])
+async def test_memory_goes_back_once_it_is_idle_or_has_been_kept_for_long(
+    monkeypatch: pytest.MonkeyPatch, idle: float, longest: float, returns: bool
+) -> None:
+    returned = threading.Event()
+    monkeypatch.setattr(free_memory, "_INTERVAL", 0.01)
+    monkeypatch.setattr(free_memory, "_LONGEST", longest)
+    monkeypatch.setattr(free_memory, "return_free_memory", returned.set)
+    async with asyncio.TaskGroup() as tasks:
+        returning = tasks.create_task(free_memory.keep_returning(lambda: idle))
+        assert await asyncio.to_thread(returned.wait, 60 if returns else 0.2) == returns
+        returning.cancel()

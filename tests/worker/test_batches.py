@@ -78,6 +78,14 @@ def test_items_get_their_own_outputs(bench: Bench) -> None:
     assert {number: int(output["number"]) for number, output in outputs.items()} == {i: i for i in range(40)}
 
 
+@pytest.mark.parametrize(("most", "sizes"), [(16, [16, 4, 2, 1]), (10, [10, 10, 2, 1])])
+def test_a_batch_on_a_cpu_is_full_or_a_power_of_two(bench: Bench, most: int, sizes: list[int]) -> None:
+    for number in range(23):
+        bench.add(number, max_batch=most)
+    bench.run()
+    assert [len(batch) for batch in bench.runner.batches] == sizes
+
+
 def test_interactive_items_run_before_the_bulk_ones_that_came_first(bench: Bench) -> None:
     for number in range(64):
         bench.add(number, bulk=True)
@@ -296,6 +304,13 @@ def test_a_batch_that_is_alone_computes_on_all_threads(lanes: Lanes) -> None:
         lanes.began.get(timeout=0.1)
     lanes.gates[0].set()
     assert lanes.began.get(timeout=60) == (1, 2)
+
+
+def test_a_batch_leaves_a_thread_to_an_item_that_is_on_its_way(lanes: Lanes) -> None:
+    lanes.batcher.expects_more = lambda: True
+    for number in range(2):
+        lanes.add(number)
+        assert lanes.began.get(timeout=60) == (number, 1)
 
 
 def test_two_batches_run_at_once_where_more_wait_than_one(lanes: Lanes) -> None:

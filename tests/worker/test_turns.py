@@ -226,3 +226,10 @@ def test_sizes_of_many_groups_take_no_memory_for_ever() -> None:
     for side in range(5000):
         sizes.most((QUICK, EXACT, (side,)))
     assert len(sizes._sizes) <= 1024
+
+
+@pytest.mark.parametrize(("running", "count"), [(0, 5), (8, 7)])
+def test_a_batch_beside_another_takes_half_of_what_is_left_of_both(running: int, count: int) -> None:
+    load = Load(most=8)
+    load.add(load.runner(QUICK, 1.0), count=10)
+    assert len(load.turns.take(2, running).batch) == count

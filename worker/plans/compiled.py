@@ -16,6 +16,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from zoofleet.worker.transfer import CPU_LANES
+
 __all__ = ["CompiledCode"]
 
 _aoti: Final[Any] = torch._C._aoti
@@ -41,8 +43,8 @@ class CompiledCode:
         (path,) = folder.glob("data/aotinductor/*/*.wrapper.so")
         self._library = ctypes.CDLL(str(path))
         self._container = c_void_p()
-        # As many calls run at once as the batcher makes: two batches, and an item that overtakes them.
-        self._call("CreateWithDevice", byref(self._container), c_size_t(3), c_char_p(b"cpu"), None)
+        # As many calls run at once as the batcher makes: a batch in each lane, and an item that overtakes them.
+        self._call("CreateWithDevice", byref(self._container), c_size_t(CPU_LANES + 1), c_char_p(b"cpu"), None)
         # Its weights are in the file: they leave the memory with it.
         weakref.finalize(self, _unload, self._library, self._container)
         count, inputs, outputs = c_size_t(), c_char_p(), c_char_p()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import math
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -11,6 +13,9 @@ __all__ = ["keep_returning", "return_free_memory", "reuse_large_blocks", "share_
 
 _INTERVAL: Final = 60.0
 """Seconds between two returns. Each takes some milliseconds, in which the process's threads may wait for memory."""
+
+_LONGEST: Final = 600.0
+"""Seconds after which a process that is in use returns its free memory all the same."""
 
 # From glibc's malloc.h.
 _M_TRIM_THRESHOLD: Final = -1
@@ -46,8 +51,18 @@ def return_free_memory() -> None:
         ctypes.CDLL("libc.so.6").malloc_trim(0)
 
 
-async def keep_returning() -> None:
-    """Return free memory every minute until cancelled: a burst of large messages leaves holes of many megabytes."""
+async def keep_returning(idle_seconds: Callable[[], float] = lambda: math.inf) -> None:
+    """Return free memory every minute until cancelled: a burst of large messages leaves holes of many megabytes.
+
+    Args:
+        idle_seconds: says for how long the process has had no use for it. A return waits until that is a minute, for
+            up to ten minutes: the next forward pass would take every page back, one fault at a time.
+    """
     while True:
-        await asyncio.sleep(_INTERVAL)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LONGEST):
+                left = _INTERVAL
+                while left > 0:
+                    await asyncio.sleep(left)
+                    left = _INTERVAL - idle_seconds()
         await asyncio.to_thread(return_free_memory)

@@ -132,6 +132,19 @@ async def test_items_are_read_in_order_and_no_further_than_asked() -> None:
     assert await _all(ItemReader(source()), 7) == [str(n) for n in range(10)]
 
 
+@pytest.mark.parametrize(("size", "most", "count"), [(1, 64, 10), (1, 7, 7), (1 << 20, 64, 2)])
+async def test_what_an_asynchronous_source_has_at_hand_is_ready_at_once(size: int, most: int, count: int) -> None:
+    async def source() -> AsyncIterator[ItemSource]:
+        for _ in range(10):
+            yield bytes(size)
+        await asyncio.Event().wait()
+
+    reader = ItemReader(source())
+    assert await reader.wait(most)
+    assert len(reader.ready) == count
+    await reader.close()
+
+
 async def test_an_item_is_ready_before_the_next_one_is_read() -> None:
     gate = threading.Event()
 

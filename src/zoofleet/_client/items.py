@@ -234,17 +234,27 @@ class ItemReader:
 
     async def _fill(self, most: int) -> None:
         if isinstance(self._source, AsyncIterator):
-            try:
-                source = await anext(self._source)
-            except StopAsyncIteration:
-                self._is_exhausted = True
-                return
-            self.ready.append(await asyncio.to_thread(_read_one, source, self._position))
-            self._position += 1
+            await self._read_async(self._source, most)
         elif self._is_at_hand:
             self._read(self._source, most)
         else:
             await asyncio.to_thread(self._read, self._source, most)
+
+    async def _read_async(self, source: AsyncIterator[ItemSource | vision_pb2.Item], most: int) -> None:
+        """Read up to `most` items and 2 MiB. What comes without a pause is ready at once, and may share a message."""
+        size = 0
+        while most > 0 and size < PART_BYTES:
+            try:
+                item_source = await anext(source)
+            except StopAsyncIteration:
+                self._is_exhausted = True
+                return
+            if _is_at_hand(item_source):
+                size += self._add(_read_one(item_source, self._position))
+            else:
+                size += self._add(await asyncio.to_thread(_read_one, item_source, self._position))
+            self._changed.set()
+            most -= 1
 
     def _read(self, source: Iterator[ItemSource | vision_pb2.Item], most: int) -> None:
         """Read up to `most` items and 2 MiB, in a thread."""
@@ -255,14 +265,17 @@ class ItemReader:
             except StopIteration:
                 self._is_exhausted = True
                 return
-            read = _read_one(item_source, self._position)
-            self._position += 1
-            self.ready.append(read)
+            size += self._add(_read_one(item_source, self._position))
             if not self._is_waking:
                 self._is_waking = True
                 self._loop.call_soon_threadsafe(self._wake)
             most -= 1
-            size += 0 if isinstance(read[1], ZoofleetError) else read[1].ByteSize()
+
+    def _add(self, read: tuple[str, vision_pb2.Item | ZoofleetError]) -> int:
+        """Make an item ready, and return its bytes."""
+        self._position += 1
+        self.ready.append(read)
+        return 0 if isinstance(read[1], ZoofleetError) else read[1].ByteSize()
 
     def _wake(self) -> None:
         self._is_waking = False

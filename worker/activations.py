@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import math
+import operator
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
@@ -47,7 +47,7 @@ class Activations:
         """How many forward passes may run at once."""
         self._device = device
         self._taken: OrderedDict[_Shape, tuple[int, int]] = OrderedDict()  # bytes, and how often measured
-        self._known: dict[tuple[ModelName, Plan], int] = {}  # the largest extent that was measured often enough
+        self._known: dict[tuple[ModelName, Plan], list[tuple[int, ...]]] = {}  # (count, *key), measured often enough
         self._lock = threading.Lock()
 
     def most(self, model: ModelName) -> int:
@@ -62,7 +62,7 @@ class Activations:
             least, runs = self._taken.pop((model, plan, key, count), (size, 0))
             self._taken[model, plan, key, count] = (min(least, size), runs + 1)
             if runs + 1 >= _RUNS:
-                self._known[model, plan] = max(self._known.get((model, plan), 0), _extent(key, count))
+                self._known.setdefault((model, plan), []).append((count, *key))
             while len(self._taken) > _SHAPES:
                 forgotten, _ = self._taken.popitem(last=False)
                 self._known.pop(forgotten[:2], None)
@@ -72,7 +72,7 @@ class Activations:
     @contextlib.contextmanager
     def measured(self, model: ModelName, plan: Plan, key: tuple[int, ...], count: int) -> Iterator[None]:
         """Measure the forward pass of the block, in the device's thread, unless one as large is known."""
-        if _extent(key, count) <= self._known.get((model, plan), 0):
+        if any(_covers(known, (count, *key)) for known in self._known.get((model, plan), ())):
             yield
             return
         before = self._start()
@@ -95,9 +95,9 @@ class Activations:
         return _status("VmHWM")
 
 
-def _extent(key: tuple[int, ...], count: int) -> int:
-    """Return what a batch's memory grows with: a key has the lengths of an item's input, where those vary."""
-    return count * abs(math.prod(key))
+def _covers(known: tuple[int, ...], lengths: tuple[int, ...]) -> bool:
+    """Return whether a batch is as large as another in every respect: a key has an input's lengths, and options."""
+    return len(known) == len(lengths) and all(map(operator.ge, known, lengths))
 
 
 def _status(field: str) -> int:

@@ -16,8 +16,8 @@ CPU = torch.device("cpu")
 CONFIG = WorkerConfig(schedulers=(), device="cpu")
 
 
-def run(measuring: Activations, megabytes: int, count: int = 1) -> None:
-    with measuring.measured(TINY, EXACT, (), count):
+def run(measuring: Activations, megabytes: int, count: int = 1, key: tuple[int, ...] = ()) -> None:
+    with measuring.measured(TINY, EXACT, key, count):
         torch.ones(megabytes * 1024 * 256)  # float32
 
 
@@ -48,6 +48,14 @@ def test_only_batches_larger_than_the_known_ones_are_measured() -> None:
     run(measuring, 200, count=3)
     assert measuring.most(TINY) < 100e6
     run(measuring, 200, count=5)
+    assert measuring.most(TINY) > 180e6
+
+
+def test_a_larger_pair_is_measured_although_it_has_fewer_flow_updates() -> None:
+    measuring = Activations(CPU)
+    for _ in range(2):
+        run(measuring, 20, key=(3, 128, 128, 32))
+    run(measuring, 200, key=(3, 256, 256, 4))
     assert measuring.most(TINY) > 180e6
 
 

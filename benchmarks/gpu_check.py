@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import dataclasses
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,12 +21,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zoofleet import AsyncClient
+from zoofleet import AsyncClient, PlanState
 from zoofleet._values.tasks import Classify, ClassifyClip, Detect, EstimateFlow, Precision, Segment, Task
-from zoofleet.errors import UnimplementedError, ZoofleetError
+from zoofleet.errors import ZoofleetError
 from zoofleet.models import resnet50
 from zoofleet.models.ops import _cuda, nms, paste_masks_to_rle, roi_align, verify_kernels
 from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.plans.graphs import CudaCapture
 
 ROOT = Path(__file__).resolve().parents[1]
 MEDIA = ROOT / "tests" / "data" / "media"
@@ -70,6 +71,14 @@ def sanitized(device: torch.device) -> str:
 def boxes_of(count: int, generator: torch.Generator, side: float = 900) -> Tensor:
     corner = torch.rand(count, 2, generator=generator) * side
     return torch.cat([corner, corner + torch.rand(count, 2, generator=generator) * 90 + 1], dim=1)
+
+
+def graphs(device: torch.device) -> str:
+    if device.type != "cuda":
+        raise Skipped("needs CUDA")
+    tests = "tests/worker/test_plan_graphs.py"
+    subprocess.run([sys.executable, "-m", "pytest", "-q", tests, "-k", "cuda"], cwd=ROOT, check=True)
+    return tests
 
 
 def layouts(device: torch.device) -> str:
@@ -192,29 +201,33 @@ TASKS: tuple[tuple[type[Task], str], ...] = (
 
 
 async def answers(device: str, precision: Precision, photograph: bytes, clip: bytes) -> list[Any]:
-    """What a worker of its own gives for each task, UnimplementedError where it has no such precision."""
-    options: dict[str, Any] = {}
-    if precision is not Precision.EXACT:
-        if "precision" not in {field.name for field in dataclasses.fields(Task)}:
-            raise Skipped("tasks have no precision yet")
-        options = {"precision": precision}
-    worker = Worker(WorkerConfig(schedulers=(), device=device))
-    await worker.start()
-    found: list[Any] = []
-    try:
-        async with AsyncClient(worker.address) as client:
-            for kind, model in TASKS:
-                item = (
-                    clip if kind is ClassifyClip else (photograph, photograph) if kind is EstimateFlow else photograph
-                )
-                task = dataclasses.replace(kind(model), **options)
-                try:
-                    found += [result.outcome async for result in client.stream(task, [item])]
-                except UnimplementedError as error:
-                    found.append(error)
-    finally:
-        await worker.stop()
-    return found
+    """What a worker of its own gives for each task, by plans that it has searched anew."""
+    items: dict[type[Task], Any] = {ClassifyClip: clip, EstimateFlow: (photograph, photograph)}
+    with tempfile.TemporaryDirectory() as plans:
+        worker = Worker(WorkerConfig(schedulers=(), device=device, plan_cache=plans))
+        await worker.start()
+        try:
+            async with AsyncClient(worker.address) as client:
+                return [
+                    await answer(client, kind(model, precision=precision), items.get(kind, photograph))
+                    for kind, model in TASKS
+                ]
+        finally:
+            await worker.stop()
+
+
+async def answer(client: AsyncClient, task: Task, item: Any) -> Any:
+    """An item's outcome. The first answer to FAST is EXACT's, so this waits for the plan, and asks again."""
+    (result,) = [result async for result in client.stream(task, [item])]
+    if task.precision is Precision.FAST and result.error is None:
+        while (await client.load_model(task.model)).plans[0].state is PlanState.BUILDING:  # noqa: ASYNC110 - by RPC
+            await asyncio.sleep(0.5)
+        (result,) = [result async for result in client.stream(task, [item])]
+        (plan,) = (await client.load_model(task.model)).plans
+        if plan.state is PlanState.FAILED:
+            raise AssertionError(f"{task.model}: {plan.message}")
+        print(f"  {task.model}: {plan.name}, answered at {result.precision}. {plan.message}", flush=True)
+    return result.outcome
 
 
 def arrays_of(outcome: Any) -> dict[str, np.ndarray[Any, Any]]:
@@ -230,8 +243,6 @@ def runners(device: torch.device, precision: Precision) -> str:
     photograph, clip = (next(MEDIA.rglob(pattern)).read_bytes() for pattern in ("*.jpg", "*.mp4"))
     expected = asyncio.run(answers("cpu", Precision.EXACT, photograph, clip))
     found = asyncio.run(answers(str(device), precision, photograph, clip))
-    if any(isinstance(each, UnimplementedError) for each in found):
-        raise Skipped(f"{precision.name} is not there yet")
     # float32 in another order; and what a plan of FAST may stray.
     tolerance = 1e-3 if precision is Precision.EXACT else 5e-2
     told = []
@@ -263,18 +274,6 @@ def milliseconds(call: Callable[[], object], device: torch.device) -> float:
     return best * 1000
 
 
-def graphed(model: torch.nn.Module, batch: Tensor) -> Callable[[], object]:
-    stream = torch.cuda.Stream(batch.device)  # type: ignore[no-untyped-call]
-    graph = torch.cuda.CUDAGraph()
-    with torch.cuda.stream(stream):
-        for _ in range(3):
-            model(batch)
-    torch.cuda.synchronize(batch.device)
-    with torch.cuda.graph(graph):
-        model(batch)
-    return graph.replay
-
-
 @torch.inference_mode()
 def table(device: torch.device) -> str:
     on_cuda = device.type == "cuda"
@@ -294,7 +293,7 @@ def table(device: torch.device) -> str:
         for size in sizes:
             batch = torch.randn(size, 3, 224, 224, device=device).to(dtype).to(memory_format=layout)
             model(batch)
-            run = graphed(model, batch) if graph else partial(model, batch)
+            run = CudaCapture(device)(partial(model, batch)).replay if graph else partial(model, batch)
             cells.append(f"{1000 * size / milliseconds(run, device):.0f}")
         print(f"| {name} | " + " | ".join(cells) + " |", flush=True)
     torch.backends.cudnn.allow_tf32 = False
@@ -318,6 +317,7 @@ def main() -> int:
         "threads": threads,
         "paths": paths,
         "tf32": warnings_of_tf32,
+        "graphs": graphs,
         "EXACT": lambda device: runners(device, Precision.EXACT),
         "FAST": lambda device: runners(device, Precision.FAST),
         "table": table,

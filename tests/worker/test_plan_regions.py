@@ -119,6 +119,15 @@ def test_frozen_norms_are_folded_as_published_detectors_have_them() -> None:
     torch.testing.assert_close(folded(pictures), expected)
 
 
+def test_a_convolution_that_runs_twice_is_folded_only_where_its_norm_is_the_same() -> None:
+    model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.BatchNorm2d(4)).eval()
+    for norms, expected in (((1, 1), (("0", "1"),)), ((1, 2), ())):
+        with Folds(model) as folds:
+            for norm in norms:
+                model[norm](model[0](torch.randn(2, 3, 8, 8)))
+        assert folds.within("") == expected
+
+
 def test_a_slow_model_runs_few_items_in_its_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     name = "mobilenet_v3_small@random"
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))

@@ -19,6 +19,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.worker.plans.compiled import CompiledCode
+from zoofleet.worker.plans.graphs import CudaCapture, Graphed
 from zoofleet.worker.plans.int8 import load_int8
 from zoofleet.worker.plans.regions import arranged
 from zoofleet.worker.plans.rungs import DTYPES, Rung
@@ -63,7 +64,7 @@ class Folds:
         self._hooks = ExitStack()
         self._makers = WeakTensorKeyDictionary()  # the convolution that made a tensor
         self._calls: Counter[str] = Counter()
-        self._pairs: list[tuple[str, str]] = []
+        self._pairs: Counter[tuple[str, str]] = Counter()
 
     def __enter__(self) -> Self:
         for name, child in self._module.named_modules():
@@ -80,18 +81,16 @@ class Folds:
         # Modules that run several times, as heads over levels do, may have norms of their own for each.
         return tuple(
             (conv.removeprefix(prefix), norm.removeprefix(prefix))
-            for conv, norm in self._pairs
-            if all(name.startswith(prefix) and self._calls[name] == 1 for name in (conv, norm))
+            for (conv, norm), count in self._pairs.items()
+            if all(name.startswith(prefix) and self._calls[name] == count for name in (conv, norm))
         )
 
     def _ran(self, name: str, child: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> None:
-        if not output.numel():  # a head that got no box
-            return
         self._calls[name] += 1
         if isinstance(child, _CONVOLUTIONS):
             self._makers[output] = name
         elif given[0] in self._makers:
-            self._pairs.append((self._makers[given[0]], name))
+            self._pairs[self._makers[given[0]], name] += 1
 
 
 def submodule(module: nn.Module, path: str) -> nn.Module:
@@ -107,7 +106,7 @@ def part_of(module: nn.Module, part: Part, rung: Rung) -> nn.Module:
         fused: nn.Module = fuse_conv_bn_eval(*both)
         _replace(region, conv, fused.requires_grad_(False))
         _replace(region, norm, nn.Identity())
-    return region if rung.dtype == "float32" else _converted(region, DTYPES[rung.dtype])
+    return region if rung.dtype == "float32" and not rung.channels_last else _converted(region, rung)
 
 
 def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path) -> nn.Module:
@@ -134,7 +133,8 @@ def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path)
 def _inner(module: nn.Module, rung: Rung, part: Part, folder: Path) -> Callable[..., Any]:
     """Return what runs in the place of a region."""
     if part.package is None:
-        return part_of(module, part, rung)
+        region = part_of(module, part, rung)
+        return Graphed(region, CudaCapture(next(region.parameters()).device)) if rung.is_graphed else region
     if part.int8_builder is not None:
         return load_int8(part.int8_builder, folder / part.package)
     return _Package(folder / part.package, submodule(module, part.path))
@@ -154,12 +154,11 @@ class _Form(nn.Module):
     def __init__(self, inner: Callable[..., Any], rung: Rung) -> None:
         super().__init__()
         self._inner = inner
-        self._dtype = DTYPES[rung.dtype]
-        self._tf32 = rung.tf32
+        self._rung = rung
 
     def forward(self, *arguments: Any) -> Any:
-        given = pytree.tree_map_only(Tensor, lambda value: _cast(value, self._dtype), arguments)
-        if self._tf32:
+        given = pytree.tree_map_only(Tensor, lambda value: _for_rung(value, self._rung), arguments)
+        if self._rung.tf32:
             with _Tf32():
                 outputs = self._inner(*given)
         else:
@@ -212,6 +211,14 @@ def _cast(value: Tensor, dtype: torch.dtype) -> Tensor:
     return value.to(dtype) if value.is_floating_point() else value
 
 
+def _for_rung(value: Tensor, rung: Rung) -> Tensor:
+    """Return a tensor in the type and the layout of a rung."""
+    value = _cast(value, DTYPES[rung.dtype])
+    if rung.channels_last:
+        (value,) = arranged((value,))
+    return value
+
+
 def _tensors(module: nn.Module) -> Iterable[Tensor]:
     yield from module.parameters()
     yield from module.buffers()
@@ -222,13 +229,13 @@ def _shell(module: nn.Module) -> nn.Module:
     return copy.deepcopy(module, {id(tensor): tensor for tensor in _tensors(module)})
 
 
-def _converted(module: nn.Module, dtype: torch.dtype) -> nn.Module:
+def _converted(module: nn.Module, rung: Rung) -> nn.Module:
     """Convert the floating-point tensors of a shell, each into a new tensor, so that the model keeps its own."""
     for child in module.modules():
         for name, value in child.named_parameters(recurse=False):
-            setattr(child, name, nn.Parameter(_cast(value.detach(), dtype), requires_grad=False))
+            setattr(child, name, nn.Parameter(_for_rung(value.detach(), rung), requires_grad=False))
         for name, buffer in child.named_buffers(recurse=False):
-            setattr(child, name, _cast(buffer, dtype))
+            setattr(child, name, _for_rung(buffer, rung))
     return module
 
 

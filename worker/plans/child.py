@@ -30,6 +30,7 @@ from zoofleet.worker.plan import EXACT, Plan
 from zoofleet.worker.plans.assembly import Folds, Part, assemble, part_of
 from zoofleet.worker.plans.deviation import Reference
 from zoofleet.worker.plans.examples import examples
+from zoofleet.worker.plans.graphs import GRAPH_SIZES, Graphed
 from zoofleet.worker.plans.guard import end_with_parent
 from zoofleet.worker.plans.int8 import int8_builder, save_int8
 from zoofleet.worker.plans.regions import Region, regions
@@ -76,8 +77,9 @@ def main() -> None:
     end_with_parent()
     os.nice(_NICENESS)
     use_threads(request.threads)
+    torch.backends.cudnn.allow_tf32 = False  # or what plans are held against would not be EXACT
     device = torch.device(request.device)
-    runner = make_runner(ModelName.parse(request.model), device, WorkerConfig())
+    runner = make_runner(ModelName.parse(request.model), device, WorkerConfig(device=request.device))
     with torch.no_grad():
         count = _EXAMPLES.get(kind_of(runner.name), 2)
         items = examples(runner, request.shape_class, count)
@@ -117,7 +119,9 @@ class _Builder:
         self._reference = Reference(self._kind, runner.module, self._raw)
 
     def differs(self, rung: Rung) -> bool:
-        """Return whether a rung is anything else than EXACT: not every model has batch norms to fold."""
+        """Return whether a rung is anything new: not every model has batch norms to fold, or one size for graphs."""
+        if rung.is_graphed:
+            return all(region.has_one_size for region in self._regions)
         return rung != Rung(rung.name, "float32") or bool(self._folds.within(""))
 
     def trial(self, rung: Rung) -> Trial:
@@ -129,6 +133,7 @@ class _Builder:
                 return Trial(rung.name, message="no part of the model can be replaced")
             seconds = time.monotonic() - start
             form = assemble(self._runner.module, rung, parts, Path(self._request.folder))
+            graph_bytes = self._capture(form) if rung.is_graphed else 0
             coarsest = torch.bfloat16 if rung.tf32 else None if rung.dtype == "int8" else DTYPES[rung.dtype]
             deviation = self._reference.compare(form, coarsest)
         except Exception as error:  # noqa: BLE001 - a compiler may raise anything, and the next rung may do
@@ -136,7 +141,15 @@ class _Builder:
         trial = Trial(rung.name, parts=parts, deviation=1 - deviation.cosine, seconds=seconds, message=str(deviation))
         if not deviation.is_accepted:
             return dataclasses.replace(trial, message=f"strays from EXACT: {deviation}")
-        return self._measured(trial, form)
+        return self._measured(dataclasses.replace(trial, graph_bytes=graph_bytes), form)
+
+    def _capture(self, form: torch.nn.Module) -> int:
+        """Capture all graphs that a worker may need, in the order that takes the most memory, and return its bytes."""
+        self._runner.forms[_TRIED] = form
+        (item,) = self._timed[0]
+        for size in GRAPH_SIZES:
+            self._outputs([item] * min(size, item.max_batch), _TRIED)
+        return sum(each.nbytes for each in form.modules() if isinstance(each, Graphed))
 
     def _part(self, index: int, rung: Rung) -> Part:
         region = self._regions[index]
@@ -184,7 +197,7 @@ class _Builder:
         start = self._clock()
         self._outputs(batch, plan)
         if self._request.device != "cpu":
-            torch.cuda.synchronize()
+            torch.cuda.synchronize(self._request.device)
         return self._clock() - start
 
     @torch.inference_mode()

@@ -41,7 +41,7 @@ __all__ = ["Planner"]
 
 _log: Final = logging.getLogger(__name__)
 
-_VERSION: Final = 2
+_VERSION: Final = 3
 """Raised with each change by which older entries of the cache are no longer right."""
 
 _MAX_SHAPE_CLASSES: Final = 4
@@ -236,7 +236,7 @@ def _status(entry: Entry, runner: Runner[Any], shape_class: tuple[int, ...], fol
         return PlanStatus(state, EXACT, shape_class, exact, exact, message="; ".join(notes))
     rung = next(rung for rung in ladder(runner.device, int8=True) if rung.name == trial.name)
     form = assemble(runner.module, rung, trial.parts, folder)
-    size = memory_bytes(form, runner.module, [folder / name for name in trial.packages])
+    size = trial.graph_bytes + memory_bytes(form, runner.module, [folder / name for name in trial.packages])
     plan = Plan(trial.name, Precision.FAST, shape_class)
     runner.forms[plan] = form
     return PlanStatus(

@@ -84,6 +84,11 @@ class Region:
     arguments: tuple[Any, ...]
     dynamic: tuple[Mapping[int, Range], ...]
 
+    @property
+    def has_one_size(self) -> bool:
+        """Whether nothing of its arguments varies but the number of items."""
+        return all(axes == {0: _ITEMS} for axes in self.dynamic)
+
     def export(self, module: nn.Module, dtype: torch.dtype) -> ExportedProgram:
         """Export what stands for the submodule, for `arranged` arguments of any length in the dynamic dimensions.
 

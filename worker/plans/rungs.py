@@ -6,6 +6,7 @@ import os
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
@@ -29,12 +30,16 @@ class Rung:
         dtype: name of the type that the model computes in.
         is_compiled: whether it is compiled, by torch.export and AOTInductor; otherwise it runs eagerly.
         tf32: whether a GPU may multiply float32 in TF32.
+        channels_last: whether weights and inputs are laid out so, as tensor cores take them; otherwise as in EXACT.
+        is_graphed: whether small batches run as CUDA graphs.
     """
 
     name: str
     dtype: str
     is_compiled: bool = False
     tf32: bool = False
+    channels_last: bool = False
+    is_graphed: bool = False
 
 
 def ladder(device: torch.device, *, int8: bool = False) -> tuple[Rung, ...]:
@@ -45,10 +50,13 @@ def ladder(device: torch.device, *, int8: bool = False) -> tuple[Rung, ...]:
         int8: whether the model may be run in INT8, and has such a form; only on a CPU.
     """
     if device.type == "cuda":
+        on_cuda = partial(Rung, tf32=True, channels_last=True)
+        halves = ("bfloat16", "float16")
         return (
-            Rung("TF32", "float32", tf32=True),
-            Rung("eager bfloat16", "bfloat16", tf32=True),
-            Rung("eager float16", "float16", tf32=True),
+            on_cuda("TF32", "float32"),
+            *(on_cuda(f"eager {dtype}", dtype) for dtype in halves),
+            # These come last, since a capture that fails may leave the process of no use.
+            *(on_cuda(f"graphed {dtype}", dtype, is_graphed=True) for dtype in halves),
         )
     dtypes = ["float32"]
     # Elsewhere each product in bfloat16 would be converted to float32 and back.

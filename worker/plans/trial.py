@@ -56,6 +56,7 @@ class Trial:
         exact_milliseconds: time of an item by EXACT, measured in turns with it.
         shares: its time as a share of EXACT's, for each size of batch that was timed.
         deviation: 1 minus the cosine of its raw outputs and EXACT's.
+        graph_bytes: the memory that its CUDA graphs keep once all are captured.
         seconds: how long it took to build.
         message: how far it strays, or why there is none.
     """
@@ -67,6 +68,7 @@ class Trial:
     exact_milliseconds: float = 0.0
     shares: tuple[float, ...] = ()
     deviation: float = 0.0
+    graph_bytes: int = 0
     seconds: float = 0.0
     message: str = ""
 

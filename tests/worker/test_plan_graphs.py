@@ -1,0 +1,97 @@
+"""The plans of CUDA devices on the CPU, where a stand-in keeps a graph's rules; and on a GPU, where there is one."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.utils import _pytree as pytree
+
+from zoofleet._catalog import ModelName
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.loading import make_runner
+from zoofleet.worker.plans.assembly import Part, assemble
+from zoofleet.worker.plans.child import _Builder
+from zoofleet.worker.plans.examples import examples
+from zoofleet.worker.plans.graphs import CudaCapture, Graph, Graphed
+from zoofleet.worker.plans.rungs import ladder
+from zoofleet.worker.plans.trial import Request
+
+RUNGS = {rung.name: rung for rung in ladder(torch.device("cuda"))}
+GRAPHED = dataclasses.replace(RUNGS["graphed bfloat16"], dtype="float32", tf32=False)
+"""Few CPUs are quick in bfloat16."""
+
+GRAPH_BYTES = 1 << 30
+WITH_CUDA = pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device"))
+
+
+class HostCapture:
+    """Its graphs write to the same memory at each replay, and spoil the outputs of the others."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.outputs: list[Any] = []
+
+    def __call__(self, call: Callable[[], Any]) -> Graph:
+        def replay() -> None:
+            self._spoil()
+            pytree.tree_map(torch.Tensor.copy_, outputs, call())
+
+        self.outputs.append(outputs := call())
+        self._spoil()
+        return Graph(replay, outputs, GRAPH_BYTES)
+
+    def _spoil(self) -> None:
+        for tensor in pytree.tree_leaves(self.outputs):
+            tensor.fill_(torch.nan)
+
+
+@pytest.mark.parametrize("device", ["cpu", WITH_CUDA])
+def test_outputs_are_the_regions_and_outlast_later_batches(device: str) -> None:
+    region = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU()).requires_grad_(False).to(device, torch.float64)
+    capture = (HostCapture if device == "cpu" else CudaCapture)(torch.device(device))
+    graphed = Graphed(region, capture)
+    batches = [torch.randn(count, 3, 8, 8).to(device, torch.float64) for count in (4, 3, 1, 17, 9, 1, 16)]
+    torch.testing.assert_close([graphed(batch) for batch in batches], [region(batch) for batch in batches])
+    if isinstance(capture, HostCapture):
+        assert [len(output) for output in capture.outputs] == [4, 1, 16]
+
+
+def builder_of(name: str, folder: Path) -> _Builder:
+    runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
+    return _Builder(runner, examples(runner, (), 2), examples(runner, (), 1), Request(name, (), "cpu", 1, str(folder)))
+
+
+@pytest.mark.parametrize(
+    ("name", "graphs"), [("mobilenet_v3_small@SHAPES_V1", 5), ("ssdlite320_mobilenet_v3_large@SHAPES_V1", 2 * 3)]
+)
+def test_a_search_finds_graphs_valid_and_knows_the_memory_of_all_sizes(
+    name: str, graphs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zoofleet.worker.plans.assembly.CudaCapture", HostCapture)
+    builder = builder_of(name, tmp_path)
+    assert builder.differs(GRAPHED)
+    trial = builder.trial(GRAPHED)
+    assert trial.is_valid, trial.message
+    assert trial.graph_bytes // GRAPH_BYTES == graphs
+
+
+def test_a_model_whose_pictures_vary_in_size_gets_no_graphs(tmp_path: Path) -> None:
+    assert not builder_of("lraspp_mobilenet_v3_large@SHAPES_V1", tmp_path).differs(GRAPHED)
+
+
+@pytest.mark.parametrize("name", ["TF32", "eager bfloat16", "eager float16"])
+def test_tensor_cores_get_channels_last_while_exact_keeps_its_layout(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)  # as a plan leaves it
+    model = nn.Conv2d(3, 4, 3)
+    seen: list[Any] = []
+    model.register_forward_pre_hook(lambda conv, given: seen.extend([conv.weight, *given]))  # plans copy the hook
+    assemble(model, RUNGS[name], [Part("")], tmp_path)(torch.randn(2, 3, 8, 8))
+    assert [tensor.is_contiguous(memory_format=torch.channels_last) for tensor in seen] == [True, True]
+    assert model.weight.is_contiguous()

@@ -86,7 +86,9 @@ class Sampler:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._stop.wait(0.05):
+        is_over = False
+        while not is_over:
+            is_over = self._stop.wait(0.25)  # seldom, since it takes the CPU from those whom it measures
             for role, processes in self._roles.items():
                 self._peak[role] = max(self._peak[role], sum(process.memory_info().rss for process in processes))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean, median, stdev
 from typing import Any, Final
 from xml.sax.saxutils import escape
 
@@ -49,6 +49,13 @@ class Cell:
     @property
     def limit(self) -> float:
         return max(self.rate(way) for way in LIMIT)
+
+    def share(self, way: tuple[str, str]) -> str:
+        """The share of the limit, with the standard error of the rounds' shares where there are several."""
+        limits = self.values(max(LIMIT, key=self.rate), "rate")
+        shares = [rate / limit for rate, limit in zip(self.values(way, "rate"), limits, strict=True)]
+        error = f" ± {stdev(shares) / len(shares) ** 0.5:.2f}" if len(shares) > 1 else ""
+        return f"{self.rate(way) / self.limit:.2f}{error}"
 
     def milliseconds(self, way: tuple[str, str]) -> str:
         """The median over the rounds of each percentile."""
@@ -99,7 +106,7 @@ def _rates(cells: Sequence[Cell]) -> str:
 
 def _shares(cells: Sequence[Cell]) -> str:
     head = ["of the limit", *(name for name, _ in SERIES.values())]
-    return table(head, ([cell.name, *(f"{cell.rate(way) / cell.limit:.2f}" for way in SERIES)] for cell in cells))
+    return table(head, ([cell.name, *map(cell.share, SERIES)] for cell in cells))
 
 
 def _latencies(cells: Sequence[Cell]) -> str:

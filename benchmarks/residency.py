@@ -24,7 +24,7 @@ from PIL import Image
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._serving.free_memory import reuse_large_blocks
+from zoofleet._serving.free_memory import return_free_memory, reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import ZoofleetError
@@ -65,9 +65,11 @@ class Zoo:
         self.answers += 1
 
     async def unload(self) -> None:
-        """Unload all models."""
+        """Unload all models, and return free memory as an idle worker does."""
         for resident in self.models.residents:
             await self.models.unload(resident.name)
+        await asyncio.sleep(1)  # the thread that gave the last answer may hold its model for a moment
+        return_free_memory()
 
 
 def resident_mb() -> float:
@@ -99,6 +101,8 @@ async def run(arguments: argparse.Namespace) -> None:
         with arguments.progress.open("a") as file:
             file.write(json.dumps(row) + "\n")
         print(row, flush=True)
+    await zoo.unload()
+    print(f"before the switches, with all unloaded: {resident_mb():.0f} MB", flush=True)
     small = [name for name, info in _catalog.builders().items() if info.num_params < arguments.most_parameters]
     zoo.models.budget = int(arguments.switch_budget_mib * 2**20)
     draw = random.Random(0)

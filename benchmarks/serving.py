@@ -46,6 +46,8 @@ ROUNDS_WITHIN = 90.0
 """Seconds of turns after which a model at a precision has no further round; it has one always."""
 ONE_CALL_SHARE = 0.2
 """Of the items of a turn, how many are sent one at a time."""
+ONCE: Final = ("bare model", "one call")
+"""The ways that only the first round has: no share of the limit depends on them."""
 MODELS: Final[tuple[tuple[str, str], ...]] = (
     ("resnet18@random", "512x512"),
     ("resnet18@random", "500x375"),
@@ -133,22 +135,22 @@ async def measure_one(setup: Setup, shared: Cluster, effort: Effort) -> dict[str
             contestant.rest()
         served = await check_answers(contestants, setup.precision, max(batch // 2, 2))
         print(f"  served at {served}", flush=True)
-        rate = 0.0
-        for contestant in contestants:  # also as a warm-up
-            for way in contestant.ways:
-                turn, _ = await take_turn(contestant, way, 2 if way == "one call" else 2 * batch)
-                rate = turn.rate if way == "pipelined loop" else rate
-        # Whole batches, so that no way is at a loss by the last one.
-        count = min(max(round(rate * effort.seconds / batch), 2) * batch, effort.most)
+        whole = batch * setup.threads  # a batch for each process, so that no way is at a loss by its last one
+        turn, _ = await take_turn(loops, "pipelined loop", batch)
+        count = min(max(round(turn.rate * effort.seconds / whole), 1) * whole, effort.most)
         print(f"  {count} items a turn", flush=True)
-        for _ in range(2 if count > 2 * batch else 0):  # the others are told the size of their batches; it finds it out
-            await take_turn(zoofleet, "stream", count)
+        for contestant, way in ((loops, "one-thread processes"), *((rival, "calls") for rival in rivals)):
+            await take_turn(contestant, way, whole)
+        # The others are told the size of their batches; it finds it out.
+        await take_turn(zoofleet, "bulk", whole)
+        if count > whole:
+            await take_turn(zoofleet, "stream", 2 * count)
         rounds: dict[tuple[str, str], list[dict[str, Any]]] = {}
         began = time.monotonic()
         for number in range(effort.rounds):
             shift = number % len(contestants)  # nobody always follows the same one
             for contestant in (*contestants[shift:], *contestants[:shift]):
-                for way in contestant.ways:
+                for way in (way for way in contestant.ways if not number or way not in ONCE):
                     items = max(round(count * ONE_CALL_SHARE), 2) if way == "one call" else count
                     _, record = await take_turn(contestant, way, items)
                     rounds.setdefault((contestant.name, way), []).append(record)
@@ -203,8 +205,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--models", nargs="*", metavar="PREFIX", help="only those whose names begin so")
     parser.add_argument("--precisions", nargs="+", default=["EXACT", "FAST"], choices=["EXACT", "FAST"])
-    parser.add_argument("--seconds", type=float, default=2.5, help="of a turn of the pipelined loop")
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--seconds", type=float, default=4.0, help="of a turn of the pipelined loop")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--threads", type=int, help="of each contestant; one for each core unless said otherwise")
     parser.add_argument("--quick", action="store_true", help="one small model and few items; nothing is written")
     parser.add_argument("--json", type=Path, help="write the figures here rather than to docs/data/bench.json")

@@ -203,3 +203,18 @@ def test_what_is_not_a_number_is_refused() -> None:
     deviation = _compare(runner, _NotFinite(runner.module), torch.bfloat16)
     assert not deviation.is_accepted
     assert deviation.error == float("inf")
+
+
+@pytest.mark.parametrize("offset", [0.0, -8.0])
+@pytest.mark.parametrize(("noise", "is_accepted"), [(0.03, True), (0.3, False)])
+@torch.no_grad()
+def test_an_offset_of_all_logits_hides_no_error(offset: float, noise: float, *, is_accepted: bool) -> None:
+    generator = torch.Generator().manual_seed(0)
+    exact = nn.Linear(4, 1000)
+    exact.weight.normal_(generator=generator)
+    exact.weight[0] = 10.0  # top-1 is safe, so that the cosine decides
+    exact.bias.fill_(offset)
+    plan = copy.deepcopy(exact)
+    plan.weight += noise * torch.randn(1000, 4, generator=generator)
+    reference = Reference(TaskKind.CLASSIFY, exact, lambda model: [{"logits": model(torch.eye(4))}])
+    assert reference.compare(plan, None).is_accepted == is_accepted

@@ -8,6 +8,9 @@ A tolerance that lets through the rounding of 150 layers would let through a swa
 Each output is therefore held against a yardstick: the error of the same region, merely converted by torch to the
 coarsest arithmetic that the plan may use.
 
+Logits are measured from their mean over the categories, which softmax ignores. Those of a model that was trained with
+binary cross-entropy all lie near -8, and measured from 0 any plan would seem close.
+
 Letters in shapes: N items of a batch, C categories, H and W pixels.
 """
 
@@ -134,6 +137,7 @@ class Reference:
         """
         outputs: list[_Output] = []
         agreements: list[float] = []
+        gives_logits = self._kind in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP, TaskKind.SEGMENT)
         for path, each in self._calls.items():
             region, instead = self._exact.get_submodule(path), plan.get_submodule(path)
             own = [_Output() for _ in _leaves(each[0].output)]
@@ -144,9 +148,10 @@ class Reference:
                 wanted, given = _leaves(call.output), _leaves(instead(*call.arguments))
                 roughly = _roughly(merely, call.arguments, wanted)
                 for output, one, other, rough in zip(own, wanted, given, roughly, strict=True):
-                    output.plan.add(one, other)
-                    output.yardstick.add(one, rough)
-                if self._kind in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP, TaskKind.SEGMENT):
+                    origin = one.mean(dim=1, keepdim=True) if gives_logits else 0.0  # (N, 1, ...)
+                    output.plan.add(one, other, origin)
+                    output.yardstick.add(one, rough, origin)
+                if gives_logits:
                     agreements.append(_same_labels(wanted[0], given[0]))
             outputs += own
         if self._kind is TaskKind.DETECT:
@@ -175,12 +180,12 @@ class _Distance:
     given: float = 0.0
     product: float = 0.0
 
-    def add(self, wanted: Tensor, given: Tensor) -> None:
-        """Take in the tensors of a call."""
+    def add(self, wanted: Tensor, given: Tensor, origin: Tensor | float) -> None:
+        """Take in the tensors of a call, both measured from an origin."""
         if wanted.shape != given.shape:
             self.difference = math.inf
             return
-        one, other = wanted.double().flatten(), given.double().flatten()
+        one, other = (wanted.double() - origin).flatten(), (given.double() - origin).flatten()
         self.difference += float((one - other).square().sum())
         self.wanted += float(one.square().sum())
         self.given += float(other.square().sum())

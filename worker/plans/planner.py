@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import json
 import logging
-import math
 import os
 import queue
 import signal
@@ -33,7 +32,7 @@ from zoofleet.worker.plans import regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.rungs import compiler, hardware, ladder
-from zoofleet.worker.plans.trial import Request, Trial
+from zoofleet.worker.plans.trial import Request, Trial, best_of
 from zoofleet.worker.runner import Runner
 from zoofleet.worker.transfer import transfer_for
 
@@ -41,7 +40,7 @@ __all__ = ["Planner"]
 
 _log: Final = logging.getLogger(__name__)
 
-_VERSION: Final = 3
+_VERSION: Final = 4
 """Raised with each change by which older entries of the cache are no longer right."""
 
 _MAX_SHAPE_CLASSES: Final = 4
@@ -162,8 +161,7 @@ class Planner:
                 trials, failure = self._build(key, folder)
                 if self._is_stopped:
                     return None
-                faster = [trial for trial in trials if trial.is_faster]
-                best = min(faster, key=lambda trial: math.prod(trial.shares), default=None)
+                best = best_of(trials)
                 entry = Entry(tuple(trials), best.name if best else None, failure, time.time())
                 cache.write(key, entry, folder)
         return entry

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Self
+from statistics import geometric_mean
+from typing import Any, Final, Self
 
 from zoofleet.worker.plans.assembly import Part
 
-__all__ = ["Request", "Trial"]
+__all__ = ["Request", "Trial", "best_of"]
+
+_AS_FAST: Final = 1.05
+"""Plans whose times are within this factor count as equally fast."""
+
+_FLOAT32_DEVIATION: Final = 1e-8
+"""Deviations below this are those of sums in another order, and count as equal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,3 +94,13 @@ class Trial:
         """Make one of what `dataclasses.asdict` gave, after a way through JSON."""
         parts = tuple(Part.from_json(part) for part in fields["parts"])
         return cls(**{**fields, "parts": parts, "shares": tuple(fields["shares"])})
+
+
+def best_of(trials: Iterable[Trial]) -> Trial | None:
+    """Return the one closest to EXACT among the fastest trials. None where none is valid and faster than EXACT.
+
+    A GPU is about as fast in float16 as in bfloat16, which has 3 bits less: chance must not choose between them.
+    """
+    times = {trial: geometric_mean(trial.shares) for trial in trials if trial.is_faster}
+    fastest = [trial for trial, share in times.items() if share <= _AS_FAST * min(times.values())]
+    return min(fastest, key=lambda trial: (max(trial.deviation, _FLOAT32_DEVIATION), times[trial]), default=None)

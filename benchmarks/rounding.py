@@ -1,0 +1,73 @@
+"""Measures what narrow types do to weights trained on ImageNet. Run it with `python -m benchmarks.rounding`.
+
+Each type runs eagerly on the CPU, however slow it is there, and whether or not the search would take it. The weights
+are those of "ResNet strikes back" (Wightman et al., 2021), and are downloaded. The pictures are crops of a few
+photographs, without labels: an answer that changes is not thereby wrong.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import torch
+from benchmarks.machine import Machine
+from benchmarks.media import make_images
+
+from zoofleet._catalog import ModelName
+from zoofleet.models import _hub, get_model
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.loading import runner_of
+from zoofleet.worker.plans.assembly import assemble
+from zoofleet.worker.plans.child import _Builder
+from zoofleet.worker.plans.examples import examples
+from zoofleet.worker.plans.rungs import DTYPES, Rung
+from zoofleet.worker.plans.trial import Request
+
+WEIGHTS: Final = "https://huggingface.co/timm/{}.a1_in1k/resolve/main/model.safetensors"
+BUILDERS: Final = ("resnet18", "resnet50")
+
+
+@torch.no_grad()
+def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
+    """Print a row for each type."""
+    torch.hub.set_dir(folder / builder)  # all of these files have one name
+    model = get_model(builder, weights=None)
+    model.load_state_dict(_hub.load_state_dict(WEIGHTS.format(builder), progress=False, check_hash=False))
+    runner = runner_of(ModelName.parse(f"{builder}@random"), model, torch.device("cpu"), WorkerConfig(device="cpu"))
+    options = runner.default_options()
+    pictures = [runner.prepare(runner.decode([file.read_bytes()], options), options).inputs[0] for file in files]
+    exact = torch.cat([model(picture[None]) for picture in pictures]).softmax(dim=1)  # (pictures, categories)
+    request = Request(builder, (), "cpu", torch.get_num_threads(), str(folder))
+    search = _Builder(runner, examples(runner, (), 8), examples(runner, (), 1, is_upright=True), request)
+    for rung in (Rung(dtype, dtype) for dtype in DTYPES):
+        trial = search.trial(rung)
+        if not trial.parts:
+            raise SystemExit(trial.message)
+        form = assemble(model, rung, trial.parts, folder)
+        scores = torch.cat([form(picture[None]) for picture in pictures]).softmax(dim=1)
+        equal = int((scores.argmax(dim=1) == exact.argmax(dim=1)).sum())
+        print(
+            f"| {builder} | {rung.name} | {'valid' if trial.is_valid else 'refused'} | {trial.deviation:.0e} "
+            f"| {equal} of {len(files)} | {(scores - exact).abs().max():.3f} |",
+            flush=True,
+        )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--pictures", type=int, default=200)
+    count = parser.parse_args().pictures
+    print(f"On: {Machine.here()}\n")
+    print("| model | type | the search | deviation | equal top-1 | largest change of a score |\n" + "| --- " * 6 + "|")
+    with tempfile.TemporaryDirectory(prefix="zoofleet-rounding-") as name:
+        files = make_images(Path(name), count)
+        for builder in BUILDERS:
+            measure(builder, files, Path(name))
+
+
+if __name__ == "__main__":
+    main()

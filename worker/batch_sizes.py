@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass, field
+from statistics import median
 from typing import Final
 
 from zoofleet.worker.plan import Plan
@@ -18,7 +19,10 @@ _LONG: Final = 0.5
 """Seconds of a batch from which on it must pay at once. Shorter ones may double twice before they do."""
 
 _TRIALS: Final = 5
-"""Full batches of a size before it is judged by its fastest: the first one of a shape is slow, others are disturbed."""
+"""Full batches of a size before it is judged by their median.
+
+The first one of a shape is slow. And the fastest would flatter small batches, some of which nothing interrupts.
+"""
 
 _RETRY_BATCHES: Final = 256
 """Full batches after which a larger size is tried once more, since what else the machine did may have misled."""
@@ -34,20 +38,22 @@ class _Size:
     Attributes:
         most: items in a full batch now.
         count: full batches at this size.
-        rates: most items a second at each size that was tried in this search.
+        seconds: how long each of them took, until the size is judged.
+        rates: items a second at each size that was judged in this search.
         settled: whether the search has ended.
         ceiling: most items that the memory takes, None while it has taken all.
     """
 
     most: int = 1
     count: int = 0
+    seconds: list[float] = field(default_factory=list)
     rates: dict[int, float] = field(default_factory=dict)
     settled: bool = False
     ceiling: int | None = None
 
     def turn_to(self, most: int) -> None:
         """Go on with another size."""
-        self.most, self.count = most, 0
+        self.most, self.count, self.seconds = most, 0, []
 
 
 class BatchSizes:
@@ -82,12 +88,14 @@ class BatchSizes:
         size.count += 1
         if size.settled:
             if size.count >= _RETRY_BATCHES:
-                size.settled, size.count = False, 0
+                size.settled = False
+                size.turn_to(size.most)
                 size.rates.clear()
             return
-        size.rates[count] = max(size.rates.get(count, 0.0), count / max(seconds, 1e-9))
+        size.seconds.append(seconds)
         if size.count < _TRIALS:
             return
+        size.rates[count] = count / max(median(size.seconds), 1e-9)
         best = max(size.rates.values())
         good = min(tried for tried, rate in size.rates.items() if rate * _GAIN >= best)
         larger = min(2 * size.most, limit, size.ceiling or limit)

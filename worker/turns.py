@@ -218,7 +218,7 @@ class Turns:
         group = self._groups[bulk, self._models[bulk].next()].next()
         full = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group))
         interactive, waiting = (len(self._queues.get((each, group), ())) for each in (False, True))
-        most = min(full, interactive + waiting, -(-(self._count + running // 2) // takers))
+        most = min(full, interactive + waiting, max((self._count + running // 2) // takers, 1))
         if self._few_sizes and most < full:
             most = 1 << (most.bit_length() - 1)
         kept = min(max(most // BULK_SHARE, int(bulk)), waiting)  # a turn of bulk's has an item of bulk's

@@ -188,6 +188,12 @@ def test_batches_grow_while_that_pays_and_no_further() -> None:
     )  # the first step gains next to nothing
 
 
+def test_a_small_batch_that_was_lucky_once_does_not_win() -> None:
+    device = Device(limit=8)
+    device.sizes.ran(device.group, 1, 8, 0.008)
+    assert device.settle(once=0.010, each=0.010) == 8
+
+
 def test_batches_that_are_not_full_teach_nothing() -> None:
     device = Device()
     device.settle(once=1.0, each=0.001)
@@ -228,8 +234,8 @@ def test_sizes_of_many_groups_take_no_memory_for_ever() -> None:
     assert len(sizes._sizes) <= 1024
 
 
-@pytest.mark.parametrize(("running", "count"), [(0, 5), (8, 7)])
-def test_a_batch_beside_another_takes_half_of_what_is_left_of_both(running: int, count: int) -> None:
+@pytest.mark.parametrize(("waiting", "running", "count"), [(10, 0, 5), (10, 8, 7), (2, 2, 1), (1, 0, 1)])
+def test_a_batch_beside_another_takes_half_of_what_is_left_of_both(waiting: int, running: int, count: int) -> None:
     load = Load(most=8)
-    load.add(load.runner(QUICK, 1.0), count=10)
+    load.add(load.runner(QUICK, 1.0), count=waiting)
     assert len(load.turns.take(2, running).batch) == count

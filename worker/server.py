@@ -296,8 +296,6 @@ async def serve(config: WorkerConfig) -> None:
         InvalidArgumentError: the device is not there, or the address is a wildcard and there is none to advertise.
         UnavailableError: the address is taken, or is not this machine's.
     """
-    # EXACT means float32; cuDNN would otherwise convolve in TF32.
-    torch.backends.cudnn.allow_tf32 = False
     if find_device(config.device).type == "cpu":
         reuse_large_blocks()
     try:

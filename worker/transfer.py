@@ -216,6 +216,8 @@ class CudaTransfer(SlabTransfer):
     def __init__(self, device: torch.device) -> None:
         super().__init__()
         self._device = device
+        # EXACT means float32, and cuDNN would convolve in TF32. No runner is made before its device's transfer.
+        torch.backends.cudnn.allow_tf32 = False
 
     def allocate(self, nbytes: int) -> Tensor:
         """Return a pinned buffer, uint8 (nbytes,)."""

@@ -15,12 +15,13 @@ from torch.utils import _pytree as pytree
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plans.assembly import Part, assemble
+from zoofleet.worker.plans.assembly import Part, assemble, memory_bytes
 from zoofleet.worker.plans.child import _Builder
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.graphs import CudaCapture, Graph, Graphed
 from zoofleet.worker.plans.rungs import ladder
-from zoofleet.worker.plans.trial import Request
+from zoofleet.worker.plans.trial import Request, Trial, best_of
+from zoofleet.worker.transfer import CudaTransfer
 
 RUNGS = {rung.name: rung for rung in ladder(torch.device("cuda"))}
 GRAPHED = dataclasses.replace(RUNGS["graphed bfloat16"], dtype="float32", tf32=False)
@@ -67,7 +68,7 @@ def builder_of(name: str, folder: Path) -> _Builder:
 
 
 @pytest.mark.parametrize(
-    ("name", "graphs"), [("mobilenet_v3_small@SHAPES_V1", 5), ("ssdlite320_mobilenet_v3_large@SHAPES_V1", 2 * 3)]
+    ("name", "graphs"), [("mobilenet_v3_small@SHAPES_V1", 5), ("ssdlite320_mobilenet_v3_large@SHAPES_V1", 2 * 5)]
 )
 def test_a_search_finds_graphs_valid_and_knows_the_memory_of_all_sizes(
     name: str, graphs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -95,3 +96,25 @@ def test_tensor_cores_get_channels_last_while_exact_keeps_its_layout(
     assemble(model, RUNGS[name], [Part("")], tmp_path)(torch.randn(2, 3, 8, 8))
     assert [tensor.is_contiguous(memory_format=torch.channels_last) for tensor in seen] == [True, True]
     assert model.weight.is_contiguous()
+
+
+@pytest.mark.parametrize(("name", "size"), [("TF32", 0), ("eager float16", 2 * 8 * 8)])
+def test_weights_that_a_plan_shares_with_exact_are_not_counted_again(name: str, size: int, tmp_path: Path) -> None:
+    model = nn.Linear(8, 8, bias=False)
+    assert memory_bytes(assemble(model, RUNGS[name], [Part("")], tmp_path), model, []) == size
+
+
+def test_whoever_uses_a_cuda_device_convolves_in_true_float32(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
+    CudaTransfer(torch.device("cuda"))
+    assert not torch.backends.cudnn.allow_tf32
+
+
+@pytest.mark.parametrize(
+    ("share", "deviation", "chosen"), [(0.49, 1e-4, "fine"), (0.40, 1e-4, "coarse"), (0.49, 1e-12, "coarse")]
+)
+def test_a_coarser_plan_must_be_clearly_faster(share: float, deviation: float, chosen: str) -> None:
+    fine = Trial("fine", is_valid=True, shares=(0.5, 0.5), deviation=deviation / 50)
+    best = best_of([Trial("coarse", is_valid=True, shares=(share, share), deviation=deviation), fine, Trial("failed")])
+    assert best is not None
+    assert best.name == chosen

@@ -142,8 +142,8 @@ def _inner(module: nn.Module, rung: Rung, part: Part, folder: Path) -> Callable[
 
 def memory_bytes(form: nn.Module, module: nn.Module, packages: Iterable[Path]) -> int:
     """Return the bytes that a plan takes beside the model: its tensors that are not the model's, and its packages."""
-    shared = {id(tensor) for tensor in _tensors(module)}
-    own = {id(tensor): tensor.nbytes for tensor in _tensors(form) if id(tensor) not in shared}
+    shared = {tensor.data_ptr() for tensor in _tensors(module)}
+    own = {tensor.data_ptr(): tensor.nbytes for tensor in _tensors(form) if tensor.data_ptr() not in shared}
     files = [file for path in packages for file in (path, *path.rglob("*")) if file.is_file()]
     return sum(own.values()) + sum(file.stat().st_size for file in files)
 

@@ -77,7 +77,6 @@ def main() -> None:
     end_with_parent()
     os.nice(_NICENESS)
     use_threads(request.threads)
-    torch.backends.cudnn.allow_tf32 = False  # or what plans are held against would not be EXACT
     device = torch.device(request.device)
     runner = make_runner(ModelName.parse(request.model), device, WorkerConfig(device=request.device))
     with torch.no_grad():
@@ -147,8 +146,8 @@ class _Builder:
         """Capture all graphs that a worker may need, in the order that takes the most memory, and return its bytes."""
         self._runner.forms[_TRIED] = form
         (item,) = self._timed[0]
-        for size in GRAPH_SIZES:
-            self._outputs([item] * min(size, item.max_batch), _TRIED)
+        for size in GRAPH_SIZES:  # whatever this worker's batch size: others share the cache
+            self._outputs([item] * size, _TRIED)
         return sum(each.nbytes for each in form.modules() if isinstance(each, Graphed))
 
     def _part(self, index: int, rung: Rung) -> Part:

@@ -33,7 +33,7 @@ _MAX_ALL_KEPT_BYTES: Final = 256 * 1024 * 1024
 """Most bytes that all streams of this replica keep. Streams do not spread while it is used up."""
 
 _LOOK_EVERY: Final = 0.05
-"""Seconds between two looks for a further worker, each of which goes over the whole fleet."""
+"""Seconds after a vain look for a further worker, which goes over the whole fleet, until the next one."""
 
 _FINAL: Final = frozenset({grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.DEADLINE_EXCEEDED})
 """Codes with which a worker refuses the client's messages or time. Any other worker would refuse them as well."""
@@ -106,6 +106,8 @@ class SpreadStream:
         self._further: list[asyncio.Task[None]] = []
         self._kept_bytes = 0
         self._next_look = 0.0
+        self._looked_load = 0.0
+        """The least load of the stream's workers at the last vain look for a further one."""
         self._changed = asyncio.Event()
         """Set when a lane may have room again."""
         self._sending = asyncio.Lock()
@@ -280,13 +282,17 @@ class SpreadStream:
         self._router.kept_bytes += size
 
     def _look_further(self) -> None:
+        """Look for a further worker from time to time, and whenever the load has doubled: a burst takes no time."""
         now = asyncio.get_running_loop().time()
-        if now >= self._next_look:
-            load = min(self._router.load(lane.worker) for lane in self._lanes)
-            worker = self._router.further(self._models, load, self._known)
-            if worker is not None:
-                self._open(worker)
-            self._next_look = now + _LOOK_EVERY
+        load = min(self._router.load(lane.worker) for lane in self._lanes)
+        if now < self._next_look and load < 2 * self._looked_load:
+            return
+        worker = self._router.further(self._models, load, self._known)
+        if worker is None:
+            self._next_look, self._looked_load = now + _LOOK_EVERY, load
+        else:
+            self._open(worker)
+            self._next_look = now
 
     async def _serve(self, lane: _Lane) -> None:
         writer = self._group.create_task(self._write(lane))

@@ -263,8 +263,8 @@ async def at_once(cluster: Cluster, clients: Sequence[Client], count: int) -> Co
     return names(await asyncio.gather(*(call(clients[i % len(clients)]) for i in range(count))))
 
 
-async def see_both(cluster: Cluster, *names: str) -> None:
-    """Wait until the scheduler gives calls to both workers."""
+async def see_all(cluster: Cluster, *names: str) -> None:
+    """Wait until the scheduler gives calls to all of these workers."""
 
     async def answered() -> bool:
         return (await at_once(cluster, [cluster.client], 32)).keys() == {f"workers/{name}" for name in names}
@@ -324,7 +324,7 @@ async def test_one_stream_is_spread_over_workers_under_its_own_ids(cluster: Clus
     await cluster.start()
     await cluster.start_worker("a", "--loaded", MODEL)
     await cluster.start_worker("b")
-    await see_both(cluster, "a", "b")
+    await see_all(cluster, "a", "b")
     sent = [f"sleep 0.02 {i}".encode() for i in range(200)]
     results = await ask(cluster, task(), *(item(data, "" if i % 2 else f"id {i}") for i, data in enumerate(sent)))
     assert {result.item_id: result.classification.labels[0] for result in results} == {
@@ -332,6 +332,19 @@ async def test_one_stream_is_spread_over_workers_under_its_own_ids(cluster: Clus
     }
     assert len(results) == len(sent)
     assert min(names(results)[f"workers/{name}"] for name in "ab") >= 20
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_a_burst_of_slow_items_is_spread_at_once(cluster: Cluster, *, is_batch: bool) -> None:
+    await cluster.start()
+    for name in "abc":
+        await cluster.start_worker(name, "--loaded", MODEL)
+    await see_all(cluster, *"abc")
+    requests = [item(b"sleep 0.3", str(i)) for i in range(60)]
+    if is_batch:
+        requests = [vision_pb2.ClassifyRequest(batch=vision_pb2.ItemBatch(items=[each.item for each in requests]))]
+    counts = names(await ask(cluster, task(), *requests))
+    assert min(counts[f"workers/{name}"] for name in "abc") >= 4, counts
 
 
 async def test_a_stream_with_little_to_do_stays_on_one_worker(cluster: Cluster) -> None:
@@ -476,7 +489,7 @@ async def test_a_further_worker_that_dies_or_drains_takes_nothing_along(cluster:
     await see(cluster)
     for name, number in (("b", signal.SIGKILL), ("c", signal.SIGTERM)):
         worker = await cluster.start_worker(name, *options)
-        await see_both(cluster, "a", name)
+        await see_all(cluster, "a", name)
         call, results = await shared_stream(cluster, "a", name, "sleep 0.03", batch)
         worker.send_signal(number)
         results += await read_to_end(call)
@@ -490,7 +503,7 @@ async def test_nothing_follows_half_a_result(cluster: Cluster) -> None:
     await cluster.start_worker("a", "--loaded", MODEL)
     await cluster.start_worker("b", "--loaded", MODEL)
     await see(cluster)
-    await see_both(cluster, "a", "b")
+    await see_all(cluster, "a", "b")
     data = [b"sleep 0.02 %d" % i if i != 40 else b"torn" for i in range(600)]
     call = stub(cluster).Classify(iter([task(), *(item(each, str(i)) for i, each in enumerate(data))]))
     responses: list[vision_pb2.ClassifyResponse] = []
@@ -510,7 +523,7 @@ async def test_the_first_worker_ends_a_stream_that_others_share(cluster: Cluster
     first = await cluster.start_worker("a", "--loaded", MODEL)
     await see(cluster)
     await cluster.start_worker("b")
-    await see_both(cluster, "a", "b")
+    await see_all(cluster, "a", "b")
     call, _ = await shared_stream(cluster, "a", "b", "sleep 0.04")
     first.send_signal(signal.SIGKILL)
     with pytest.raises(errors.UnavailableError, match="workers/a"), typed_errors(Ending(call)):

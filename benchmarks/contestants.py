@@ -375,7 +375,7 @@ class LitServe(Served):
         command = setup.command("litserve_server", *arguments)
         stack.callback(self._kill)
         self._process = stack.enter_context(process(self._log, command, setup.environment(1)))
-        stack.callback(self.wake)
+        stack.callback(self._signal, signal.SIGCONT)
         self._roles = {"client": [psutil.Process()], "server": [self._process]}
 
     async def start(self) -> None:
@@ -395,6 +395,8 @@ class LitServe(Served):
 
     def wake(self) -> None:
         self._signal(signal.SIGCONT)
+        if ended := [one for one in self._roles["server"] if not one.is_running()]:
+            raise SystemExit(f"processes of LitServe have ended: {ended}\n{self._log.read_text(errors='replace')}")
 
     def rest(self) -> None:
         self._signal(signal.SIGSTOP)

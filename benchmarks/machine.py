@@ -56,11 +56,11 @@ class Machine:
 
 
 def _commit() -> str:
-    """The checkout's commit, with a + where files differ from it."""
+    """The checkout's commit, with a + where files differ from it; not those of the docs, which benchmarks write."""
     git = ("git", "-C", str(Path(__file__).parent))
     try:
         commit = subprocess.check_output([*git, "rev-parse", "--short=10", "HEAD"], text=True).strip()
-        changed = subprocess.check_output([*git, "status", "--porcelain", "--untracked-files=no"], text=True)
+        changed = subprocess.check_output([*git, "status", "--porcelain", "--untracked-files=no", "--", ":/", ":/!docs"], text=True)
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
     return commit + ("+" if changed.strip() else "")

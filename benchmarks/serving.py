@@ -18,7 +18,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -177,14 +177,13 @@ def make_media(folder: Path, media: str) -> Path:
     return files
 
 
-async def measure(folder: Path, arguments: argparse.Namespace) -> list[dict[str, Any]]:
-    """A record for each model and precision, with its contestants."""
+async def measure(folder: Path, arguments: argparse.Namespace, keep: Callable[[dict[str, Any]], None]) -> None:
+    """Give `keep` a record for each model and precision, with its contestants, as soon as that is measured."""
     models = QUICK if arguments.quick else MODELS
     if arguments.models:
         models = tuple(row for row in MODELS if any(row[0].startswith(name) for name in arguments.models))
     effort = Effort(0.0, 1, 32) if arguments.quick else Effort(arguments.seconds, arguments.rounds, 5000)
     threads = arguments.threads or len(os.sched_getaffinity(0))
-    found = []
     async with AsyncExitStack() as stack:
         shared = await stack.enter_async_context(cluster(folder, 1, threads))
         for model, media in models:
@@ -197,8 +196,7 @@ async def measure(folder: Path, arguments: argparse.Namespace) -> list[dict[str,
                 logs.mkdir()
                 setup = Setup(model, Precision[precision], files, encoded, threads, logs)
                 of = {"model": model, "media": media, "precision": precision, "threads": threads}
-                found.append(of | await measure_one(setup, shared, effort))
-    return found
+                keep(of | await measure_one(setup, shared, effort))
 
 
 def main() -> None:
@@ -220,16 +218,20 @@ def main() -> None:
     machine = Machine.here()
     print(f"On: {machine}", flush=True)
     began = time.monotonic()
+    run: dict[str, Any] = {"machine": asdict(machine), "date": f"{datetime.now(UTC):%Y-%m-%d}", "cells": []}
+
+    def keep(cell: dict[str, Any]) -> None:
+        run["cells"].append(cell)
+        if arguments.json or not arguments.quick:
+            report.add(run, arguments.json or report.DATA)
+
     with tempfile.TemporaryDirectory(prefix="zoofleet-bench-") as name:
         try:
-            cells = asyncio.run(measure(Path(name), arguments))
+            asyncio.run(measure(Path(name), arguments, keep))
         finally:
             if arguments.keep:
                 shutil.copytree(name, arguments.keep, dirs_exist_ok=True, ignore=shutil.ignore_patterns("redis"))
-    run = {"machine": asdict(machine), "date": f"{datetime.now(UTC):%Y-%m-%d}", "cells": cells}
     print(f"\nOn: {machine}\n\n{report.tables(run)}\nIn {(time.monotonic() - began) / 60:.1f} minutes.")
-    if arguments.json or not arguments.quick:
-        report.add(run, arguments.json or report.DATA)
 
 
 if __name__ == "__main__":

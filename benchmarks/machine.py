@@ -60,7 +60,8 @@ def _commit() -> str:
     git = ("git", "-C", str(Path(__file__).parent))
     try:
         commit = subprocess.check_output([*git, "rev-parse", "--short=10", "HEAD"], text=True).strip()
-        changed = subprocess.check_output([*git, "status", "--porcelain", "--untracked-files=no", "--", ":/", ":/!docs"], text=True)
+        status = ("status", "--porcelain", "--untracked-files=no", "--", ":/", ":/!docs")
+        changed = subprocess.check_output([*git, *status], text=True)
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
     return commit + ("+" if changed.strip() else "")

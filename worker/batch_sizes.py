@@ -19,10 +19,7 @@ _LONG: Final = 0.5
 """Seconds of a batch from which on it must pay at once. Shorter ones may double twice before they do."""
 
 _TRIALS: Final = 5
-"""Full batches of a size before it is judged by their median.
-
-The first one of a shape is slow. And the fastest would flatter small batches, some of which nothing interrupts.
-"""
+"""Full batches of a size before it is judged. The first one does not count, since that of a new shape is slow."""
 
 _RETRY_BATCHES: Final = 256
 """Full batches after which a larger size is tried once more, since what else the machine did may have misled."""
@@ -39,7 +36,7 @@ class _Size:
         most: items in a full batch now.
         count: full batches at this size.
         seconds: how long each of them took, until the size is judged.
-        rates: items a second at each size that was judged in this search.
+        rates: the least and the most items a second at each size that was judged in this search.
         settled: whether the search has ended.
         ceiling: most items that the memory takes, None while it has taken all.
     """
@@ -47,7 +44,7 @@ class _Size:
     most: int = 1
     count: int = 0
     seconds: list[float] = field(default_factory=list)
-    rates: dict[int, float] = field(default_factory=dict)
+    rates: dict[int, tuple[float, float]] = field(default_factory=dict)
     settled: bool = False
     ceiling: int | None = None
 
@@ -55,14 +52,27 @@ class _Size:
         """Go on with another size."""
         self.most, self.count, self.seconds = most, 0, []
 
+    def judge(self) -> int:
+        """Note how fast the present size was, and return the smallest one that no larger one may beat."""
+        seconds = self.seconds[1:]
+        if median(seconds) > _LONG:  # too much waits for these to give them the benefit of the doubt
+            seconds = [median(seconds)]
+        self.rates[self.most] = self.most / max(seconds), self.most / min(seconds)
+        return min(
+            tried
+            for tried, (least, _) in self.rates.items()
+            if all(least * _GAIN >= most for larger, (_, most) in self.rates.items() if larger > tried)
+        )
+
 
 class BatchSizes:
     """Learns for each group of items how many run at once.
 
     A group begins with one item. Its batch doubles while that raises the items a second, and once more, since one step
     gains little where several gain much, and less than other work on the machine takes. The smallest size stays that
-    comes within 5 % of the best. Another key of the same model and plan begins where the last one stands. What did not
-    fit into memory is not tried again.
+    at its slowest comes within 5 % of the larger ones at their fastest, so that noise does not keep batches small.
+    Another key of the same model and plan begins where the last one stands. What did not fit into memory is not tried
+    again.
     """
 
     def __init__(self) -> None:
@@ -92,12 +102,10 @@ class BatchSizes:
                 size.turn_to(size.most)
                 size.rates.clear()
             return
-        size.seconds.append(seconds)
+        size.seconds.append(max(seconds, 1e-9))
         if size.count < _TRIALS:
             return
-        size.rates[count] = count / max(median(size.seconds), 1e-9)
-        best = max(size.rates.values())
-        good = min(tried for tried, rate in size.rates.items() if rate * _GAIN >= best)
+        good = size.judge()
         larger = min(2 * size.most, limit, size.ceiling or limit)
         size.settled = larger <= size.most or size.most >= (2 if seconds > _LONG else 4) * good
         size.turn_to(good if size.settled else larger)

@@ -188,10 +188,13 @@ def test_batches_grow_while_that_pays_and_no_further() -> None:
     )  # the first step gains next to nothing
 
 
-def test_a_small_batch_that_was_lucky_once_does_not_win() -> None:
-    device = Device(limit=8)
-    device.sizes.ran(device.group, 1, 8, 0.008)
-    assert device.settle(once=0.010, each=0.010) == 8
+@pytest.mark.parametrize(("each", "size"), [(0.02, 8), (2.0, 1)])
+def test_where_noise_may_hide_a_gain_short_batches_grow_and_long_ones_do_not(each: float, size: int) -> None:
+    device = Device()
+    for noise in [3.0, 0.9, 1.0, 1.0, 1.1] * 8:
+        most = device.sizes.most(device.group)
+        device.sizes.ran(device.group, most, 8, each * most * noise)
+    assert device.sizes.most(device.group) == size
 
 
 def test_batches_that_are_not_full_teach_nothing() -> None:

@@ -23,7 +23,6 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import runner_of
 from zoofleet.worker.plans.assembly import assemble
 from zoofleet.worker.plans.child import _Builder
-from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.rungs import DTYPES, Rung
 from zoofleet.worker.plans.trial import Request
 
@@ -42,7 +41,7 @@ def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
     pictures = [runner.prepare(runner.decode([file.read_bytes()], options), options).inputs[0] for file in files]
     exact = torch.cat([model(picture[None]) for picture in pictures]).softmax(dim=1)  # (pictures, categories)
     request = Request(builder, (), "cpu", torch.get_num_threads(), str(folder))
-    search = _Builder(runner, examples(runner, (), 8), examples(runner, (), 1, is_upright=True), request)
+    search = _Builder(runner, request)
     for rung in (Rung(dtype, dtype) for dtype in DTYPES):
         trial = search.trial(rung)
         if not trial.parts:

@@ -17,7 +17,6 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plans.assembly import Part, assemble, memory_bytes
 from zoofleet.worker.plans.child import _Builder
-from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.graphs import CudaCapture, Graph, Graphed
 from zoofleet.worker.plans.rungs import ladder
 from zoofleet.worker.plans.trial import Request, Trial, best_of
@@ -64,7 +63,7 @@ def test_outputs_are_the_regions_and_outlast_later_batches(device: str) -> None:
 
 def builder_of(name: str, folder: Path) -> _Builder:
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
-    return _Builder(runner, examples(runner, (), 2), examples(runner, (), 1), Request(name, (), "cpu", 1, str(folder)))
+    return _Builder(runner, Request(name, (), "cpu", 1, str(folder)))
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def builder_of(name: str, folder: Path) -> tuple[_Builder, list[Prepared]]:
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig())
     with torch.no_grad():
         items = examples(runner, (), 8)
-        return _Builder(runner, items, examples(runner, (), 1), Request(name, (), "cpu", 1, str(folder), True)), items
+        return _Builder(runner, Request(name, (), "cpu", 1, str(folder), True)), items
 
 
 def test_int8_follows_exact_and_comes_back_from_its_file(tmp_path: Path) -> None:

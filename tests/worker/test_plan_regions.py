@@ -20,7 +20,6 @@ from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plans.assembly import Folds, Part, _Package, part_of
 from zoofleet.worker.plans.child import _Builder
 from zoofleet.worker.plans.compiled import CompiledCode
-from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
 from zoofleet.worker.plans.rungs import Rung, compiler
 from zoofleet.worker.plans.trial import Request
@@ -88,8 +87,7 @@ def test_a_compiled_detector_equals_exact(tmp_path: Path) -> None:
     """At two sizes, and in batches of several items and of one: `_Builder` compares on both, as for all plans."""
     name = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
-    items, others = (examples(runner, (), n, is_upright=n == 1) for n in (2, 1))
-    builder = _Builder(runner, items, others, Request(name, (), "cpu", torch.get_num_threads(), str(tmp_path)))
+    builder = _Builder(runner, Request(name, (), "cpu", torch.get_num_threads(), str(tmp_path)))
     trial = builder.trial(Rung("compiled bfloat16", "bfloat16", is_compiled=True))
     assert trial.is_valid, trial.message
     assert {part.path for part in trial.parts} == set(region_paths(kind_of(runner.name), runner.module))
@@ -135,7 +133,7 @@ def test_a_slow_model_runs_few_items_in_its_search(tmp_path: Path, monkeypatch: 
     runner.module.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))  # plans copy the hook
     monkeypatch.setattr("time.thread_time", lambda: 30.0 * sum(sizes))
     request = Request(name, (), "cpu", 1, str(tmp_path))
-    builder = _Builder(runner, examples(runner, (), 8), examples(runner, (), 1), request)
+    builder = _Builder(runner, request)
     assert builder.trial(Rung("folded float32", "float32")).is_valid
     assert sum(sizes) < 10
     assert set(sizes) == {1, 2}

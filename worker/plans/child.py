@@ -79,11 +79,7 @@ def main() -> None:
     use_threads(request.threads)
     device = torch.device(request.device)
     runner = make_runner(ModelName.parse(request.model), device, WorkerConfig(device=request.device))
-    with torch.no_grad():
-        count = _EXAMPLES.get(kind_of(runner.name), 2)
-        items = examples(runner, request.shape_class, count)
-        upright = examples(runner, request.shape_class, 1, is_upright=True)
-    builder = _Builder(runner, items, upright, request)
+    builder = _Builder(runner, request)
     for rung in ladder(device, int8=request.int8 and int8_builder(runner.name) is not None):
         if builder.differs(rung):
             report({"begins": rung.name})
@@ -95,15 +91,16 @@ class _Builder:
 
     Args:
         runner: the model.
-        items: the examples, all of which may share a batch.
-        others: further ones, of another size where the model takes several; plans are held against EXACT on them too.
         request: what to build, and where to put packages.
     """
 
-    def __init__(self, runner: Runner[Any], items: list[Prepared], others: list[Prepared], request: Request) -> None:
+    def __init__(self, runner: Runner[Any], request: Request) -> None:
         self._runner = runner
         self._request = request
         self._kind = kind_of(runner.name)
+        with torch.no_grad():
+            items = examples(runner, request.shape_class, _EXAMPLES.get(self._kind, 2))
+            upright = examples(runner, request.shape_class, 1, is_upright=True)  # another size, where there are several
         # The thread's own time leaves out what others took of the core, but is right for one thread alone.
         self._clock = time.thread_time if request.device == "cpu" and request.threads == 1 else time.perf_counter
         start = self._clock()
@@ -114,7 +111,7 @@ class _Builder:
         size = max(min(_BATCH, items[0].max_batch, len(items), fitting), 1)
         self._timed = [items[:count] for count in sorted({1, size})]
         items, size = items[: 2 * size], max(size, 2)  # compiled code may be right for one item, and wrong for several
-        self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), others]
+        self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), upright]
         self._reference = Reference(self._kind, runner.module, self._raw)
 
     def differs(self, rung: Rung) -> bool:

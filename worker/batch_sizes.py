@@ -52,11 +52,14 @@ class _Size:
         """Go on with another size."""
         self.most, self.count, self.seconds = most, 0, []
 
+    @property
+    def is_long(self) -> bool:
+        """Whether batches of the present size take so long that they get no benefit of the doubt: too much waits."""
+        return median(self.seconds[1:]) > _LONG
+
     def judge(self) -> int:
         """Note how fast the present size was, and return the smallest one that no larger one may beat."""
-        seconds = self.seconds[1:]
-        if median(seconds) > _LONG:  # too much waits for these to give them the benefit of the doubt
-            seconds = [median(seconds)]
+        seconds = [median(self.seconds[1:])] if self.is_long else self.seconds[1:]
         self.rates[self.most] = self.most / max(seconds), self.most / min(seconds)
         return min(
             tried
@@ -107,7 +110,7 @@ class BatchSizes:
             return
         good = size.judge()
         larger = min(2 * size.most, limit, size.ceiling or limit)
-        size.settled = larger <= size.most or size.most >= (2 if seconds > _LONG else 4) * good
+        size.settled = larger <= size.most or size.most >= (2 if size.is_long else 4) * good
         size.turn_to(good if size.settled else larger)
         if size.settled:
             self._settled[group[0], group[1]] = size.most

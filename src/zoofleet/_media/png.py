@@ -43,6 +43,6 @@ def decode_png(data: bytes, width: int, height: int, mode: str) -> npt.NDArray[n
         with Image.open(io.BytesIO(data), formats=("PNG",)) as image:
             if image.size != (width, height) or image.mode != mode:
                 raise DataLossError(f"a {image.mode} PNG of size {image.size} is not {mode} of size {(width, height)}")
-            return np.array(image).astype(np.uint8)
+            return np.asarray(image).astype(np.uint8)
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         raise DataLossError(f"not a PNG: {error}") from None

@@ -463,7 +463,10 @@ async def shared_stream(
 
     async def opened() -> tuple[Any, list[vision_pb2.Result], str] | None:
         before = cluster.log.read_text()
-        call = stub(cluster).Classify(iter([start, *requests]))
+        call = stub(cluster).Classify()
+        for request in (start, *requests):  # all before any fault: grpc.aio loses a status that meets a write
+            await call.write(request)
+        await call.done_writing()
         results = results_of(await call.read())
         while not (answered := [result for result in results if result.item_id == "0"]):
             results += results_of(await call.read())

@@ -43,7 +43,7 @@ async def run(items: int, scrapes: int) -> None:
         async with zoofleet.AsyncClient(worker) as direct, zoofleet.AsyncClient(address) as client:
             await direct.wait_ready(300)
             async with grpc.aio.insecure_channel(address) as channel:
-                await drives(client, channel, 4)["4 streams"](items)
+                await drives(client, channel, 4, b"x" * 64)["4 streams"](items)
         print(f"On: {Machine.here()}\nCPU time of a scrape, mean of {scrapes}")
         for who, server, port in zip(("scheduler", "worker"), servers, metrics, strict=True):
             before = process_seconds(server)

@@ -1,6 +1,6 @@
 """Measures what the services cost an item: CPU time of each process around a model that costs nothing.
 
-The worker is a real one whose model answers a constant, and whose items are a few bytes that nobody decodes. So what is
+The worker is a real one whose model answers a constant, and whose items are bytes that nobody decodes. So what is
 left is gRPC, protobuf, asyncio, Redis, and the threads that items pass. Run it with `scripts/bench-services`; run the
 same module with another checkout's Python to compare the two.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import re
 import socket
 import subprocess
@@ -34,7 +35,6 @@ from zoofleet.inference.open_inference_pb2 import ModelInferRequest
 from zoofleet.inference.open_inference_pb2_grpc import GRPCInferenceServiceStub
 
 MODEL = "resnet18@random"
-_PAYLOAD = b"x" * 64
 _CALLERS = 32
 _ROLES = ("client", "scheduler", "worker", "redis")
 SCHEDULER = """
@@ -110,15 +110,15 @@ def process_seconds(process: psutil.Process) -> float:
 Drive = Callable[[int], Awaitable[None]]
 
 
-def drives(client: zoofleet.AsyncClient, channel: grpc.aio.Channel, streams: int) -> dict[str, Drive]:
+def drives(client: zoofleet.AsyncClient, channel: grpc.aio.Channel, streams: int, payload: bytes) -> dict[str, Drive]:
     """The ways in which items are sent, by name; each takes a number of items."""
     infer: Any = GRPCInferenceServiceStub(channel).ModelInfer
     tensor = ModelInferRequest.InferInputTensor(name="media", datatype="BYTES", shape=[1, 1])
-    element = len(_PAYLOAD).to_bytes(4, "little") + _PAYLOAD
+    element = len(payload).to_bytes(4, "little") + payload
     request = ModelInferRequest(model_name=MODEL, inputs=[tensor], raw_input_contents=[element])
 
     async def stream(count: int) -> None:
-        check([result.error async for result in client.stream(Classify(MODEL), [_PAYLOAD] * count)], count)
+        check([result.error async for result in client.stream(Classify(MODEL), [payload] * count)], count)
 
     async def several(count: int) -> None:
         await asyncio.gather(*(stream(count // streams) for _ in range(streams)))
@@ -138,16 +138,16 @@ def drives(client: zoofleet.AsyncClient, channel: grpc.aio.Channel, streams: int
     return {
         "1 stream": stream,
         f"{streams} streams": several,
-        f"{_CALLERS} calls": calls(lambda: client.classify(_PAYLOAD, model=MODEL)),
+        f"{_CALLERS} calls": calls(lambda: client.classify(payload, model=MODEL)),
         f"{_CALLERS} ModelInfer": calls(lambda: infer(request)),
     }
 
 
-def job(client: zoofleet.AsyncClient) -> Drive:
+def job(client: zoofleet.AsyncClient, payload: bytes) -> Drive:
     """A bulk job, from its first byte to its last result."""
 
     async def drive(count: int) -> None:
-        made = await client.create_job([_PAYLOAD] * count, [Classify(MODEL)])
+        made = await client.create_job([payload] * count, [Classify(MODEL)])
         check([result.error async for result in client.read_results(made.name)], count)
         await client.delete_job(made.name)
 
@@ -200,7 +200,7 @@ def free_port() -> int:
 
 async def run(arguments: argparse.Namespace) -> list[dict[str, Any]]:
     """Start everything, and measure way by way."""
-    figures = []
+    figures, payload = [], os.urandom(arguments.bytes)
     with tempfile.TemporaryDirectory(prefix="zf-null-") as name, ExitStack() as stack:
         folder = Path(name)
         scheduler_address, worker_address = (f"127.0.0.1:{free_port()}" for _ in range(2))
@@ -226,13 +226,13 @@ async def run(arguments: argparse.Namespace) -> list[dict[str, Any]]:
             ways = [
                 *(
                     (f"worker, {way}", drive, processes)
-                    for way, drive in drives(direct, one, arguments.streams).items()
+                    for way, drive in drives(direct, one, arguments.streams, payload).items()
                 ),
                 *(
                     (f"scheduler, {way}", drive, everything)
-                    for way, drive in drives(through, other, arguments.streams).items()
+                    for way, drive in drives(through, other, arguments.streams, payload).items()
                 ),
-                ("bulk job", job(through), everything),
+                ("bulk job", job(through, payload), everything),
             ]
             for way, drive, roles in ways:
                 if re.search(arguments.only, way):
@@ -251,6 +251,7 @@ def row(figures: dict[str, Any]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--items", type=int, default=5000)
+    parser.add_argument("--bytes", type=int, default=64, help="of an item")
     parser.add_argument("--rounds", type=int, default=3, help="the cheapest one counts")
     parser.add_argument("--streams", type=int, default=4)
     parser.add_argument("--milliseconds", type=float, default=0.0, help="what the model takes an item, asleep")

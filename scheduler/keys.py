@@ -28,8 +28,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 output:token (of who writes), output:error (Status),
                                 output:since (of the first failure), output:end
     job:{j}:items       hash    item index -> serialized Item, without its id where     job finished, upload expired
-                                the job is from a manifest; or a 0, its bytes, `:` and
-                                its file in the blob store
+                                it is large or the job is from a manifest; or a 0, its
+                                bytes, `:` and its file in the blob store
     job:{j}:ids         list    item ids by index                                       with job:{j}, upload expired
     job:{j}:window      list    item ids from the index `base` on, in place of `ids`    with job:{j}
                                 for a job from a manifest
@@ -196,6 +196,11 @@ WORK: Final = tuple(f"{ROOT}:{name}" for name in ("turns", "running", "postponed
 def job(job_id: str) -> str:
     """Return the key of a job's hash."""
     return f"{ROOT}:job:{job_id}"
+
+
+def items(job_id: str) -> str:
+    """Return the key of the hash with a job's items."""
+    return f"{job(job_id)}:items"
 
 
 def ids(job_id: str) -> str:

@@ -17,7 +17,7 @@ _MANY: Final = 32
 
 
 class LightRedis(Redis):
-    """A client that runs scripts on connections that it keeps, past redis-py's pool, streams and measurements.
+    """A client that runs scripts and reads items on connections that it keeps, past redis-py's pool and streams.
 
     It tries nothing again, as the clients that `connect` makes. Its pool must have room for as many connections as run
     scripts at once, beside those of other commands.
@@ -29,7 +29,7 @@ class LightRedis(Redis):
 
     async def execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a command, and return its reply."""
-        if args[0] != "EVALSHA":
+        if args[0] not in ("EVALSHA", "HMGET"):
             return await super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
         line = await self._take()
         try:

@@ -334,12 +334,18 @@ class Queue(JobReader):
         if chunk is None:
             self.counts.claims["empty"] += 1
             return None
+        return await self._lease_of(chunk)
+
+    async def _lease_of(self, chunk: Sequence[Any]) -> Lease | None:
+        """Return the lease that `claim.lua` has answered, with its large items. None where one has gone meanwhile."""
         token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, more, trace = chunk
-        self.counts.leased(tenant.decode(), len(indices))
+        if large := [index for index, item in zip(indices, data, strict=True) if item is None]:
+            read = iter(await self._store.call("HMGET", keys.items(job_id.decode()), *large))
+            data = [next(read) if item is None else item for item in data]
         items = tuple(
             LeasedItem(index, name.decode(), item) for index, name, item in zip(indices, ids, data, strict=True)
         )
-        return Lease(
+        lease = Lease(
             int(token),
             job_id.decode(),
             tenant.decode(),
@@ -351,6 +357,11 @@ class Queue(JobReader):
             bool(more),
             trace.decode(),
         )
+        if None in data:  # its job has ended, or the next claim finds that it is lost
+            await self.release(lease, Cause.INNOCENT)
+            return None
+        self.counts.leased(lease.tenant, len(items))
+        return lease
 
     async def read_item(self, item: LeasedItem) -> bytes:
         """Return the data of an item that is in the blob store.

@@ -242,7 +242,8 @@ class LeasedItem:
     Attributes:
         index: the item's place in the job, from 0.
         item_id: the id that its results carry.
-        data: the serialized `Item` without its id, or a reference to it in the blob store.
+        data: the serialized `Item` without its id, or a reference to it in the blob store. Earlier versions have stored
+            large ones with their ids, which the id for the way to a worker replaces.
     """
 
     index: int

@@ -19,7 +19,7 @@
 --
 -- Returns nothing, or, where there is work for this worker, {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
--- job's trace or ''}.
+-- job's trace or ''}. Nil stands for a large item, which the caller reads from the job's hash.
 --
 -- Of the tenants that have work for this worker the one with the earliest turn is served, and its turn grows by the
 -- device time that the items take. Within a tenant priority is strict, then first come, first served, except that of the
@@ -96,11 +96,15 @@ local function cut(job, tasks, task, first, count, most)
   local found, after = pending(job, tasks, task, first, count, most)
   local indices, items, ids, bytes = {}, {}, {}, 0
   for _, index in ipairs(found) do
-    local item = redis.call('HGET', name .. ':items', index)
-    if item then
+    local size = redis.call('HSTRLEN', name .. ':items', index)
+    local item = size <= LARGE_ITEM and redis.call('HGET', name .. ':items', index)
+    if item or size > 0 then
       local id
-      item, id = without_id(item)
-      bytes = bytes + (blob_of(item) or #item)
+      if item then
+        item, id = without_id(item)
+        size = blob_of(item) or #item
+      end
+      bytes = bytes + size
       if #indices > 0 and bytes > max_bytes then
         return indices, items, ids, index
       end

@@ -67,7 +67,7 @@ async def test_results_are_committed_once(queue: Queue, store: Store) -> None:
     job = await queue.get(job_id)
     assert (job.state, job.committed, job.errors) == (jobs_pb2.Job.STATE_SUCCEEDED, 4, 0)
     assert [result.model for result in await read(queue, job)] == ["first", "first", "first", "last"]
-    assert await store.call("EXISTS", f"{keys.job(job_id)}:items") == 0
+    assert await store.call("EXISTS", keys.items(job_id)) == 0
 
 
 async def test_results_that_end_a_job_at_once_are_read_as_redis_has_them(queue: Queue) -> None:

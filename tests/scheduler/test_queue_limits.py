@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from typing import Any
 
 import pytest
-from tests.scheduler.queue_steps import MODEL, claim, left_over, put, read, spec_of, stored_bytes, try_claim
+from tests.scheduler.queue_steps import MODEL, claim, left_over, put, read, register, spec_of, stored_bytes, try_claim
 
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.status import from_status
@@ -88,16 +89,60 @@ async def test_ids_come_with_the_items_or_from_the_list_of_earlier_versions(queu
     names = ["a", "ü" * 64, "z" * 127, "y" * 128, "x" * 256, "last"]
     await queue.stage("upload", 0, 1, [StagedItem(name, b"\x12data") for name in names])
     await queue.publish(job_of("upload", len(names), len(names)))
-    await store.call("HSET", f"{keys.job('upload')}:items", 4, b"\x12data")  # as an earlier version has stored it
+    await store.call("HSET", keys.items("upload"), 4, b"\x12data")  # as an earlier version has stored it
     await store.call("LSET", keys.ids("upload"), 0, "not looked up")
     leased = [*(await claim(queue, 3)).items, *(await claim(queue, 3)).items]
     assert [item.item_id for item in leased] == names
     assert {item.data for item in leased} == {b"\x12data"}
 
 
+async def test_large_items_come_past_the_script_among_small_ones(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = Queue(store, SchedulerConfig(chunk_bytes=100_000))
+    sizes = (40_000, 5, 8191, 40_000, 40_000, 8192, 8193, 200_000)
+    items = [StagedItem(f"item-{index}", bytes([65 + index]) * size) for index, size in enumerate(sizes)]
+    await queue.publish(job_of("upload", len(items), len(items)), items)
+    await register(store)
+    answers, run = [], store.run
+
+    async def recorded(*arguments: Any) -> Any:
+        answers.append(await run(*arguments))
+        return answers[-1]
+
+    monkeypatch.setattr(store, "run", recorded)
+    leases = [await claim(queue, 8) for _ in range(3)]
+    assert [len(lease.items) for lease in leases] == [4, 3, 1]
+    assert [StagedItem(item.item_id, item.data) for lease in leases for item in lease.items] == items
+    assert len(repr(answers)) < 40_000
+
+
+@pytest.mark.parametrize("fate", ["lost", "cancelled"])
+async def test_a_large_item_may_go_between_its_claim_and_its_reading(
+    store: Store, fate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = Queue(store, SchedulerConfig())
+    job_id = await put(queue, 3, data=b"x" * 40_000)
+    await register(store)
+    call = store.call
+
+    async def too_late(*command: Any) -> Any:
+        monkeypatch.undo()
+        await (call("HDEL", keys.items(job_id), 1) if fate == "lost" else queue.cancel(job_id))
+        return await call(*command)
+
+    monkeypatch.setattr(store, "call", too_late)
+    assert await try_claim(queue) is None
+    if fate == "cancelled":
+        assert await try_claim(queue) is None
+        return
+    lease = await claim(queue)
+    assert ([item.index for item in lease.items], lease.attempts) == ([0, 2], 0)
+    (result,) = await read(queue, await queue.get(job_id))
+    assert (result.item_id, type(from_status(result.error))) == ("item-1", DataLossError)
+
+
 async def test_an_item_whose_data_are_lost_ends_alone(queue: Queue, store: Store) -> None:
     job_id = await put(queue, 4)
-    await store.call("HDEL", f"{keys.job(job_id)}:items", 1)
+    await store.call("HDEL", keys.items(job_id), 1)
     lease = await claim(queue)
     assert [item.index for item in lease.items] == [0, 2, 3]
     job = await queue.get(job_id)
@@ -105,7 +150,7 @@ async def test_an_item_whose_data_are_lost_ends_alone(queue: Queue, store: Store
     (result,) = await read(queue, job)
     assert (result.item_id, type(from_status(result.error))) == ("item-1", DataLossError)
     gone = await put(queue, 2)
-    await store.call("DEL", f"{keys.job(gone)}:items")
+    await store.call("DEL", keys.items(gone))
     assert await try_claim(queue) is None
     assert (await queue.get(gone)).state == jobs_pb2.Job.STATE_SUCCEEDED
 

@@ -122,7 +122,7 @@ async def test_items_that_failed_on_the_way_in_count(queue: Queue) -> None:
 
 async def test_items_whose_data_are_lost_count(queue: Queue, store: Store) -> None:
     job_id = await put(queue, 4, max_error_share=0.3)
-    await store.call("DEL", f"{keys.job(job_id)}:items")
+    await store.call("DEL", keys.items(job_id))
     assert await try_claim(queue) is None
     job = await queue.get(job_id)
     assert (job.state, job.committed, job.errors) == (jobs_pb2.Job.STATE_FAILED, 4, 4)

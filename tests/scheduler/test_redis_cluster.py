@@ -16,6 +16,9 @@ from tests.scheduler.test_redis_failover import create, finished
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler import keys
 
+LARGE = b"sleep 0.01 " + bytes(10_000)
+"""An item that is read by a command of its own after its claim, which must find the slot too."""
+
 
 @pytest.fixture
 async def servers(redis_installed: None, tmp_path: Path) -> AsyncIterator[ClusterNodes]:
@@ -55,7 +58,7 @@ async def test_the_slot_moves_under_a_running_job(cluster: Cluster, servers: Clu
     first, _, source, _ = servers.nodes
     await cluster.start()
     await cluster.start_worker("w")
-    running = await create(cluster, [b"sleep 0.01"] * 300)
+    running = await create(cluster, [LARGE] * 300)
     await until(lambda: committed(cluster, running, 20))
     waiting = asyncio.create_task(create(cluster, [b"x"] * 5))
     await begin_move(source, first)
@@ -93,7 +96,7 @@ async def test_the_slots_node_dies_under_a_running_job(cluster: Cluster, servers
     await cluster.start_worker("w")
     jobs: dict[str, int] = {}
     for count in (300, 7):
-        jobs[await create(cluster, [b"sleep 0.01"] * count)] = count
+        jobs[await create(cluster, [LARGE] * count)] = count
     await until(lambda: committed(cluster, next(iter(jobs)), 20))
     owner.kill()
 

@@ -71,7 +71,7 @@ async def run(queue: Queue, count: int, items: int = 4) -> list[Lease]:
 async def held(store: Store, job_id: str) -> tuple[int, int]:
     """Items and ids that Redis has of a job."""
     return (
-        await store.call("HLEN", f"{keys.job(job_id)}:items"),
+        await store.call("HLEN", keys.items(job_id)),
         await store.call("LLEN", keys.window(job_id)),
     )
 

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import check_size
-from zoofleet._wire.calls import Ending
+from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import cut, pack
@@ -314,7 +314,7 @@ class SpreadStream:
                 await lane.call.write(message)
             lane.is_closed = True
             await lane.call.done_writing()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except HAS_ENDED:
             pass  # the call has ended; whoever reads it learns why
 
     async def _receive(self, lane: _Lane) -> None:

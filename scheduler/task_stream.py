@@ -19,7 +19,7 @@ from google.rpc import status_pb2
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
-from zoofleet._wire.calls import Ending
+from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
@@ -246,7 +246,7 @@ class TaskStream:
                 if not self._is_half_closed:
                     await self._changed.wait()
             await self._call.done_writing()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except HAS_ENDED:
             pass  # the stream has ended; the reader learns why
         except Exception:  # noqa: BLE001 - what cannot be sent must come back
             self._fault = fault(f"sending a chunk of {self.task.model}")

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from zoofleet._serving.handlers import aborting, check_first, check_size
 from zoofleet._serving.services import VISION
 from zoofleet._wire import kinds
-from zoofleet._wire.calls import Ending
+from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.status import DETAILS_KEY
 from zoofleet.errors import InvalidArgumentError, UnavailableError
@@ -133,7 +133,7 @@ async def _send(call: grpc.aio.StreamStreamCall[bytes, bytes], first: bytes, req
         async for request in requests:
             await call.write(request)
         await call.done_writing()
-    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+    except HAS_ENDED:
         pass  # the call has ended; whoever reads it learns why
 
 

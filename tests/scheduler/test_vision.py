@@ -12,10 +12,12 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from grpc.aio._call import StreamStreamCall
 from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, until
 from tests.scheduler.fake_worker import label
 
-from zoofleet import errors
+from zoofleet import AsyncClient, Classify, errors
+from zoofleet._catalog import ModelName
 from zoofleet._wire.calls import Ending, typed_errors
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
@@ -531,6 +533,28 @@ async def test_the_first_worker_ends_a_stream_that_others_share(cluster: Cluster
     first.send_signal(signal.SIGKILL)
     with pytest.raises(errors.UnavailableError, match="workers/a"), typed_errors(Ending(call)):
         await read_to_end(call)
+
+
+@pytest.mark.parametrize("who", ["client", "scheduler"])
+async def test_a_worker_that_dies_as_its_stream_is_half_closed_is_unavailable(
+    cluster: Cluster, who: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scheduler = await cluster.start()
+    worker = await cluster.start_worker("a", "--loaded", MODEL)
+    await see(cluster)
+
+    async def too_late(call: Any) -> None:
+        worker.send_signal(signal.SIGKILL)
+        raise grpc.aio.InternalError('Failed "execute_batch"')  # as gRPC does where the half-close was on its way
+
+    monkeypatch.setattr(StreamStreamCall, "done_writing", too_late)
+    if who == "scheduler":
+        assert type(await failure(cluster, task(), item(b"sleep 5", "0"))) is errors.UnavailableError
+        return
+    address = Router(scheduler._fleet).choose([ModelName.parse(MODEL)]).address
+    async with AsyncClient(address, retry_timeout=0) as client:
+        with pytest.raises(errors.UnavailableError):
+            await anext(client.stream(Classify(MODEL), [b"sleep 5"]))
 
 
 async def test_broken_parts_end_a_shared_stream_as_the_worker_says(cluster: Cluster) -> None:

@@ -9,7 +9,6 @@ from contextlib import aclosing
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
-import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from zoofleet._client.connection import Connection, responses, taken
@@ -23,7 +22,7 @@ from zoofleet._values.resources import Job, Output
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
-from zoofleet._wire.calls import Ending, typed_errors
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY, MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
@@ -207,7 +206,7 @@ class JobsCalls(Connection):
                     last.last = True
                     await call.write(last)
                 await call.done_writing()
-            except (grpc.RpcError, asyncio.InvalidStateError):
+            except HAS_ENDED:
                 pass  # the call has ended: its status says why
             except BaseException:
                 call.cancel()

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import grpc
 
-from zoofleet._wire.calls import Ending, typed_errors
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.status import from_status
 from zoofleet.errors import PermissionDeniedError, UnavailableError, UnimplementedError, ZoofleetError
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -30,9 +30,6 @@ _KEPT_SECONDS: Final = 1.0
 
 _AVOIDED_SECONDS: Final = 60.0
 """How long `RunJobs` is left alone after a server has not known it: replicas are brought up to date one by one."""
-
-_HAS_ENDED: Final = (grpc.RpcError, asyncio.InvalidStateError)
-"""What writing to a call raises that has ended; reading says why."""
 
 
 class ShortJobs:
@@ -122,7 +119,7 @@ class _Stream:
         number = next(self._ids)
         sent = self._sent[number] = _Sent(loop.create_future(), loop.create_future())
         async with self._writing:  # gRPC takes one message of a call at a time
-            with suppress(*_HAS_ENDED):
+            with suppress(*HAS_ENDED):
                 await self._call.write(jobs_pb2.RunJobsRequest(id=number, spec=spec, items=items))
         return sent
 
@@ -137,7 +134,7 @@ class _Stream:
 
     async def _half_close(self) -> None:
         async with self._writing:
-            with suppress(*_HAS_ENDED):
+            with suppress(*HAS_ENDED):
                 await self._call.done_writing()
 
     async def _read(self) -> None:

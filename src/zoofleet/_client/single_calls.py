@@ -14,7 +14,7 @@ import grpc
 from zoofleet._client.connection import taken
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
-from zoofleet._wire.calls import Ending, typed_errors
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut
@@ -160,7 +160,7 @@ class _OpenStream:
                     self._task = None
                 for request in cut(self._kind.request, item):
                     await self._call.write(request)
-            except (grpc.RpcError, asyncio.InvalidStateError):
+            except HAS_ENDED:
                 pass  # the stream has ended: reading says why
             while (response := await self._call.read()) is not grpc.aio.EOF:
                 for result in taken(self._joiner, response):

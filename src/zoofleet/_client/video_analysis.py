@@ -18,7 +18,7 @@ from zoofleet._client.items import Uri
 from zoofleet._client.retry import Backoff
 from zoofleet._media.sources import read_error
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
-from zoofleet._wire.calls import Ending, typed_errors
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.limits import MAX_RESULT_BYTES, PART_BYTES
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.tracing import called
@@ -170,7 +170,7 @@ async def _send_video(
         while data := await asyncio.to_thread(read):
             await call.write(vision_pb2.AnalyzeVideoRequest(data=data))
         await call.done_writing()
-    except (grpc.RpcError, asyncio.InvalidStateError):
+    except HAS_ENDED:
         return  # the call has ended: whoever reads it learns why
     except OSError as error:
         call.cancel()

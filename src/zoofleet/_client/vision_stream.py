@@ -13,7 +13,7 @@ from zoofleet._client.items import ItemReader, ItemSource
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
-from zoofleet._wire.calls import Ending, typed_errors
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_RESULT_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
@@ -118,7 +118,7 @@ class VisionStream:
                     await call.write(request)
                 items = []
             await call.done_writing()
-        except (grpc.RpcError, asyncio.InvalidStateError):
+        except HAS_ENDED:
             return  # the call has ended: the reader says why
 
     def _requests(self, items: Sequence[vision_pb2.Item]) -> Iterator[Any]:

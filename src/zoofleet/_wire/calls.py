@@ -14,6 +14,8 @@ from zoofleet.errors import UnavailableError
 
 _T = TypeVar("_T")
 
+HAS_ENDED: Final = (grpc.RpcError, asyncio.InvalidStateError, grpc.aio.InternalError)
+"""What writing to a call raises once it has ended: the last from `done_writing`, before the status is known."""
 
 _STATUS_LOST: Final = "Internal error from Core"
 """The details that grpc.aio puts in the place of a call's status after a write to it has failed (grpc/grpc#36066)."""

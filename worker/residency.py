@@ -133,6 +133,7 @@ class Residency:
         self._reserved: dict[ModelName, int] = {}
         self._measured: dict[ModelName, int] = {}
         self._room = asyncio.Lock()
+        self._host_room = asyncio.Lock()
 
     @property
     def residents(self) -> list[Resident]:
@@ -335,11 +336,12 @@ class Residency:
     async def _unload(self, resident: Resident) -> int:
         if resident.use_count:
             await resident.idle.wait()
-        before = _used_bytes(self._device)
-        if self._tier is not None and self._tier.make_room(resident.model_bytes):
-            module = await asyncio.to_thread(move_to_host, resident.runner.module)
-            self._tier.put(resident.name, module, resident.model_bytes)
-            del module
+        async with self._host_room:  # or two would count on the same room there, and arrive in any order
+            before = _used_bytes(self._device)
+            if self._tier is not None and self._tier.make_room(resident.model_bytes):
+                module = await asyncio.to_thread(move_to_host, resident.runner.module)
+                self._tier.put(resident.name, module, resident.model_bytes)
+                del module
         del self._residents[resident.name]
         del resident.runner  # whoever still holds the record must not hold the model
         await asyncio.to_thread(_release_memory)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import pytest
@@ -52,6 +53,13 @@ async def test_a_model_that_made_room_is_not_built_again(monkeypatch: pytest.Mon
 
 
 async def test_the_host_keeps_those_that_left_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses = iter([0.3])
+
+    def slow_at_first(module: torch.nn.Module) -> torch.nn.Module:
+        time.sleep(next(pauses, 0))  # two leave at once, and the second must not overtake
+        return move_to_host(module)
+
+    monkeypatch.setattr(residency, "move_to_host", slow_at_first)
     models, tier = with_tier(23_000_000, 20_000_000)
     for name in (TINY, SMALLER, SMALL):  # 4, 14 and 22 MB
         await touch(models, name)

@@ -13,7 +13,6 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
@@ -76,6 +75,8 @@ class _Undrawn(TorchFunctionMode):
     def __init__(self, *, zeros: bool) -> None:
         super().__init__()
         self._zeros = zeros
+        self._last: Tensor | None = None
+        """What the last function would have drawn. It gets zeros only where the next one reads it."""
 
     def __torch_function__(
         self,
@@ -86,10 +87,14 @@ class _Undrawn(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         name = getattr(func, "__name__", "")
+        last, self._last = self._last, None
         if name not in _DRAWING:
+            if last is not None and any(argument is last for argument in args):
+                last.detach().zero_()
             return func(*args, **kwargs)
         tensor: Tensor = args[0] if args else kwargs["tensor"]
-        if self._zeros or name in _DRAWING_AGAIN:
-            with torch.no_grad():
-                tensor.zero_()
+        if self._zeros:
+            tensor.detach().zero_()
+        elif name in _DRAWING_AGAIN:
+            self._last = tensor
         return tensor

@@ -16,7 +16,7 @@ from torch.utils import _pytree as pytree
 from zoofleet import _catalog
 from zoofleet.errors import InvalidWeightsError
 from zoofleet.models import WeightsEnum, _hub, get_model, get_model_builder, get_model_weights
-from zoofleet.models._loading import load_model
+from zoofleet.models._loading import _Undrawn, load_model
 from zoofleet.models.quantization._quantizable import without_expected_warnings
 
 
@@ -95,6 +95,15 @@ def test_a_model_is_the_one_that_get_model_gives(builder: str, monkeypatch: pyte
     with torch.inference_mode():
         ran = [pytree.tree_leaves(module.eval()(*inputs)) for module in (found, expected)]
     torch.testing.assert_close(*ran, rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("bound", [2.0, 0.1])  # torch has another method for narrow ones
+def test_memory_is_left_alone_unless_what_was_drawn_is_read(bound: float) -> None:
+    plain, truncated = torch.full((4, 4), 9.0), torch.full((4, 4), 9.0)
+    with _Undrawn(zeros=False):
+        nn.init.kaiming_normal_(plain)
+        nn.init.trunc_normal_(truncated, a=-bound, b=bound)
+    assert (plain == 9).all() and (truncated == 0).all()
 
 
 def test_a_file_of_another_precision_gives_the_model_its_own(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,7 +35,7 @@ class _Size:
     Attributes:
         most: items in a full batch now.
         count: full batches at this size.
-        seconds: how long each of them took, until the size is judged.
+        seconds: how long each of them but the first took, until the size is judged.
         rates: the least and the most items a second at each size that was judged in this search.
         settled: whether the search has ended.
         ceiling: most items that the memory takes, None while it has taken all.
@@ -55,11 +55,11 @@ class _Size:
     @property
     def is_long(self) -> bool:
         """Whether batches of the present size take so long that they get no benefit of the doubt: too much waits."""
-        return median(self.seconds[1:]) > _LONG
+        return median(self.seconds) > _LONG
 
     def judge(self) -> int:
         """Note how fast the present size was, and return the smallest one that no larger one may beat."""
-        seconds = [median(self.seconds[1:])] if self.is_long else self.seconds[1:]
+        seconds = [median(self.seconds)] if self.is_long else self.seconds
         self.rates[self.most] = self.most / max(seconds), self.most / min(seconds)
         return min(
             tried
@@ -105,7 +105,8 @@ class BatchSizes:
                 size.turn_to(size.most)
                 size.rates.clear()
             return
-        size.seconds.append(max(seconds, 1e-9))
+        if size.count > 1:
+            size.seconds.append(max(seconds, 1e-9))
         if size.count < _TRIALS:
             return
         good = size.judge()

@@ -23,25 +23,25 @@ bench: install
 	scripts/bench
 
 bench-scaling: install
-	scripts/bench-scaling
+	scripts/bench scaling
 
 bench-autoscaling: install
-	scripts/bench-autoscaling
+	scripts/bench autoscaling
 
 bench-kernels: install
-	scripts/bench-kernels
+	scripts/bench kernels
 
 bench-detection: install
-	scripts/bench-detection
+	scripts/bench detection
 
 bench-queue: install
-	scripts/bench-queue
+	scripts/bench queue
 
 bench-video: install
-	scripts/bench-video
+	scripts/bench video
 
 simulate: install
-	scripts/simulate
+	scripts/bench simulate
 
 build-cuda: install
 	scripts/build-cuda

@@ -6,8 +6,8 @@ import time
 
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler.redis_rights import check_rights
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.acl import check_rights
+from zoofleet.scheduler.store.store import Store
 
 __all__ = ["look_at_redis"]
 

@@ -9,36 +9,36 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from zoofleet._serving.free_memory import keep_returning, share_heap
+from zoofleet._serving.auth.limits import server_options
 from zoofleet._serving.handlers import SERVER_OPTIONS
-from zoofleet._serving.interceptors import interceptors
-from zoofleet._serving.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
-from zoofleet._serving.limits import server_options
-from zoofleet._serving.listening import listen
-from zoofleet._serving.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
+from zoofleet._serving.server.allocator import keep_returning, share_heap
+from zoofleet._serving.server.interceptors import interceptors
+from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
+from zoofleet._serving.server.listening import listen
+from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
 from zoofleet.errors import ZoofleetError
 from zoofleet.inference import open_inference_pb2_grpc
-from zoofleet.scheduler import vision_proxy
-from zoofleet.scheduler.archive import Archive
-from zoofleet.scheduler.blobs import Blobs
+from zoofleet.scheduler.api import vision_proxy
+from zoofleet.scheduler.api.dead_letters_service import DeadLettersService
+from zoofleet.scheduler.api.fleet_service import FleetService
+from zoofleet.scheduler.api.inference_proxy import InferenceProxy
+from zoofleet.scheduler.api.jobs_service import JobsService
+from zoofleet.scheduler.api.models_service import ModelsService
+from zoofleet.scheduler.api.scaler_service import ScalerService
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.dead_letters import DeadLetters
-from zoofleet.scheduler.dead_letters_service import DeadLettersService
-from zoofleet.scheduler.dispatcher import Dispatcher
-from zoofleet.scheduler.expander import Expander
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.fleet_service import FleetService
-from zoofleet.scheduler.inference_proxy import InferenceProxy
-from zoofleet.scheduler.jobs_service import JobsService
-from zoofleet.scheduler.mending import keep_mended
-from zoofleet.scheduler.models_service import ModelsService
+from zoofleet.scheduler.dispatch.dispatcher import Dispatcher
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.fleet.routing import Router
+from zoofleet.scheduler.jobs.dead_letters import DeadLetters
+from zoofleet.scheduler.maintenance.archiver import Archive
+from zoofleet.scheduler.maintenance.reconciler import keep_mended
+from zoofleet.scheduler.manifests.expander import Expander
+from zoofleet.scheduler.monitoring.watchdog import Watchdog
 from zoofleet.scheduler.outputs.writer import PARALLEL, OutputWriter
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.redis_rights import check_rights
-from zoofleet.scheduler.routing import Router
-from zoofleet.scheduler.scaler_service import ScalerService
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.watchdog import Watchdog
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.store.acl import check_rights
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import (
     dead_letters_pb2_grpc,
     external_scaler_pb2_grpc,
@@ -48,8 +48,8 @@ from zoofleet.v1 import (
 )
 
 if TYPE_CHECKING:
-    from zoofleet._serving.metrics import MetricsServer
-    from zoofleet.scheduler.page import PageServer
+    from zoofleet._serving.telemetry.metrics import MetricsServer
+    from zoofleet.scheduler.monitoring.page import PageServer
 
 _log: Final = logging.getLogger(__name__)
 
@@ -185,15 +185,15 @@ class Scheduler:
 
     def _serve_metrics(self) -> None:
         if self._config.metrics_address is not None:
-            from zoofleet._serving.metrics import MetricsServer  # not loaded by those who do without
-            from zoofleet.scheduler.metrics import SchedulerMetrics
+            from zoofleet._serving.telemetry.metrics import MetricsServer  # not loaded by those who do without
+            from zoofleet.scheduler.monitoring.metrics import SchedulerMetrics
 
             metrics = SchedulerMetrics(self._queue.counts, self._fleet, self._store, self._config)
             self._metrics = MetricsServer(self._config.metrics_address, metrics.read)
 
     def _serve_page(self) -> None:
         if self._config.status_address is not None:
-            from zoofleet.scheduler.page import PageServer, Views  # the same
+            from zoofleet.scheduler.monitoring.page import PageServer, Views  # the same
 
             views = Views(
                 self._store, self._fleet, self._queue, self._jobs, self._letters, self._watchdog, self._config

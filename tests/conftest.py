@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests import forked
 from tests.models import parts
+from tests.support import forked
 
 from zoofleet._local.redis_server import RedisServer, find_redis_server
 from zoofleet.errors import UnavailableError

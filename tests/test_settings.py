@@ -16,7 +16,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -24,7 +24,7 @@ import zoofleet.scheduler
 import zoofleet.worker
 from zoofleet import Client
 from zoofleet._cli import _commands
-from zoofleet._serving.limits import LimitSettings
+from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import Setting, Settings, setting, settings_of
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
-from zoofleet._serving.limits import LimitSettings
-from zoofleet._serving.schemes import CALLERS, NETWORK_RULE, URI_PREFIX_RULE, is_network, is_uri_prefix
+from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
+from zoofleet._serving.storage.schemes import CALLERS, NETWORK_RULE, URI_PREFIX_RULE, is_network, is_uri_prefix
 from zoofleet._wire.address import DEFAULT_ADDRESS, is_host_port
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES, WORKER_STREAM_ITEMS
 from zoofleet._wire.names import WORKER_ID_RULE, is_worker_id

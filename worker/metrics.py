@@ -9,11 +9,11 @@ from typing import Final
 import torch
 from prometheus_client.core import Metric
 
-from zoofleet._serving.metrics import build_info, counter, gauge, histogram, with_most
-from zoofleet.worker.devices import device_memory
-from zoofleet.worker.pipeline import Pipeline
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.vision_service import VisionService
+from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, histogram, with_most
+from zoofleet.worker.api.vision_service import VisionService
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.runtime.devices import device_memory
+from zoofleet.worker.runtime.model_cache import Residency
 
 __all__ = ["WorkerMetrics"]
 

@@ -23,31 +23,31 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 import zoofleet
 from zoofleet import _catalog
-from zoofleet._serving.free_memory import keep_returning, reuse_large_blocks
+from zoofleet._serving.auth.limits import server_options
 from zoofleet._serving.handlers import SERVER_OPTIONS
-from zoofleet._serving.interceptors import interceptors
-from zoofleet._serving.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
-from zoofleet._serving.limits import server_options
-from zoofleet._serving.listening import listen, own_credentials
-from zoofleet._serving.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
+from zoofleet._serving.server.allocator import keep_returning, reuse_large_blocks
+from zoofleet._serving.server.interceptors import interceptors
+from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
+from zoofleet._serving.server.listening import listen, own_credentials
+from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.names import worker_name
 from zoofleet.errors import DeviceHungError, InternalError, InvalidArgumentError, UnavailableError
 from zoofleet.inference import open_inference_pb2_grpc
 from zoofleet.models.ops import verify_kernels
 from zoofleet.v1 import fleet_pb2, models_pb2_grpc
+from zoofleet.worker.api.inference_service import WorkerInference
+from zoofleet.worker.api.models_service import ModelsService, loaded_model
+from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.devices import default_memory_budget, device_memory, find_device, free_memory, runs_on
-from zoofleet.worker.host_tier import HostTier
-from zoofleet.worker.inference_service import WorkerInference
-from zoofleet.worker.models_service import ModelsService, loaded_model
-from zoofleet.worker.pipeline import Pipeline
+from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.registration import Registration
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.vision_service import VisionService
+from zoofleet.worker.runtime.devices import default_memory_budget, device_memory, find_device, free_memory, runs_on
+from zoofleet.worker.runtime.host_offload import HostTier
+from zoofleet.worker.runtime.model_cache import Residency
 
 if TYPE_CHECKING:
-    from zoofleet._serving.metrics import MetricsServer
+    from zoofleet._serving.telemetry.metrics import MetricsServer
 
 __all__ = ["HUNG_EXIT_CODE", "POISONED_EXIT_CODE", "Worker", "serve"]
 
@@ -139,7 +139,7 @@ class Worker:
             await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
         _log.info("%s listening on %s, device %s, kernels: %s", self.name, self._address, self._device, self._kernels)
         if self._config.metrics_address is not None:
-            from zoofleet._serving.metrics import MetricsServer  # not loaded by those who do without
+            from zoofleet._serving.telemetry.metrics import MetricsServer  # not loaded by those who do without
             from zoofleet.worker.metrics import WorkerMetrics
 
             metrics = WorkerMetrics(self._device, self._kernels, self._pipeline, self._residency, self._vision)

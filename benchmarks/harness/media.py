@@ -8,7 +8,7 @@ import av
 import numpy as np
 from PIL import Image
 
-MEDIA = Path(__file__).parent.parent / "tests" / "data" / "media"
+MEDIA = Path(__file__).parents[2] / "tests" / "data" / "media"
 CLIP_FRAMES = 32
 CLIP_SIZE = (320, 180)
 

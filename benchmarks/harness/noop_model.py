@@ -1,7 +1,7 @@
 """Measures what the services cost an item: CPU time of each process around a model that costs nothing.
 
 The worker is a real one whose model answers a constant, and whose items are bytes that nobody decodes. So what is
-left is gRPC, protobuf, asyncio, Redis, and the threads that items pass. Run it with `scripts/bench-services`; run the
+left is gRPC, protobuf, asyncio, Redis, and the threads that items pass. Run it with `scripts/bench services`; run the
 same module with another checkout's Python to compare the two.
 """
 
@@ -26,7 +26,7 @@ from typing import Any
 
 import grpc.aio
 import psutil
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 
 import zoofleet
 from zoofleet import Classify
@@ -52,8 +52,10 @@ def worker(settings: dict[str, Any]) -> None:
     """
     import torch
 
-    from zoofleet.worker import WorkerConfig, residency, runners, serve
-    from zoofleet.worker.runner import Prepared
+    from zoofleet.worker import WorkerConfig, serve
+    from zoofleet.worker.runtime import model_cache as residency
+    from zoofleet.worker.runtime import task_runners as runners
+    from zoofleet.worker.runtime.runner import Prepared
 
     seconds, seconds_by_model = settings.pop("seconds"), settings.pop("seconds_by_model", {})
     scores = torch.zeros(1000)
@@ -210,7 +212,7 @@ async def run(arguments: argparse.Namespace) -> list[dict[str, Any]]:
         settings = json.dumps(
             {"schedulers": [scheduler_address], "address": worker_address, "seconds": arguments.milliseconds / 1000}
         )
-        null = start(stack, ["-m", "benchmarks.null", "--worker", settings], folder / "worker.log")
+        null = start(stack, ["-m", "benchmarks.harness.noop_model", "--worker", settings], folder / "worker.log")
         processes = {"client": psutil.Process(), "worker": null}
         everything = {**processes, "scheduler": scheduler, "redis": psutil.Process(redis.pid)}
         if arguments.pids:

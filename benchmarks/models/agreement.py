@@ -1,4 +1,4 @@
-"""Measures what FAST does to answers, through a cluster. Run it with `python -m benchmarks.agreement`.
+"""Measures what FAST does to answers, through a cluster. Run it with `scripts/bench agreement`.
 
 Classifiers answer the same drawn scenes at both precisions. The weight sets of `demo/weights` are evaluated at both on
 scenes that they were not trained on. It fails where top-1 agrees on less than 99 %, or a metric is worse by over 0.005.
@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.cluster import cluster
-from benchmarks.machine import Machine
+from benchmarks.harness.cluster import cluster
+from benchmarks.harness.machine import Machine
 from demo import dataset as shapes
 
 from zoofleet import Classification, Classify, Client, PlanState, Precision

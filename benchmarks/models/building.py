@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 import numpy as np
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 from PIL import Image
 
 from zoofleet import Classify, Client, Item, PlanState, Precision

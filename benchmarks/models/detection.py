@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 import torch
-from benchmarks.kernels import compare
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
+from benchmarks.models.kernels import compare
 from torch import Tensor, nn
 from torch.nn import functional
 

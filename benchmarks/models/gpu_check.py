@@ -29,7 +29,7 @@ from zoofleet.models.ops import _cuda, nms, paste_masks_to_rle, roi_align, verif
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.plans.graphs import CudaCapture
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 MEDIA = ROOT / "tests" / "data" / "media"
 
 
@@ -76,7 +76,7 @@ def boxes_of(count: int, generator: torch.Generator, side: float = 900) -> Tenso
 def graphs(device: torch.device) -> str:
     if device.type != "cuda":
         raise Skipped("needs CUDA")
-    tests = "tests/worker/test_plan_graphs.py"
+    tests = "tests/worker/plans/test_plan_graphs.py"
     subprocess.run([sys.executable, "-m", "pytest", "-q", tests, "-k", "cuda"], cwd=ROOT, check=True)
     return tests
 

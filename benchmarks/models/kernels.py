@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 from PIL import Image
 from pycocotools import mask as coco
 from torch import Tensor
@@ -30,7 +30,7 @@ HEIGHT, WIDTH = 720, 1280
 ROUNDS = 30
 SLOW_ROUNDS = 3
 MAX_PIXELS = 50_000_000
-PHOTOGRAPH = Path(__file__).parent.parent / "tests/data/media/rocket.jpg"
+PHOTOGRAPH = Path(__file__).parents[2] / "tests/data/media/rocket.jpg"
 
 
 def timed(call: Callable[[], object]) -> float:
@@ -123,8 +123,8 @@ def print_peak(way: str) -> None:
 
 def peak_of(way: str) -> float:
     """MiB; measured in a process of its own."""
-    command = [sys.executable, "-m", "benchmarks.kernels", "--peak", way]
-    root = Path(__file__).parent.parent
+    command = [sys.executable, "-m", "benchmarks.models.kernels", "--peak", way]
+    root = Path(__file__).parents[2]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True)
     return int(done.stdout) / 2**20
 

@@ -1,6 +1,6 @@
 """Loading of cached published weights: what the worker does, beside what `get_model` does as the worker did before.
 
-    python -m benchmarks.loading resnet50 vit_l_16
+    scripts/bench loading resnet50 vit_l_16
 
 Each way runs in a process of its own, in turns, on one thread, with a file of made up numbers in the cache. Prints
 seconds, wall and CPU, the least of a few runs, and the growth of the peak resident memory.
@@ -23,7 +23,7 @@ import torch
 from zoofleet._catalog import ModelName, download
 from zoofleet.models import get_model, get_model_weights
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.loading import make_runner
+from zoofleet.worker.runtime.loading import make_runner
 
 
 def write(name: ModelName) -> None:
@@ -84,7 +84,7 @@ def main() -> None:
             runs: dict[str, list[list[float]]] = {"before": [], "now": []}
             for _ in range(arguments.runs):
                 for way, found in runs.items():
-                    command = [sys.executable, "-m", "benchmarks.loading", "--way", way, builder]
+                    command = [sys.executable, "-m", "benchmarks.models.loading", "--way", way, builder]
                     found.append(json.loads(subprocess.run(command, check=True, capture_output=True).stdout))
         for way, found in runs.items():
             wall, cpu, peak = (min(column) for column in zip(*found, strict=True))

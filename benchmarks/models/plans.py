@@ -20,17 +20,17 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet.scheduler.pace import expected_item_seconds
+from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import EXACT, PlanState
 from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.plan import EXACT, PlanState
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "docs" / "data" / "plans.json"
 PAGE = ROOT / "docs" / "benchmarks.md"
 BEGIN, END = "<!-- plans: begin -->", "<!-- plans: end -->"
@@ -86,7 +86,7 @@ def search(name: str) -> dict[str, Any]:
 
 def row(name: str) -> dict[str, Any]:
     """Search one model's plan in a process of its own, and return its row, which may say that there is none."""
-    command = [sys.executable, "-m", "benchmarks.plans", "--one", name]
+    command = [sys.executable, "-m", "benchmarks.models.plans", "--one", name]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     try:
         done = subprocess.run(

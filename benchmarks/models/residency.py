@@ -1,6 +1,6 @@
 """The zoo under a memory budget: every model answers in turn, then random switches between the smaller ones.
 
-    python -m benchmarks.residency --budget-gib 6 --switches 500 --progress residency.jsonl
+    scripts/bench residency --budget-gib 6 --switches 500 --progress residency.jsonl
 
 Runs a worker's residency and pipeline in this process, on the CPU, with `@random` weights and one small item a use.
 Each line of the progress file is a model that has answered; models that stand there are left out the next time. At the
@@ -24,15 +24,15 @@ from PIL import Image
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._serving.free_memory import return_free_memory, reuse_large_blocks
+from zoofleet._serving.server.allocator import return_free_memory, reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import ZoofleetError
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.items import DecodedItem
-from zoofleet.worker.pipeline import Pipeline, Spec
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.runners import runner_type
+from zoofleet.worker.engine.items import DecodedItem
+from zoofleet.worker.engine.pipeline import Pipeline, Spec
+from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.task_runners import runner_type
 
 SIDE = 128
 """Pixels a side of each image."""

@@ -1,4 +1,4 @@
-"""Measures what narrow types do to weights trained on ImageNet. Run it with `python -m benchmarks.rounding`.
+"""Measures what narrow types do to weights trained on ImageNet. Run it with `scripts/bench rounding`.
 
 Each type runs eagerly on the CPU, however slow it is there, and whether or not the search would take it. The weights
 are those of "ResNet strikes back" (Wightman et al., 2021), and are downloaded. The pictures are crops of a few
@@ -14,17 +14,17 @@ from pathlib import Path
 from typing import Final
 
 import torch
-from benchmarks.machine import Machine
-from benchmarks.media import make_images
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.media import make_images
 
 from zoofleet._catalog import ModelName
 from zoofleet.models import _hub, get_model
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import runner_of
 from zoofleet.worker.plans.assembly import assemble
-from zoofleet.worker.plans.child import _Builder
-from zoofleet.worker.plans.rungs import DTYPES, Rung
+from zoofleet.worker.plans.candidates import DTYPES, Rung
+from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
+from zoofleet.worker.runtime.loading import runner_of
 
 WEIGHTS: Final = "https://huggingface.co/timm/{}.a1_in1k/resolve/main/model.safetensors"
 BUILDERS: Final = ("resnet18", "resnet50")

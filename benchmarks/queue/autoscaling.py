@@ -24,14 +24,14 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 import redis
-from benchmarks.cluster import free_port, process
+from benchmarks.harness.cluster import free_port, process
 
 from zoofleet import AsyncClient, Classify
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.v1 import external_scaler_pb2 as pb
 from zoofleet.v1 import external_scaler_pb2_grpc as pb_grpc
 
-ROOT: Final = Path(__file__).parent.parent
+ROOT: Final = Path(__file__).parents[2]
 DATA: Final = ROOT / "docs" / "data" / "autoscaling.json"
 MODEL: Final = "resnet50@IMAGENET1K_V2"
 ITEMS: Final = 1200
@@ -99,7 +99,7 @@ async def measure(folder: Path) -> list[Row]:
                     work, wanted = await controller.look()
                     while len(workers) < wanted:
                         name = f"worker-{len(rows)}-{len(workers)}"
-                        command = [sys.executable, str(ROOT / "tests" / "scheduler" / "fake_worker.py"), "--name", name]
+                        command = [sys.executable, str(ROOT / "tests/support/scheduler/fake_worker.py"), "--name", name]
                         command += ["--schedulers", address, "--parallel", "1", "--log", str(folder / "items.log")]
                         workers.append(ExitStack())
                         workers[-1].enter_context(process(folder / "workers.log", command, {}))

@@ -2,7 +2,7 @@
 
 Each item is 64 bytes, and its result goes back to the client. Contestants take turns, each alone on the machine, with
 the same number of worker processes and an empty Redis. The CPU time an item of all processes says more than the wall
-clock where the machine does other things as well. Run it with `scripts/bench-queue`.
+clock where the machine does other things as well. Run it with `scripts/bench queue`.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from benchmarks.machine import Machine
-from benchmarks.null import SCHEDULER, free_port, process_seconds, start
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.noop_model import SCHEDULER, free_port, process_seconds, start
 from redis import Redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from zoofleet._local.redis_server import find_redis_server
 
-_HERE = "benchmarks.rivals.queues"
+_HERE = "benchmarks.queue.baselines"
 OURS = "zoofleet"
 
 
@@ -145,7 +145,9 @@ def start_zoofleet(
     for number in range(workers):
         at = f"127.0.0.1:{free_port()}"
         settings = json.dumps({"schedulers": [address], "address": at, "seconds": 0})
-        nulls.append(start(stack, ["-m", "benchmarks.null", "--worker", settings], folder / f"worker-{number}.log"))
+        nulls.append(
+            start(stack, ["-m", "benchmarks.harness.noop_model", "--worker", settings], folder / f"worker-{number}.log")
+        )
     return address, {"scheduler": [scheduler], "workers": nulls}
 
 

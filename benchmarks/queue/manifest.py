@@ -1,7 +1,8 @@
 """Measures a job from a manifest: how soon `CreateJob` answers, and what scheduler and Redis need however long it is.
 
-The worker is a real one around a model that costs nothing (`benchmarks/null.py`). Each line of the manifest names the
-same small file, so that what is left is what a million items cost to be listed, queued, run and answered.
+The worker is a real one around a model that costs nothing (`benchmarks/harness/noop_model.py`). Each line of the
+manifest names the same small file, so that what is left is what a million items cost to be listed, queued, run and
+answered.
 
 With `--direct` nothing runs them: this process takes chunks from the queue and commits made up results, as the
 scheduler does for its workers, so that a million take minutes on a small machine.
@@ -20,16 +21,16 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from benchmarks.machine import Machine
-from benchmarks.null import MODEL, SCHEDULER, free_port, start
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.noop_model import MODEL, SCHEDULER, free_port, start
 from redis.asyncio import Redis
 
 from zoofleet import AsyncClient, Classify, Job, Manifest
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import ReadyResult
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import ReadyResult
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import fleet_pb2, vision_pb2
 
 _MIB = 1024 * 1024
@@ -117,7 +118,9 @@ async def run(count: int, *, direct: bool) -> None:
             stack.callback(answering.cancel)
         else:
             settings = {"schedulers": [address], "address": f"127.0.0.1:{free_port()}", "seconds": 0, **allowed}
-            start(stack, ["-m", "benchmarks.null", "--worker", json.dumps(settings)], folder / "worker.log")
+            start(
+                stack, ["-m", "benchmarks.harness.noop_model", "--worker", json.dumps(settings)], folder / "worker.log"
+            )
         async with AsyncClient(address) as client, Redis.from_url(server.url) as redis:
             await client.wait_ready(60)
             while not [worker async for worker in client.list_workers()]:  # noqa: ASYNC110 - of another process

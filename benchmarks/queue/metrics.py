@@ -1,7 +1,7 @@
 """Measures what metrics cost: the CPU time in which a scheduler and a worker answer a scrape, after some work.
 
 Beside that they cost nothing: programs count the same whether somebody asks or not. So the share of a core that metrics
-take is this time over the time between two scrapes. Run it with `python -m benchmarks.metrics`.
+take is this time over the time between two scrapes. Run it with `scripts/bench metrics`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import grpc.aio
-from benchmarks.machine import Machine
-from benchmarks.null import SCHEDULER, drives, free_port, process_seconds, start
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.noop_model import SCHEDULER, drives, free_port, process_seconds, start
 
 import zoofleet
 from zoofleet._local.redis_server import RedisServer
@@ -39,7 +39,9 @@ async def run(items: int, scrapes: int) -> None:
         settings = json.dumps({"address": address, "redis_url": redis.url, "metrics_address": metrics[0]})
         servers = [start(stack, ["-c", SCHEDULER, settings], folder / "scheduler.log")]
         settings = json.dumps({"schedulers": [address], "address": worker, "seconds": 0, "metrics_address": metrics[1]})
-        servers.append(start(stack, ["-m", "benchmarks.null", "--worker", settings], folder / "worker.log"))
+        servers.append(
+            start(stack, ["-m", "benchmarks.harness.noop_model", "--worker", settings], folder / "worker.log")
+        )
         async with zoofleet.AsyncClient(worker) as direct, zoofleet.AsyncClient(address) as client:
             await direct.wait_ready(300)
             async with grpc.aio.insecure_channel(address) as channel:

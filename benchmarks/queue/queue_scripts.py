@@ -2,7 +2,7 @@
 
 Times are those that redis-server itself counts for its scripts (`INFO commandstats`), so that neither the client nor
 other programs are in them. Each state of the queue has a Redis of its own, and they take turns step by step, so that a
-machine that changes its speed changes it for all. Run it with `scripts/bench-queue-scripts`.
+machine that changes its speed changes it for all. Run it with `scripts/bench queue-scripts`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 
 from zoofleet import _catalog
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.kinds import resolve
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Lease, NewJob, ReadyResult, StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Lease, NewJob, ReadyResult, StagedItem
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 MODEL = "resnet18@random"

@@ -23,15 +23,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.kinds import resolve
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.pace import Pace
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Lease, NewJob, ReadyResult, StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.fleet.chunk_sizing import Pace
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Lease, NewJob, ReadyResult, StagedItem
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 MODELS: Final = {

@@ -1,9 +1,9 @@
 """Measures how long a small tenant waits for its results, alone and beside a tenant that floods the same cluster.
 
-Redis, scheduler and worker are real ones around models that sleep (`benchmarks/null.py`). The other tenant has a
-hundred times the items of the small one's job: of the same model, then of one whose items take twenty times as long.
-An item's wait ends when the client has its result, and begins with the call that creates its job. Run it with
-`python -m benchmarks.tenants`.
+Redis, scheduler and worker are real ones around models that sleep (`benchmarks/harness/noop_model.py`). The other
+tenant has a hundred times the items of the small one's job: of the same model, then of one whose items take twenty
+times as long. An item's wait ends when the client has its result, and begins with the call that creates its job. Run it
+with `scripts/bench tenants`.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
-from benchmarks.machine import Machine
-from benchmarks.null import MODEL, SCHEDULER, free_port, start
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.noop_model import MODEL, SCHEDULER, free_port, start
 
 from zoofleet import AsyncClient, Classify
 from zoofleet._local.redis_server import RedisServer
@@ -79,7 +79,7 @@ async def run(arguments: argparse.Namespace) -> None:
                 "seconds_by_model": {_SLOW_MODEL: _SLOWER * seconds},
             }
         )
-        start(stack, ["-m", "benchmarks.null", "--worker", settings], folder / "worker.log")
+        start(stack, ["-m", "benchmarks.harness.noop_model", "--worker", settings], folder / "worker.log")
         async with AsyncClient(address) as client:
             await client.wait_ready(300)
             for model in (MODEL, _SLOW_MODEL):  # loads it, and has the worker learn what an item costs

@@ -2,7 +2,7 @@
 
 The bare model, which is fed batches that were decoded before; the limit, which is the better one of a pipelined loop in
 one process and a process of one thread for each core; a plain gRPC server with a hand-written batcher; LitServe; and
-Zoofleet with its scheduler and Redis. All decode, preprocess and run alike (`rivals/engine.py`), which is checked:
+Zoofleet with its scheduler and Redis. All decode, preprocess and run alike (`baselines/engine.py`), which is checked:
 their answers must agree before anything is measured. They take turns with the same items, several rounds, so that a
 machine that changes speed changes it for all. `make bench` runs it and writes docs/data/bench.json, from which
 `scripts/bench --report` draws docs/benchmarks.md.
@@ -26,11 +26,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from benchmarks import report
-from benchmarks.cluster import Cluster, cluster
-from benchmarks.contestants import Contestant, LitServe, Loops, PlainGrpc, Setup, Zoofleet, take_turn
-from benchmarks.machine import Machine
-from benchmarks.media import make_clips, make_images
+from benchmarks.harness.cluster import Cluster, cluster
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.media import make_clips, make_images
+from benchmarks.serving import report
+from benchmarks.serving.contestants import Contestant, LitServe, Loops, PlainGrpc, Setup, Zoofleet, take_turn
 
 from zoofleet import Classification, Detections, Result, Segmentation
 from zoofleet._catalog import ModelName

@@ -23,10 +23,10 @@ from typing import Any, Final
 import aiohttp
 import grpc
 import psutil
-from benchmarks.cluster import Cluster, free_port, process
-from benchmarks.machine import Sampler
-from benchmarks.rivals.engine import result_of, task_of
-from benchmarks.rivals.grpc_server import NUMBER_BYTES, SERVICE
+from benchmarks.harness.cluster import Cluster, free_port, process
+from benchmarks.harness.machine import Sampler
+from benchmarks.serving.baselines.engine import result_of, task_of
+from benchmarks.serving.baselines.grpc_server import NUMBER_BYTES, SERVICE
 
 from zoofleet import Result
 from zoofleet._bench.load import Load, run
@@ -75,7 +75,7 @@ class Setup:
             "--media",
             str(self.media),
         )
-        return [sys.executable, "-m", f"benchmarks.rivals.{module}", *given, *arguments]
+        return [sys.executable, "-m", f"benchmarks.serving.baselines.{module}", *given, *arguments]
 
     def environment(self, threads: int | None = None) -> dict[str, str]:
         return {"OMP_NUM_THREADS": str(threads or self.threads)}
@@ -179,7 +179,7 @@ class Loops(Contestant):
 
 
 class LoopProcess:
-    """A process of `rivals/loop.py`."""
+    """A process of `baselines/loop.py`."""
 
     def __init__(self, setup: Setup, stack: ExitStack, threads: int) -> None:
         command = child.command(signal.SIGKILL, setup.command("loop", threads=threads))

@@ -2,7 +2,7 @@
 
 The worker runs in this process. A bulk stream always has more items than the worker takes; beside it one request at a
 time is sent in a stream of its own. Then the same without the mark of bulk traffic, as if all items were equal. Prints
-the requests' latencies beside the time of a batch. Run it with `python -m benchmarks.interactive`.
+the requests' latencies beside the time of a batch. Run it with `scripts/bench interactive`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import grpc.aio
-from benchmarks.media import MEDIA
+from benchmarks.harness.media import MEDIA
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.traffic import BULK_METADATA
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher
+from zoofleet.worker.engine.batcher import Batcher
 
 _WARM_UP_SECONDS = 5.0
 

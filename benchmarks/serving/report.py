@@ -9,7 +9,7 @@ from statistics import mean, median, stdev
 from typing import Any, Final
 from xml.sax.saxutils import escape
 
-ROOT: Final = Path(__file__).parent.parent
+ROOT: Final = Path(__file__).parents[2]
 DATA: Final = ROOT / "docs" / "data" / "bench.json"
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 BEGIN: Final = "<!-- scripts/bench --report writes from here -->"

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from benchmarks.cluster import cluster
-from benchmarks.contestants import CALLS, LoopProcess, Setup, Zoofleet, take_turn
-from benchmarks.machine import Machine
-from benchmarks.media import make_images
+from benchmarks.harness.cluster import cluster
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.media import make_images
+from benchmarks.serving.contestants import CALLS, LoopProcess, Setup, Zoofleet, take_turn
 
 from zoofleet._values.tasks import Precision
 

@@ -22,9 +22,9 @@ import grpc.aio
 import psutil
 import torch
 from av.video.frame import PictureType
-from benchmarks.interactive import Sent, batches
-from benchmarks.machine import Machine
-from benchmarks.media import MEDIA
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.media import MEDIA
+from benchmarks.serving.interactive import Sent, batches
 from PIL import Image
 
 from zoofleet import AsyncClient, Classify

@@ -14,10 +14,10 @@ from zoofleet._wire import pages
 from zoofleet._wire.names import letter_name, parse_letter_name
 from zoofleet._wire.parts import cut
 from zoofleet.errors import InvalidArgumentError, JobNotFoundError
-from zoofleet.scheduler.dead_letters import DeadLetters, letter_not_found
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.tenancy import chosen_tenant, own_request_id, own_tenant, sees
-from zoofleet.scheduler.upload import check_request_id, check_tenant
+from zoofleet.scheduler.api.tenancy import chosen_tenant, own_request_id, own_tenant, sees
+from zoofleet.scheduler.jobs.dead_letters import DeadLetters, letter_not_found
+from zoofleet.scheduler.jobs.upload import check_request_id, check_tenant
+from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.v1 import dead_letters_pb2, dead_letters_pb2_grpc
 
 _DEFAULT_PAGE: Final = 50

@@ -19,9 +19,9 @@ from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import cut, pack
-from zoofleet.scheduler.fleet import WorkerRecord
-from zoofleet.scheduler.routing import Router, Share, WorkerLostError, losing
-from zoofleet.scheduler.tenancy import worker_metadata
+from zoofleet.scheduler.api.tenancy import worker_metadata
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.fleet.routing import Router, Share, WorkerLostError, losing
 from zoofleet.v1 import vision_pb2
 
 _log: Final = logging.getLogger(__name__)

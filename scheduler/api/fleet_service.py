@@ -12,7 +12,7 @@ from zoofleet._wire import pages
 from zoofleet._wire.names import parse_worker_name
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet
+from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc
 
 _ADDRESS: Final = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.%]{2,64}\]):([0-9]{1,5})")

@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.inference_service import InferenceService, Models
-from zoofleet._serving.inference_tensors import model_of
+from zoofleet._serving.model_api.inference_service import InferenceService, Models
+from zoofleet._serving.model_api.inference_tensors import model_of
 from zoofleet._wire.calls import Ending
 from zoofleet._wire.limits import BATCH_ITEMS
 from zoofleet._wire.status import from_rpc_error
@@ -21,8 +21,8 @@ from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.inference.open_inference_pb2_grpc import GRPCInferenceServiceStub
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet, WorkerRecord, unknown_here
-from zoofleet.scheduler.routing import Router, WorkerLostError, losing
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord, unknown_here
+from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
 
 __all__ = ["InferenceProxy"]
 

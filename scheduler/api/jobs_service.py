@@ -22,17 +22,17 @@ from zoofleet._wire.splice import splice, string_field
 from zoofleet._wire.status import to_status
 from zoofleet._wire.uploads import STAGED_KEY
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError, ZoofleetError
-from zoofleet.scheduler.broken_uploads import BrokenUploads
+from zoofleet.scheduler.api.job_stream import JobStream
+from zoofleet.scheduler.api.tenancy import chosen_tenant, own_request_id, own_tenant, sees, tenant_of_job
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.controls import Controls, JobUpdate
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.job_reader import job_not_found, reach_end
-from zoofleet.scheduler.job_stream import JobStream
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord, StoredResult
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.tenancy import chosen_tenant, own_request_id, own_tenant, sees, tenant_of_job
-from zoofleet.scheduler.upload import Upload, check_request_id, check_tenant
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
+from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads
+from zoofleet.scheduler.jobs.upload import Upload, check_request_id, check_tenant
+from zoofleet.scheduler.queue.job_reader import job_not_found, reach_end
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord, StoredResult
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc, vision_pb2
 
 _DEFAULT_PAGE: Final = 50

@@ -12,11 +12,11 @@ import grpc.aio
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting
-from zoofleet._serving.model_messages import get_model, list_models
+from zoofleet._serving.model_api.model_messages import get_model, list_models
 from zoofleet._wire.names import parse_worker_name
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import NotFoundError, UnavailableError
-from zoofleet.scheduler.fleet import Fleet, WorkerRecord, unknown_here
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord, unknown_here
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
 _Context = grpc.aio.ServicerContext[Any, Any]

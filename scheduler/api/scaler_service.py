@@ -14,12 +14,12 @@ import grpc.aio
 from zoofleet import _catalog
 from zoofleet._serving.handlers import aborting
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.backlog import count_backlog, device_of, item_costs
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet, WorkerRecord
-from zoofleet.scheduler.pace import expected_item_seconds
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.fleet.backlog import count_backlog, device_of, item_costs
+from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import external_scaler_pb2 as pb
 from zoofleet.v1 import external_scaler_pb2_grpc as pb_grpc
 

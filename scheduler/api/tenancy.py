@@ -6,9 +6,9 @@ import uuid
 from collections.abc import Iterable
 from typing import Any
 
-from zoofleet._serving.access import current_caller
-from zoofleet._serving.identities import Caller
-from zoofleet._serving.roles import Role
+from zoofleet._serving.auth.access import current_caller
+from zoofleet._serving.auth.identities import Caller
+from zoofleet._serving.auth.roles import Role
 from zoofleet._wire.traffic import tenant_metadata, traffic_metadata
 from zoofleet.errors import PermissionDeniedError
 

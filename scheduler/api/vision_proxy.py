@@ -12,17 +12,17 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from zoofleet._serving.handlers import aborting, check_first, check_size
-from zoofleet._serving.services import VISION
+from zoofleet._serving.server.services import VISION
 from zoofleet._wire import kinds
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.status import DETAILS_KEY
 from zoofleet.errors import InvalidArgumentError, UnavailableError
+from zoofleet.scheduler.api.fanout import Context, SpreadStream
+from zoofleet.scheduler.api.tenancy import worker_metadata
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import unknown_here
-from zoofleet.scheduler.routing import Router, WorkerLostError, losing
-from zoofleet.scheduler.spread import Context, SpreadStream
-from zoofleet.scheduler.tenancy import worker_metadata
+from zoofleet.scheduler.fleet.registry import unknown_here
+from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
 from zoofleet.v1 import vision_pb2
 
 _VIDEO_ITEMS: Final = 8

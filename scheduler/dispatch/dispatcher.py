@@ -14,11 +14,11 @@ from typing import Final
 
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, Reaped, Taker
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.worker_link import WorkerLink
+from zoofleet.scheduler.dispatch.worker_link import WorkerLink
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, Reaped, Taker
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 

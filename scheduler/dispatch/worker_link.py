@@ -33,11 +33,11 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import WorkerRecord
-from zoofleet.scheduler.pace import Pace
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, Lease, ReadyResult, Taker
-from zoofleet.scheduler.task_stream import Chunk, StreamEnd, TaskStream
+from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
+from zoofleet.scheduler.fleet.chunk_sizing import Pace
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, Lease, ReadyResult, Taker
 
 _log: Final = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from typing import Final
 
 from zoofleet import _catalog
 from zoofleet.errors import ResourceExhaustedError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.fleet import WorkerRecord
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 __all__ = ["count_backlog", "device_of", "item_costs"]
 

@@ -16,13 +16,13 @@ import grpc
 import grpc.aio
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.listening import own_credentials
+from zoofleet._serving.server.listening import own_credentials
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.names import worker_name
 from zoofleet.errors import UnavailableError, WorkerNotFoundError, ZoofleetError
-from zoofleet.scheduler import keys
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import fleet_pb2
 
 _log: Final = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import grpc.aio
 from zoofleet._catalog import ModelName
 from zoofleet._wire.calls import Ending
 from zoofleet.errors import UnavailableError
-from zoofleet.scheduler.fleet import Fleet, WorkerRecord
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
 _log: Final = logging.getLogger(__name__)

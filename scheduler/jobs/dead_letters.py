@@ -23,13 +23,13 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.broken_uploads import BrokenUploads
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import LeasedItem
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.upload import Upload
+from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads
+from zoofleet.scheduler.jobs.upload import Upload
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import LeasedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import dead_letters_pb2, jobs_pb2, vision_pb2
 
 _log: Final = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ class DeadLetter:
 
 
 class DeadLetters:
-    """The dead letters in Redis. `lua/prelude.lua` writes them in the step that gives their items up.
+    """The dead letters in Redis. The Lua prelude writes them in the step that gives their items up.
 
     Every method raises UnavailableError where Redis does not answer.
 

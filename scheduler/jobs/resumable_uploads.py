@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from zoofleet.errors import AbortedError
-from zoofleet.scheduler import keys
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.frames_in_order import FramesInOrder
 from zoofleet._wire.kinds import precision_of, resolve_all
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
@@ -25,13 +25,13 @@ from zoofleet.errors import (
     ItemTooLargeError,
     ResourceExhaustedError,
 )
-from zoofleet.scheduler.broken_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifest_reader import check_manifest
+from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
+from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.outputs.folder import check_folder, checked_output
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord, NewJob, StagedItem
-from zoofleet.scheduler.terms import set_terms
+from zoofleet.scheduler.queue.job_policy import set_terms
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord, NewJob, StagedItem
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")

@@ -10,18 +10,18 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, JobNotFoundError, ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.blobs import Blobs
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 
 _SEGMENT_RESULTS: Final = 2000
 _SEGMENT_BYTES: Final = 4 * 1024 * 1024
-"""Results, or bytes of results, that are moved together; fewer stay in Redis. `prelude.lua` has the same."""
+"""Results, or bytes of results, that are moved together; fewer stay in Redis. The Lua prelude has the same."""
 
 _JOBS: Final = 8
 """Jobs whose results are moved at once."""

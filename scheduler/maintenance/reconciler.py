@@ -7,7 +7,7 @@ import logging
 from typing import Final
 
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Brings the items of manifests into the queue, a window at a time, so that a job may have any number of them.
 
 Every scheduler runs an `Expander`. They share the jobs out by holds that lapse, so that a job whose scheduler has died
-goes on elsewhere. Whoever reads a manifest, `lua/extend.lua` takes each of its items once.
+goes on elsewhere. Whoever reads a manifest, `lua/manifests/extend.lua` takes each of its items once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet._serving.faults import fault
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
@@ -29,14 +29,14 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.manifest_reader import ManifestReader
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord, StagedItem
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.terms import weight_of
-from zoofleet.scheduler.video_reader import VideoReader
-from zoofleet.scheduler.window import Extension, Window
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.video_reader import VideoReader
+from zoofleet.scheduler.manifests.window import Extension, Window
+from zoofleet.scheduler.queue.job_policy import weight_of
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from urllib.parse import quote
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from zoofleet._media.sources import VIDEO_SUFFIXES
-from zoofleet._serving.schemes import BUCKETS
-from zoofleet._serving.storage import Storage
-from zoofleet._serving.uris import redacted, shown
+from zoofleet._serving.storage.schemes import BUCKETS
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
 

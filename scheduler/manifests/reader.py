@@ -10,13 +10,13 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from zoofleet._serving.faults import fault
-from zoofleet._serving.storage import Storage
-from zoofleet._serving.uris import shown
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import shown
 from zoofleet.errors import DataLossError, DeadlineExceededError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifest import ManifestItem, read_manifest
-from zoofleet.scheduler.manifest_rows import is_listing
-from zoofleet.scheduler.records import JobRecord, StagedItem
+from zoofleet.scheduler.manifests.formats import is_listing
+from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2
 
 _T = TypeVar("_T")
@@ -141,7 +141,7 @@ class ManifestReader:
 
 
 def digest(item: StagedItem) -> str:
-    """Return what `lua/extend.lua` notes of a job's last item."""
+    """Return what `lua/manifests/extend.lua` notes of a job's last item."""
     return hashlib.sha1(item.item_id.encode() + item.data + item.status, usedforsecurity=False).hexdigest()
 
 

@@ -10,10 +10,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from zoofleet._serving.storage import Storage
-from zoofleet._serving.uris import redacted
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import redacted
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifest_rows import Row, read_rows
+from zoofleet.scheduler.manifests.formats import Row, read_rows
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["ManifestItem", "read_manifest"]

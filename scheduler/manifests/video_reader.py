@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any, Final
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
@@ -23,11 +23,11 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet, WorkerRecord
-from zoofleet.scheduler.manifest import ManifestItem, read_manifest
-from zoofleet.scheduler.manifest_reader import PAGE_BYTES, ManifestReader, digest, in_thread
-from zoofleet.scheduler.manifest_rows import shortened
-from zoofleet.scheduler.records import JobRecord, StagedItem
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.manifests.formats import shortened
+from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest, in_thread
+from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
 _FIRST_PAUSE: Final = 0.5

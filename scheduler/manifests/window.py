@@ -16,9 +16,9 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.records import JobRecord, StagedItem
-from zoofleet.scheduler.retention import make_room
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.store.store import Store
 
 _QUOTA_RETRY: Final = 5.0
 """Seconds after which it is worth while to look again whether a quota has room."""

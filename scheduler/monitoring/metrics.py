@@ -9,14 +9,14 @@ from typing import Final
 
 from prometheus_client.core import Metric
 
-from zoofleet._serving.buckets import OTHER
-from zoofleet._serving.metrics import build_info, counter, gauge, with_most
+from zoofleet._serving.telemetry.histograms import OTHER
+from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with_most
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler.census import MAX_TENANTS, Census, Censuses, Counts
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.watchdog import STALLS
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.monitoring.watchdog import STALLS
+from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses, Counts
+from zoofleet.scheduler.store.store import Store
 
 __all__ = ["SchedulerMetrics"]
 

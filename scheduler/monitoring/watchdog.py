@@ -12,10 +12,10 @@ from typing import Final
 from zoofleet._catalog import ModelName
 from zoofleet._wire.names import job_name
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.census import Census, Counts, take_census
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.queue.stats import Census, Counts, take_census
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 __all__ = ["STALLS", "Stall", "Watchdog"]
 

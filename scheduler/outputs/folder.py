@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (

@@ -11,10 +11,10 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from zoofleet.scheduler.job_reader import reach_end
-from zoofleet.scheduler.outputs.progress import PartRule
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord
+from zoofleet.scheduler.queue.job_reader import reach_end
+from zoofleet.scheduler.queue.output_state import PartRule
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2
 
 _MISSING_PREFIX: Final = "c"

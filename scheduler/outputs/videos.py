@@ -20,9 +20,9 @@ from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import DataLossError, ZoofleetError
 from zoofleet.scheduler.outputs.log import Slice, read_slice
-from zoofleet.scheduler.outputs.progress import OutputRecord
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord
+from zoofleet.scheduler.queue.output_state import OutputRecord
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import vision_pb2
 
 BREATH: Final = 0.0001

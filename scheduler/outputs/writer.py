@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
 from zoofleet._serving.faults import fault
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
 from zoofleet.errors import JobNotFoundError, ZoofleetError
@@ -17,11 +17,11 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import MANIFEST, Folder
 from zoofleet.scheduler.outputs.formats import encode_manifest, encode_part
 from zoofleet.scheduler.outputs.log import Slice, read_slice
-from zoofleet.scheduler.outputs.progress import Claim, OutputRecord, Progress
 from zoofleet.scheduler.outputs.videos import FollowedJobs
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 _T = TypeVar("_T")

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import unquote
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     AbortedError,
     DataLossError,
@@ -37,11 +37,11 @@ from zoofleet.errors import (
     ResourceExhaustedError,
     UnavailableError,
 )
-from zoofleet.scheduler import keys
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.records import StagedItem, StoredResult
-from zoofleet.scheduler.retention import make_room_for_blobs
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.records import StagedItem, StoredResult
+from zoofleet.scheduler.queue.retention import make_room_for_blobs
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 _T = TypeVar("_T")
 

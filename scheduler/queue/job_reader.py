@@ -11,10 +11,10 @@ from google.rpc import status_pb2
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import CancelledError, DataLossError, JobNotFoundError, NotFoundError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.blobs import Blobs
-from zoofleet.scheduler.records import JobRecord, StoredResult
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.records import JobRecord, StoredResult
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
 
 _READ_RESULTS: Final = 500

@@ -11,8 +11,8 @@ from google.rpc import status_pb2
 
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 PART_RESULTS: Final = 10_000

@@ -27,14 +27,13 @@ from zoofleet.errors import (
     ResourceExhaustedError,
     ZoofleetError,
 )
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.blobs import Blobs
-from zoofleet.scheduler.census import Counts
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.job_reader import JobReader, job_not_found, to_hash
-from zoofleet.scheduler.newest import Newest
-from zoofleet.scheduler.outputs.progress import PART_RESULTS, PartRule
-from zoofleet.scheduler.records import (
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.job_policy import to_argument, weight_of
+from zoofleet.scheduler.queue.job_reader import JobReader, job_not_found, to_hash
+from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule
+from zoofleet.scheduler.queue.recent_results import Newest
+from zoofleet.scheduler.queue.records import (
     Cause,
     JobRecord,
     Lease,
@@ -45,9 +44,10 @@ from zoofleet.scheduler.records import (
     StagedItem,
     Taker,
 )
-from zoofleet.scheduler.retention import make_room
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.terms import to_argument, weight_of
+from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.queue.stats import Counts
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 

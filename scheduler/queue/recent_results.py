@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from zoofleet.scheduler.records import Lease, LeasedItem, ReadyResult
+from zoofleet.scheduler.queue.records import Lease, LeasedItem, ReadyResult
 
 __all__ = ["MOST", "NewResult", "Newest"]
 

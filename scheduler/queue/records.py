@@ -12,7 +12,7 @@ from google.rpc import code_pb2, status_pb2
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ItemTooLargeError, ZoofleetError
-from zoofleet.scheduler.outputs.progress import OutputRecord
+from zoofleet.scheduler.queue.output_state import OutputRecord
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 FINISHED = frozenset({jobs_pb2.Job.STATE_SUCCEEDED, jobs_pb2.Job.STATE_FAILED, jobs_pb2.Job.STATE_CANCELLED})

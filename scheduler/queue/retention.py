@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
-from zoofleet._serving.buckets import Names
+from zoofleet._serving.telemetry.histograms import Names
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.store import Store
 
 __all__ = ["MAX_TENANTS", "Census", "Censuses", "Counts", "Waiting", "take_census"]
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Final
 
 from zoofleet.errors import UnavailableError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store import keys, scripts
+from zoofleet.scheduler.store.store import Store
 
 __all__ = ["RULES", "check_rights"]
 
@@ -23,7 +22,7 @@ _COMMAND: Final = re.compile(r"redis\.p?call\('([A-Z]+)'")
 
 def commands() -> list[str]:
     """Return the names of the commands that our scripts run."""
-    sources = (path.read_text(encoding="utf-8") for path in (Path(__file__).parent / "lua").glob("*.lua"))
+    sources = (scripts.prelude(), *scripts.sources().values())
     return sorted({name for source in sources for name in _COMMAND.findall(source)})
 
 

@@ -14,8 +14,8 @@ from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.backoff import NoBackoff
 from redis.credentials import CredentialProvider
 
-from zoofleet.scheduler.light_client import LightRedis, lighten
-from zoofleet.scheduler.redis_url import RedisUrl, Setup
+from zoofleet.scheduler.store.light_client import LightRedis, lighten
+from zoofleet.scheduler.store.url import RedisUrl, Setup
 
 MAX_CONNECTIONS: Final = 32
 """Most connections to one server that are in use at once."""

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import math
-import re
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
-from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from redis.exceptions import (
@@ -24,44 +20,16 @@ from redis.exceptions import (
 )
 
 from zoofleet.errors import UnavailableError, ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.redis_client import MAX_CONNECTIONS, connect, disconnect
-from zoofleet.scheduler.redis_errors import code_of, explain
-from zoofleet.scheduler.redis_url import Setup, parse_redis_url
+from zoofleet.scheduler.store import keys, scripts
+from zoofleet.scheduler.store.client import MAX_CONNECTIONS, connect, disconnect
+from zoofleet.scheduler.store.errors import code_of, explain
+from zoofleet.scheduler.store.url import Setup, parse_redis_url
 
 _log: Final = logging.getLogger(__name__)
-_LUA: Final = Path(__file__).parent / "lua"
-_DEFINITION: Final = re.compile(r"^(?=local )", re.MULTILINE)
-_HEAD: Final = re.compile(r"local (?:function )?([\w, ]+)")
-_COMMENT: Final = re.compile(r"--.*")
-_WORD: Final = re.compile(r"\w+")
 _RECONNECT: Final = 0.2
 """Seconds between attempts to subscribe again."""
 
 Listener: TypeAlias = Callable[[str], None]
-
-
-@cache
-def _script(name: str) -> tuple[str, str]:
-    source = link(*((_LUA / f"{part}.lua").read_text(encoding="utf-8") for part in ("prelude", name)))
-    return source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
-
-
-def link(prelude: str, script: str) -> str:
-    """Return a script behind those definitions of the prelude that it needs, since Redis makes all anew at each call.
-
-    Each definition begins with `local` at the beginning of a line, and needs none but earlier ones. Where one is left
-    out, empty lines take its place, so that the lines that Redis names in errors stay those of both files in a row.
-    """
-    linked, words = script, set(_WORD.findall(_COMMENT.sub("", script)))
-    for definition in reversed(_DEFINITION.split(prelude)):
-        head = _HEAD.match(definition)
-        if head is None or words.isdisjoint(_WORD.findall(head[1])):
-            linked = "\n" * definition.count("\n") + linked
-        else:
-            linked = definition + linked
-            words.update(_WORD.findall(_COMMENT.sub("", definition)))
-    return linked
 
 
 _SAID: Final = 5.0
@@ -241,7 +209,7 @@ class Store:
             return replies
 
     async def run(self, name: str, *arguments: Any) -> Any:
-        """Run `lua/{name}.lua` as one atomic step, and return its reply.
+        """Run the Lua script of this name as one atomic step, and return its reply.
 
         Raises:
             UnavailableError: too few replicas have it in time, among other reasons. The step was taken; where the
@@ -260,7 +228,7 @@ class Store:
         return await self._run(self._client.execute_command, name, fields)
 
     async def _run(self, evaluate: Callable[..., Awaitable[Any]], name: str, fields: tuple[Any, ...]) -> Any:
-        source, digest = _script(name)
+        source, digest = scripts.linked(name)
         async with _Reaching(self):
             try:
                 return await evaluate("EVALSHA", digest, *fields)

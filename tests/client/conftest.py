@@ -14,7 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 from google.protobuf import empty_pb2
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 from zoofleet import Client
 from zoofleet._wire.parts import Joiner, cut, pack

@@ -20,7 +20,7 @@ import pytest
 from PIL import Image
 from tests.client.conftest import Server
 from tests.client.test_cli import zoofleet
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 from zoofleet import AsyncClient, Classify
 from zoofleet._bench.load import Load, run, sender_of

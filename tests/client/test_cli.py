@@ -16,8 +16,8 @@ from PIL import Image
 from pycocotools import mask as coco
 from tests.client.conftest import Server
 from tests.client.test_messages import OUTCOMES, detections
-from tests.forked import PYTHON
-from tests.odd_media import clip_with_latin1_tags, odd_images
+from tests.support.forked import PYTHON
+from tests.support.odd_media import clip_with_latin1_tags, odd_images
 from typer.testing import CliRunner
 
 from zoofleet._cli import _commands

@@ -16,7 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 import torch
-from tests.weights_server import Hub, serving
+from tests.support.weights_server import Hub, serving
 
 from zoofleet import _catalog
 from zoofleet.v1 import models_pb2, models_pb2_grpc, vision_pb2

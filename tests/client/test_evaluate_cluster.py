@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from PIL import Image
 from tests.client.test_up import Up
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 from zoofleet import Client
 from zoofleet._catalog import ModelName, categories

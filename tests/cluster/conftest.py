@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 from zoofleet import Client
 from zoofleet._local.redis_server import RedisServer

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from benchmarks import report
-from benchmarks.contestants import Contestant
-from benchmarks.serving import check_answers, same
+from benchmarks.serving import report
+from benchmarks.serving.compare import check_answers, same
+from benchmarks.serving.contestants import Contestant
 
 from zoofleet import Classification, Detections, Result, Segmentation
 from zoofleet._values.tasks import Precision
@@ -29,7 +29,7 @@ def test_all_contestants_answer_alike_and_are_measured(tmp_path: Path) -> None:
     out = tmp_path / "bench.json"
     arguments = ("--quick", "--threads", "1", "--precisions", "EXACT", "--json", out, "--keep", tmp_path / "logs")
     done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.serving", *arguments],
+        [sys.executable, "-m", "benchmarks.serving.compare", *arguments],
         cwd=ROOT,
         capture_output=True,
         text=True,

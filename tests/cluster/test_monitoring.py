@@ -21,7 +21,7 @@ import pytest
 import redis
 import yaml
 from tests.cluster.conftest import Cluster, free_port, jpegs
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer

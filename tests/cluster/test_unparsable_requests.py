@@ -15,8 +15,8 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.cluster.conftest import Cluster
-from tests.fuzz.messages import FIRST, methods, odd_bytes
-from tests.fuzz.run import Fuzzer
+from tests.system.fuzz.messages import FIRST, methods, odd_bytes
+from tests.system.fuzz.run import Fuzzer
 
 from zoofleet import Client
 from zoofleet._wire.status import DETAILS_KEY, from_rpc_error

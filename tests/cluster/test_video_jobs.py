@@ -12,10 +12,10 @@ import av
 import numpy as np
 import pytest
 from tests.cluster.conftest import Cluster
-from tests.forked import PYTHON
-from tests.worker.test_tracking import drawn_video
-from tests.worker.test_video_segments import assert_same
-from tests.worker.video_files import FRAMES, video
+from tests.support.forked import PYTHON
+from tests.support.video_files import FRAMES, video
+from tests.worker.video.test_tracking import drawn_video
+from tests.worker.video.test_video_segments import assert_same
 
 from zoofleet import Classify, Client, Detect, FrameResults, JobState, Videos, VideoTask
 from zoofleet.errors import FailedPreconditionError

@@ -17,7 +17,7 @@ from demo.train import Run
 from demo.world import CATEGORIES, KEYPOINTS, MOTIONS, Scene, portrait, scene
 from PIL import Image
 from pycocotools.coco import COCO
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 from torch.nn import functional
 
 from zoofleet._evaluate.flow_files import read_flow

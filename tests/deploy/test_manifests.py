@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from zoofleet._catalog.download import MIRROR
-from zoofleet._serving.identities import Identities
-from zoofleet._serving.lifecycle import LIVENESS
-from zoofleet._serving.roles import Role
+from zoofleet._serving.auth.identities import Identities
+from zoofleet._serving.auth.roles import Role
+from zoofleet._serving.server.lifecycle import LIVENESS
 from zoofleet._serving.settings import Settings, settings_of
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.worker.config import WorkerConfig

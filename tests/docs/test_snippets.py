@@ -12,8 +12,8 @@ import typer
 import yaml
 
 from zoofleet import _cli
-from zoofleet._serving.storage import Storage
-from zoofleet.scheduler.manifest_rows import read_rows
+from zoofleet._serving.storage.storage import Storage
+from zoofleet.scheduler.manifests.formats import read_rows
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ["README.md", *sorted(f"docs/{path.name}" for path in ROOT.glob("docs/*.md"))]
@@ -31,7 +31,7 @@ RUN: Final = {
     "docs/node.md": "tests/cluster/test_ecosystem.py",
     "docs/open-inference.md": "tests/cluster/test_open_inference.py",
     "docs/operations.md": GUIDES,
-    "docs/outputs.md": "tests/scheduler/test_output_formats.py",
+    "docs/outputs.md": "tests/scheduler/outputs/test_output_formats.py",
     "docs/security.md": "tests/cluster/test_ecosystem.py",
     "docs/torchvision-names.md": GUIDES,
     "docs/tracing.md": "tests/cluster/test_ecosystem.py",
@@ -50,7 +50,7 @@ NOT_RUN: Final = {
     "kubectl kustomize .": "a cluster; tests/deploy renders the overlay",
     "kubectl -n zoofleet": "a cluster",
     "zoofleet up --metrics-address": "nothing more: tests/client/test_up.py starts it so",
-    "zoofleet scheduler --status-address": "nothing more: tests/scheduler/test_page.py starts it so",
+    "zoofleet scheduler --status-address": "nothing more: tests/scheduler/monitoring/test_page.py starts it so",
     "export OTEL_EXPORTER_OTLP_ENDPOINT": "a collector; tests/cluster/test_ecosystem.py has one of its own",
     "$ zoofleet video rtsp:": "a camera; tests/worker has an RTSP server of its own",
 }

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from tests.worker.calls import png
+from tests.support.worker.calls import png
 
 from zoofleet._media.images import decode_image
 from zoofleet.errors import (

@@ -11,9 +11,9 @@ import av
 import numpy as np
 import pytest
 from av.stream import Disposition
-from tests.fuzz.media import videos
-from tests.worker.calls import small_clip
-from tests.worker.video_files import video
+from tests.support.video_files import video
+from tests.support.worker.calls import small_clip
+from tests.system.fuzz.media import videos
 
 from zoofleet._media.arriving import ArrivingVideo
 from zoofleet._media.videos import VideoReader, sampled

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 import torch
-from tests.weights_server import Hub, serving
+from tests.support.weights_server import Hub, serving
 from torch import nn
 
 from zoofleet import _catalog

@@ -21,7 +21,7 @@ import pytest
 import torch
 from tests.models import parts
 from tests.models.published import state_of
-from tests.weights_server import Hub, serving
+from tests.support.weights_server import Hub, serving
 from torch import Tensor
 from torch.utils import _pytree as pytree
 

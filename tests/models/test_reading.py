@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tests.odd_media import FRAMES, clip_with_latin1_tags, odd_images
+from tests.support.odd_media import FRAMES, clip_with_latin1_tags, odd_images
 
 from zoofleet import transforms as T  # noqa: N812 - as the reference's pages call it
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, MediaNotFoundError

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import download
-from zoofleet._serving import model_messages
+from zoofleet._serving.model_api import model_messages
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, WeightsUnavailableError
 from zoofleet.models import (
     MobileNet_V3_Small_Weights,

@@ -24,7 +24,7 @@ import pytest
 import torch
 from PIL import Image, ImageShow
 from tests.models.published import state_of
-from tests.weights_server import Hub, serving
+from tests.support.weights_server import Hub, serving
 from torch import Tensor, nn
 
 import zoofleet.models

@@ -12,7 +12,7 @@ from tests.scheduler.conftest import Cluster, free_port, until
 
 from zoofleet import AsyncClient, Classify, Detect, Item, Segment
 from zoofleet._local.redis_server import RedisServer
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import vision_pb2
 
 _LOOK = Path(__file__).parent / "look.mjs"

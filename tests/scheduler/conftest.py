@@ -14,25 +14,25 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.forked import PYTHON
-from tests.scheduler import queue_steps
-from tests.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.forked import PYTHON
+from tests.support.scheduler import queue_steps
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet.scheduler import Scheduler, SchedulerConfig
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc, jobs_pb2, jobs_pb2_grpc, models_pb2_grpc, vision_pb2
 
 __all__ = ["FAKE_WORKER", "MODEL", "OTHER_MODEL", "Client", "Cluster", "free_port", "job_of", "messages", "until"]
 
-FAKE_WORKER = Path(__file__).parent / "fake_worker.py"
+FAKE_WORKER = Path(__file__).parents[1] / "support" / "scheduler" / "fake_worker.py"
 _SERVE = """
 import asyncio, json, logging, os, signal, sys
 from zoofleet.scheduler import SchedulerConfig, serve
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.store import Store
 
 def run(store, name, *arguments, run=Store.run):
     if name == sys.argv[2]:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import subprocess
 
 import pytest
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler import Scheduler, SchedulerConfig
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.store import Store
 
 _PROGRAM = """
 import asyncio, logging, sys
-from zoofleet.scheduler import SchedulerConfig, dispatcher, serve
+from zoofleet.scheduler import SchedulerConfig, serve
+from zoofleet.scheduler.dispatch import dispatcher
 
 async def run(self):
     await asyncio.sleep(0.2)
@@ -60,8 +61,8 @@ async def test_a_step_of_the_shutdown_that_fails_skips_none(
         closed.append("store")
         await close(store)
 
-    monkeypatch.setattr("zoofleet.scheduler.dispatcher.Dispatcher.stop", broken)
-    monkeypatch.setattr("zoofleet.scheduler.fleet.Fleet.close", broken)
+    monkeypatch.setattr("zoofleet.scheduler.dispatch.dispatcher.Dispatcher.stop", broken)
+    monkeypatch.setattr("zoofleet.scheduler.fleet.registry.Fleet.close", broken)
     monkeypatch.setattr(Store, "close", noted)
     with pytest.raises(RuntimeError, match="injected"):
         await scheduler.stop()

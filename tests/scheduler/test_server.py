@@ -15,10 +15,10 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.scheduler.conftest import Client, Cluster, until
 
-from zoofleet._serving.lifecycle import LIVENESS
+from zoofleet._serving.server.lifecycle import LIVENESS
 from zoofleet.errors import InvalidArgumentError, UnavailableError
 from zoofleet.scheduler import Scheduler, SchedulerConfig
-from zoofleet.scheduler.queue import Queue
+from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.v1 import jobs_pb2, models_pb2
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING

@@ -40,7 +40,7 @@ class _Python(str):
 
 PYTHON: Final = _Python(sys.executable)
 
-_ROOT: Final = Path(__file__).parents[1]
+_ROOT: Final = Path(__file__).parents[2]
 _READ_WHILE_LOADING: Final = ("PYTHON", "LD_", "GLIBC_", "OMP_", "OPENBLAS_", "MKL_", "ZOOFLEET_OPS_LIBRARY")
 """How variables begin that say nothing any more to a process that has loaded everything."""
 

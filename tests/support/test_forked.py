@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.forked import PYTHON
+from tests.support.forked import PYTHON
 
 SAY = """
 import json, os, sys

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.models import parts
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("name", parts.builders(["squeezenet1_1", "vgg11", "vgg11_bn", "fcos_resnet50_fpn"]))

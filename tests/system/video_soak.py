@@ -20,8 +20,8 @@ from pathlib import Path
 
 import grpc.aio
 import psutil
-from tests.worker.calls import analyze, until
-from tests.worker.video_files import KINDS, video
+from tests.support.video_files import KINDS, video
+from tests.support.worker.calls import analyze, until
 
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 

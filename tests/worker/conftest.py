@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worker.calls import small_clip
+from tests.support.worker.calls import small_clip
 
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.forked import PYTHON
-from tests.worker.calls import item, png, until
-from tests.worker.faulty_worker import HANGING_SIZE
-from tests.worker.fleet import serving_fleet
+from tests.support.forked import PYTHON
+from tests.support.worker.calls import item, png, until
+from tests.support.worker.faulty_worker import HANGING_SIZE
+from tests.support.worker.fleet import serving_fleet
 
 from zoofleet import AsyncClient, JobState, Task
 from zoofleet._local.redis_server import RedisServer
@@ -35,7 +35,7 @@ async def faulty_worker(fault: str, scheduler: str, **settings: Any) -> AsyncIte
     """A worker process with a fault, which registers with that scheduler alone."""
     options = json.dumps(settings | {"schedulers": [scheduler]})
     worker = await asyncio.create_subprocess_exec(
-        PYTHON, "-m", "tests.worker.faulty_worker", fault, options, stderr=asyncio.subprocess.PIPE
+        PYTHON, "-m", "tests.support.worker.faulty_worker", fault, options, stderr=asyncio.subprocess.PIPE
     )
     try:
         async with asyncio.timeout(120):

@@ -7,8 +7,8 @@ import socket
 from typing import Any
 
 import pytest
-from tests.worker.calls import until
-from tests.worker.fleet import serving_fleet
+from tests.support.worker.calls import until
+from tests.support.worker.fleet import serving_fleet
 from typer.testing import CliRunner
 
 import zoofleet.worker

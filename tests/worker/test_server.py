@@ -17,13 +17,13 @@ import grpc.aio
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from PIL import Image
-from tests.forked import PYTHON
-from tests.odd_media import clip_with_latin1_tags, odd_images
-from tests.worker.calls import item, run, until
+from tests.support.forked import PYTHON
+from tests.support.odd_media import clip_with_latin1_tags, odd_images
+from tests.support.worker.calls import item, run, until
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._serving import handlers
-from zoofleet._serving.lifecycle import LIVENESS
+from zoofleet._serving.server.lifecycle import LIVENESS
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 from zoofleet.scheduler import Scheduler, SchedulerConfig

@@ -18,8 +18,8 @@ from typing import Any, Final
 import grpc.aio
 from PIL import Image
 
-from zoofleet._serving.storage import Storage
-from zoofleet._serving.uris import shown
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import shown
 from zoofleet._values.tracking import LOW_SCORE, Tracker, follow
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import cut
@@ -27,17 +27,17 @@ from zoofleet._wire.status import to_status
 from zoofleet._wire.traffic import is_bulk
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker import forkserver
+from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.draining import unless_draining
-from zoofleet.worker.items import DecodedItem, Item, PreparedItem
-from zoofleet.worker.live_frames import LiveFrames
-from zoofleet.worker.pipeline import Pipeline
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.runner import FrameWindow
-from zoofleet.worker.runners import runner_type
-from zoofleet.worker.video_frames import TakenFrame, VideoFrames
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.engine.items import DecodedItem, Item, PreparedItem
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.ffmpeg import forkserver
+from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.runner import FrameWindow
+from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.video.frames import TakenFrame, VideoFrames
+from zoofleet.worker.video.live_frames import LiveFrames
 
 __all__ = ["TaskState", "VideoCall", "task_state"]
 

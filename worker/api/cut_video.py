@@ -14,14 +14,14 @@ from concurrent.futures import Executor, Future
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, BinaryIO, Final
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, segment_item, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import InternalError, InvalidArgumentError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.cutting import cut_video
-from zoofleet.worker.decoder_process import DecoderProcess, DecoderThread
+from zoofleet.worker.ffmpeg.cut import cut_video
+from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
 
 __all__ = ["VideoCutting"]
 

@@ -15,16 +15,16 @@ import numpy as np
 import numpy.typing as npt
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.inference_tensors import Tensor, inputs_of, model_of, outputs_of
+from zoofleet._serving.model_api.inference_tensors import Tensor, inputs_of, model_of, outputs_of
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import EnumOption, TaskKind, kind_of
 from zoofleet._wire.limits import BATCH_ITEMS
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.items import EncodedItem, InputItem, Item, PixelsItem
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.engine.items import EncodedItem, InputItem, Item, PixelsItem
 
 __all__ = ["InferenceRequest"]
 

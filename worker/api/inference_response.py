@@ -14,14 +14,14 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from zoofleet._serving.inference_tensors import Tensor
+from zoofleet._serving.model_api.inference_tensors import Tensor
 from zoofleet._values.results import Flow, Outcome, Segmentation
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.limits import MAX_INFERENCE_RESULT_BYTES
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.inference_request import InferenceRequest
+from zoofleet.worker.api.inference_request import InferenceRequest
 
 __all__ = ["check_size", "response_to"]
 

@@ -12,20 +12,20 @@ import grpc.aio
 import torch
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.inference_service import InferenceService, Models
+from zoofleet._serving.model_api.inference_service import InferenceService, Models
 from zoofleet._values.results import Detections, Flow, Outcome, Segmentation
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.traffic import is_bulk
 from zoofleet.errors import ResourceExhaustedError, ZoofleetError
 from zoofleet.inference import open_inference_pb2 as pb
+from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.inference_request import InferenceRequest
+from zoofleet.worker.api.inference_response import check_size, response_to
+from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.devices import runs_on
-from zoofleet.worker.draining import unless_draining
-from zoofleet.worker.inference_request import InferenceRequest
-from zoofleet.worker.inference_response import check_size, response_to
-from zoofleet.worker.pipeline import ModelCounts, Pipeline, Spec
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.vision_service import VisionService
+from zoofleet.worker.engine.pipeline import ModelCounts, Pipeline, Spec
+from zoofleet.worker.runtime.devices import runs_on
+from zoofleet.worker.runtime.model_cache import Residency
 
 __all__ = ["WorkerInference"]
 

@@ -25,13 +25,13 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.item_trace import traced_run
+from zoofleet.worker.api.video_segment import Segments
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.item_trace import traced_run
-from zoofleet.worker.items import EncodedItem
-from zoofleet.worker.pipeline import Pipeline, Work
-from zoofleet.worker.turns import Entry, is_late
-from zoofleet.worker.video_segment import Segments
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.engine.fair_queue import Entry, is_late
+from zoofleet.worker.engine.items import EncodedItem
+from zoofleet.worker.engine.pipeline import Pipeline, Work
 
 __all__ = ["ItemStream"]
 

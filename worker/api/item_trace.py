@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from zoofleet._wire.tracing import begin_span, end_span, trace_of
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.engine.fair_queue import Entry
 
 __all__ = ["ItemTrace", "traced_run"]
 

@@ -9,11 +9,11 @@ import grpc.aio
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting
-from zoofleet._serving.model_messages import get_model, list_models
+from zoofleet._serving.model_api.model_messages import get_model, list_models
 from zoofleet.errors import WorkerNotFoundError
 from zoofleet.v1 import models_pb2, models_pb2_grpc
-from zoofleet.worker.plan import PlanStatus
-from zoofleet.worker.residency import Residency, Resident
+from zoofleet.worker.runtime.model_cache import Residency, Resident
+from zoofleet.worker.runtime.plan import PlanStatus
 
 __all__ = ["ModelsService", "loaded_model"]
 

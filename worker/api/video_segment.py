@@ -12,13 +12,13 @@ from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.analyze_video import TaskState, task_state
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.decoding import decode_segment
-from zoofleet.worker.pipeline import Pipeline
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.video_call import TaskState, task_state
-from zoofleet.worker.video_frames import DecodedFrames, TakenFrame, lookahead
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.ffmpeg.decode_file import decode_segment
+from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.video.frames import DecodedFrames, TakenFrame, lookahead
 
 __all__ = ["Segments"]
 

@@ -12,25 +12,25 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from zoofleet._serving.access import current_caller
+from zoofleet._serving.auth.access import current_caller
+from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.handlers import aborting, check_first
-from zoofleet._serving.roles import Role
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.parts import cut
 from zoofleet._wire.traffic import EACH_ITEM, is_bulk, name_of, tenant_of
 from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.analyze_video import VideoCall
+from zoofleet.worker.api.cut_video import VideoCutting
+from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.item_stream import ItemStream
+from zoofleet.worker.api.video_segment import Segments
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.draining import unless_draining
-from zoofleet.worker.item_stream import ItemStream
-from zoofleet.worker.pipeline import Pipeline
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.video_call import VideoCall
-from zoofleet.worker.video_cutting import VideoCutting
-from zoofleet.worker.video_segment import Segments
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.runtime.model_cache import Residency
 
 __all__ = ["VisionService"]
 

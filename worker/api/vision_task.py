@@ -16,10 +16,10 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.status import error_result
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.items import Item
-from zoofleet.worker.pipeline import Pipeline, Spec, Work
-from zoofleet.worker.runners import runner_type
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.engine.items import Item
+from zoofleet.worker.engine.pipeline import Pipeline, Spec, Work
+from zoofleet.worker.runtime.task_runners import runner_type
 
 __all__ = ["VisionTask"]
 

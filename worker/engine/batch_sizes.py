@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from zoofleet.worker.plan import Plan
-from zoofleet.worker.turns import Group
+from zoofleet.worker.engine.fair_queue import Group
+from zoofleet.worker.runtime.plan import Plan
 
 __all__ = ["BatchSizes"]
 

@@ -23,15 +23,16 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
-from zoofleet.worker.batch_sizes import BatchSizes
-from zoofleet.worker.costs import ItemCosts
-from zoofleet.worker.measurements import Measurements
-from zoofleet.worker.plan import EXACT, Plan
-from zoofleet.worker.runner import Raw
-from zoofleet.worker.transfer import Transfer
-from zoofleet.worker.turns import Entry, Taken, Turns
+from zoofleet.worker.engine.batch_sizes import BatchSizes
+from zoofleet.worker.engine.costs import ItemCosts
+from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
+from zoofleet.worker.engine.measurements import Measurements
+from zoofleet.worker.runtime.devices import use_threads
+from zoofleet.worker.runtime.plan import EXACT, Plan
+from zoofleet.worker.runtime.runner import Raw
+from zoofleet.worker.runtime.transfer import Transfer
 
-__all__ = ["Batch", "Batcher", "use_threads"]
+__all__ = ["Batch", "Batcher"]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -417,13 +418,3 @@ def _is_out_of_memory(error: Exception) -> bool:
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or (
         isinstance(error, RuntimeError) and _NO_MEMORY in str(error)
     )
-
-
-def use_threads(count: int) -> None:
-    """Let the calling thread compute on `count` threads.
-
-    The setting is each thread's own, but a thread that looks at it for the first time takes over the last one that was
-    made in any thread: so it looks first.
-    """
-    torch.get_num_threads()
-    torch.set_num_threads(count)

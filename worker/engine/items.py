@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from PIL import Image
 
-from zoofleet.worker.runner import Prepared, Runner
+from zoofleet.worker.runtime.runner import Prepared, Runner
 
 __all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem"]
 

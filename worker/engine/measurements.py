@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from zoofleet._serving.buckets import OTHER, SECONDS, Buckets, Names
+from zoofleet._serving.telemetry.histograms import OTHER, SECONDS, Buckets, Names
 
 if TYPE_CHECKING:
-    from zoofleet.worker.turns import Entry
+    from zoofleet.worker.engine.fair_queue import Entry
 
 __all__ = ["Measurements", "ModelMeasurements"]
 

@@ -19,17 +19,17 @@ from zoofleet._serving.faults import fault
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import CancelledError, ResourceExhaustedError, ZoofleetError
-from zoofleet.worker.batcher import Batcher, use_threads
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.decoders import Decoders
-from zoofleet.worker.devices import find_device
-from zoofleet.worker.encoders import Encoders
-from zoofleet.worker.items import Item
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.engine.items import Item
+from zoofleet.worker.engine.postprocess_pool import Encoders
+from zoofleet.worker.engine.preprocess_pool import Decoders
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.residency import ModelUse, Residency
-from zoofleet.worker.runner import Raw
-from zoofleet.worker.transfer import transfer_for
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.runtime.devices import find_device, use_threads
+from zoofleet.worker.runtime.model_cache import ModelUse, Residency
+from zoofleet.worker.runtime.runner import Raw
+from zoofleet.worker.runtime.transfer import transfer_for
 
 __all__ = ["Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import ParamSpec, TypeAlias, TypeVar
 
-from zoofleet.worker.turns import BULK_SHARE
+from zoofleet.worker.engine.fair_queue import BULK_SHARE
 
 __all__ = ["Decoders"]
 

@@ -13,7 +13,7 @@ from zoofleet._wire.limits import SEGMENT_FRAMES
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ItemTooLargeError, UnavailableError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.decoding import Output, Source
+from zoofleet.worker.ffmpeg.decode_file import Output, Source
 
 __all__ = ["cut_video"]
 

@@ -24,7 +24,7 @@ from zoofleet._media.videos import Frame, VideoReader, cuda_decoder, sampled
 from zoofleet._wire.sampling import FrameTimes, every, key, rule
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.sparse_reader import SparseReader
+from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = [
     "PLACES",

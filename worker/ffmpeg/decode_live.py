@@ -12,8 +12,8 @@ from zoofleet._media.arriving import ArrivingVideo
 from zoofleet._media.videos import Frame, VideoReader
 from zoofleet._wire.sampling import key
 from zoofleet.errors import UnavailableError, ZoofleetError
-from zoofleet.worker.decoding import Output, Source, Takers, describe
-from zoofleet.worker.sparse_reader import SparseReader
+from zoofleet.worker.ffmpeg.decode_file import Output, Source, Takers, describe
+from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = ["decode_live"]
 

@@ -18,11 +18,11 @@ from torch.utils import _pytree as pytree
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from zoofleet.models.ops import FrozenBatchNorm2d
+from zoofleet.worker.plans.candidates import DTYPES, Rung
 from zoofleet.worker.plans.compiled import CompiledCode
 from zoofleet.worker.plans.graphs import CudaCapture, Graphed
 from zoofleet.worker.plans.int8 import load_int8
 from zoofleet.worker.plans.regions import arranged
-from zoofleet.worker.plans.rungs import DTYPES, Rung
 
 __all__ = ["Folds", "Part", "assemble", "memory_bytes", "submodule"]
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from zoofleet.worker.transfer import CPU_LANES
+from zoofleet.worker.runtime.transfer import CPU_LANES
 
 __all__ = ["CompiledCode"]
 

@@ -10,7 +10,7 @@ import numpy as np
 from PIL import Image
 
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.worker.runner import Prepared, Runner
+from zoofleet.worker.runtime.runner import Prepared, Runner
 
 __all__ = ["examples"]
 

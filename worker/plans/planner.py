@@ -27,14 +27,14 @@ from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import InternalError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.plans import regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
-from zoofleet.worker.plans.rungs import compiler, hardware, ladder
+from zoofleet.worker.plans.candidates import compiler, hardware, ladder
 from zoofleet.worker.plans.trial import Request, Trial, best_of
-from zoofleet.worker.runner import Runner
-from zoofleet.worker.transfer import transfer_for
+from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
+from zoofleet.worker.runtime.runner import Runner
+from zoofleet.worker.runtime.transfer import transfer_for
 
 __all__ = ["Planner"]
 
@@ -46,7 +46,7 @@ _VERSION: Final = 4
 _MAX_SHAPE_CLASSES: Final = 4
 """Most classes of shapes of one loaded model that get plans; clips may have 64 lengths. The others run by EXACT."""
 
-_COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.child")
+_COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.search_process")
 
 _LAST_WORDS: Final = 300
 """Characters of what a process that failed wrote at last, which its error quotes."""

@@ -1,4 +1,4 @@
-"""The process that builds plans: `python -m zoofleet.worker.plans.child REQUEST`, with a `Request` as JSON.
+"""The process that builds plans: `python -m zoofleet.worker.plans.search_process REQUEST`, with a `Request` as JSON.
 
 It writes a line of JSON to its standard output before each rung, `{"begins": NAME}`, and one after it, a `Trial`. Its
 standard input is a pipe that nothing is written to: when that closes, whoever asked is gone, and it ends itself and its
@@ -20,23 +20,23 @@ from typing import Any, Final
 import torch
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.free_memory import reuse_large_blocks
+from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.worker.batcher import use_threads
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import EXACT, Plan
 from zoofleet.worker.plans.assembly import Folds, Part, assemble, part_of
+from zoofleet.worker.plans.candidates import DTYPES, Rung, ladder
 from zoofleet.worker.plans.deviation import Reference
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.graphs import GRAPH_SIZES, Graphed
 from zoofleet.worker.plans.guard import end_with_parent
 from zoofleet.worker.plans.int8 import int8_builder, save_int8
 from zoofleet.worker.plans.regions import Region, regions
-from zoofleet.worker.plans.rungs import DTYPES, Rung, ladder
 from zoofleet.worker.plans.trial import Request, Trial
-from zoofleet.worker.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.devices import use_threads
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.plan import EXACT, Plan
+from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
 
 _NICENESS: Final = 10
 """Serving goes first. The search gets a tenth of a core that is busy, so that it ends beside a long job too."""

@@ -13,8 +13,8 @@ from typing import Final, TypeAlias
 import torch
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.free_memory import return_free_memory
-from zoofleet.worker.plan import Plan
+from zoofleet._serving.server.allocator import return_free_memory
+from zoofleet.worker.runtime.plan import Plan
 
 __all__ = ["Activations"]
 

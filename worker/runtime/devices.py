@@ -93,3 +93,13 @@ def _cgroup_available() -> float:
         except (OSError, ValueError):  # no such file, or "max"
             continue
     return float("inf")
+
+
+def use_threads(count: int) -> None:
+    """Let the calling thread compute on `count` threads.
+
+    The setting is each thread's own, but a thread that looks at it for the first time takes over the last one that was
+    made in any thread: so it looks first.
+    """
+    torch.get_num_threads()
+    torch.set_num_threads(count)

@@ -16,9 +16,9 @@ from zoofleet.errors import ResourceExhaustedError, UnimplementedError
 from zoofleet.models import get_model, get_model_weights, transforms
 from zoofleet.models._loading import load_model
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plan import EXACT
-from zoofleet.worker.runner import Runner
-from zoofleet.worker.runners import published, runner_type
+from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.runner import Runner
+from zoofleet.worker.runtime.task_runners import published, runner_type
 
 __all__ = ["make_runner", "memory_bytes", "runner_of", "warm_up"]
 

@@ -16,14 +16,14 @@ import torch
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
-from zoofleet._serving.free_memory import return_free_memory
+from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError, ZoofleetError
-from zoofleet.worker.activations import Activations
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.host_tier import HostTier, move_to_host
-from zoofleet.worker.loading import make_runner, memory_bytes, runner_of
-from zoofleet.worker.plan import PlanStatus
-from zoofleet.worker.runner import Runner
+from zoofleet.worker.runtime.activations import Activations
+from zoofleet.worker.runtime.host_offload import HostTier, move_to_host
+from zoofleet.worker.runtime.loading import make_runner, memory_bytes, runner_of
+from zoofleet.worker.runtime.plan import PlanStatus
+from zoofleet.worker.runtime.runner import Runner
 
 __all__ = ["ModelUse", "Residency", "Resident"]
 

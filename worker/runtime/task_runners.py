@@ -25,10 +25,10 @@ from zoofleet.models.detection import Detector, Limits
 from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
 from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
-from zoofleet.worker.decoder_process import frames_of_clip
-from zoofleet.worker.frame_state import FrameState, state_of
-from zoofleet.worker.plan import EXACT, Plan
-from zoofleet.worker.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
+from zoofleet.worker.runtime.plan import EXACT, Plan
+from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
+from zoofleet.worker.video.decoder_client import frames_of_clip
+from zoofleet.worker.video.frame_cache import FrameState, state_of
 
 __all__ = ["published", "runner_type"]
 

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
-from zoofleet._serving.free_memory import return_free_memory
+from zoofleet._serving.server.allocator import return_free_memory
 
 __all__ = ["CPU_LANES", "CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
 

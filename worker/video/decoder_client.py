@@ -22,9 +22,9 @@ from PIL import Image
 from zoofleet import errors
 from zoofleet._serving.faults import fault
 from zoofleet.errors import InternalError, InvalidMediaError, ResourceExhaustedError, UnavailableError, ZoofleetError
-from zoofleet.worker import decoding, forkserver
-from zoofleet.worker.decoding import PLACES, Decoding
-from zoofleet.worker.frame_state import share
+from zoofleet.worker.ffmpeg import decode_file, forkserver
+from zoofleet.worker.ffmpeg.decode_file import PLACES, Decoding
+from zoofleet.worker.video.frame_cache import share
 
 __all__ = ["DecoderProcess", "DecoderThread", "as_error", "frames_of_clip"]
 
@@ -90,7 +90,7 @@ class DecoderProcess:
             os.ftruncate(shared, PLACES * place_bytes)
             fcntl.fcntl(shared, fcntl.F_ADD_SEALS, _SEALS)
             self._memory = mmap.mmap(shared, 0, prot=mmap.PROT_READ)
-            decode = functools.partial(decoding.run, work, frame_seconds or _FRAME_SECONDS)
+            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS)
             most = _LEAST_BYTES + _BYTES_PER_PIXEL * max_pixels
             forkserver.fork(decode, theirs, [descriptor, shared], most, bulk=bulk)
         finally:
@@ -266,7 +266,7 @@ def frames_of_clip(clip: bytes, num_frames: int, max_pixels: int) -> Iterator[Im
         InvalidMediaError: the clip is no video, or cannot be decoded to its end.
         ItemTooLargeError: the frames have more than `max_pixels` pixels, or take too much memory.
     """
-    work = functools.partial(decoding.decode_clip, num_frames=num_frames, max_pixels=max_pixels)
+    work = functools.partial(decode_file.decode_clip, num_frames=num_frames, max_pixels=max_pixels)
     process = DecoderProcess(work, max_pixels, clip, frame_seconds=_CLIP_SECONDS)
     with contextlib.closing(process):
         for kind, _, fields in process.messages():
@@ -277,7 +277,7 @@ def frames_of_clip(clip: bytes, num_frames: int, max_pixels: int) -> Iterator[Im
 
 
 def as_error(described: tuple[str, str] | None) -> ZoofleetError | None:
-    """Return the error that `decoding.describe` was given."""
+    """Return the error that `decode_file.describe` was given."""
     if described is None:
         return None
     name, message = described

@@ -16,13 +16,13 @@ from typing import Any, Final
 
 from PIL import Image
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.decoder_process import DecoderProcess, DecoderThread
-from zoofleet.worker.decoding import Decoding, decode_file
+from zoofleet.worker.ffmpeg.decode_file import Decoding, decode_file
+from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
 
 __all__ = ["MAX_PIXELS", "STARTED_FRAMES", "DecodedFrames", "TakenFrame", "VideoFrames", "lookahead"]
 

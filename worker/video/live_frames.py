@@ -10,14 +10,14 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.decoder_process import as_error
-from zoofleet.worker.live_decoding import decode_live
-from zoofleet.worker.video_frames import MAX_PIXELS, STARTED_FRAMES, TakenFrame, VideoFrames
+from zoofleet.worker.ffmpeg.decode_live import decode_live
+from zoofleet.worker.video.decoder_client import as_error
+from zoofleet.worker.video.frames import MAX_PIXELS, STARTED_FRAMES, TakenFrame, VideoFrames
 
 __all__ = ["LiveFrames"]
 

@@ -14,12 +14,12 @@ from zoofleet._catalog import ModelName
 from zoofleet._values.tasks import TASK_CLASSES, Precision, Task
 from zoofleet._wire.kinds import kind_of, resolve
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import Plan, PlanState
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.runner import Prepared, Raw
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.plan import Plan, PlanState
+from zoofleet.worker.runtime.runner import Prepared, Raw
 
 FAST_WITHIN = 900.0
 """Seconds after which a plan that is still not there fails the benchmark."""

@@ -18,12 +18,12 @@ from contextlib import suppress
 from typing import Any
 
 import grpc
-from benchmarks.rivals.engine import Engine, add_arguments, media_of
+from benchmarks.serving.baselines.engine import Engine, add_arguments, media_of
 
 from zoofleet._values.tasks import Precision
-from zoofleet.worker.batcher import use_threads
-from zoofleet.worker.plan import Plan
-from zoofleet.worker.runner import Prepared, Raw
+from zoofleet.worker.runtime.devices import use_threads
+from zoofleet.worker.runtime.plan import Plan
+from zoofleet.worker.runtime.runner import Prepared, Raw
 
 SERVICE = "zoofleet.bench.Plain"
 NUMBER_BYTES = 4

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from typing import Annotated, Any
 
 import litserve
-from benchmarks.rivals.engine import Engine, add_arguments, media_of
+from benchmarks.serving.baselines.engine import Engine, add_arguments, media_of
 from fastapi import Depends, Request, Response
 
 from zoofleet._values.tasks import Precision
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.runner import Prepared
+from zoofleet.worker.runtime.runner import Prepared
 
 BATCH_TIMEOUT = 0.005
 """Seconds that a batch waits to fill up. LitServe polls, so with 0 its workers would spin while they are idle."""

@@ -19,13 +19,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import islice
 
-from benchmarks.rivals.engine import Engine, add_arguments, media_of
+from benchmarks.serving.baselines.engine import Engine, add_arguments, media_of
 
-from zoofleet._serving.free_memory import reuse_large_blocks
+from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.batcher import use_threads
-from zoofleet.worker.runner import Prepared
+from zoofleet.worker.runtime.devices import use_threads
+from zoofleet.worker.runtime.runner import Prepared
 
 AHEAD = 3
 """Batches that are decoded or being decoded while one runs."""

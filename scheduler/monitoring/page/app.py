@@ -22,12 +22,12 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from zoofleet._serving.callers import check_own_user
+from zoofleet._serving.auth.identities import Caller, Identities
+from zoofleet._serving.auth.local_peer import check_own_user
+from zoofleet._serving.auth.revocations import Revocations
+from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.faults import fault
 from zoofleet._serving.handlers import Refusals
-from zoofleet._serving.identities import Caller, Identities
-from zoofleet._serving.revocations import Revocations
-from zoofleet._serving.roles import Role
 from zoofleet._wire.credentials import is_loopback
 from zoofleet.errors import (
     InvalidArgumentError,
@@ -37,9 +37,9 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
+from zoofleet.scheduler.api.tenancy import seen_by
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.page.views import Views, render
-from zoofleet.scheduler.tenancy import seen_by
+from zoofleet.scheduler.monitoring.page.views import Views, render
 
 __all__ = ["make_app"]
 

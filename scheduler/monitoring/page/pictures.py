@@ -23,9 +23,9 @@ from zoofleet._media.images import decode_image
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
 from zoofleet.errors import NotFoundError, ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.newest import MOST, Newest, NewResult
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.recent_results import MOST, Newest, NewResult
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["Picture", "Pictures"]

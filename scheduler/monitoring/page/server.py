@@ -13,11 +13,11 @@ from typing import Any, Final
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
-from zoofleet._serving.listening import check_openness, tls_context
+from zoofleet._serving.server.listening import check_openness, tls_context
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.page.app import make_app
-from zoofleet.scheduler.page.views import Views
+from zoofleet.scheduler.monitoring.page.app import make_app
+from zoofleet.scheduler.monitoring.page.views import Views
 
 __all__ = ["PageServer"]
 

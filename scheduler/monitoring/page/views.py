@@ -15,17 +15,17 @@ import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from zoofleet.errors import JobNotFoundError, ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.census import Censuses
+from zoofleet.scheduler.api.jobs_service import JobsService
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.dead_letters import DeadLetters
-from zoofleet.scheduler.fleet import Fleet, WorkerRecord
-from zoofleet.scheduler.jobs_service import JobsService
-from zoofleet.scheduler.page.pictures import Pictures
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.watchdog import Watchdog
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.jobs.dead_letters import DeadLetters
+from zoofleet.scheduler.monitoring.page.pictures import Pictures
+from zoofleet.scheduler.monitoring.watchdog import Watchdog
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.stats import Censuses
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, models_pb2
 
 __all__ = ["Views", "render"]

@@ -25,7 +25,7 @@ def _serve(main: Coroutine[Any, Any, None], log_format: str) -> None:
     """Run a server to its end, with its log on stderr."""
     import asyncio
 
-    from zoofleet._serving.logs import start_log
+    from zoofleet._serving.telemetry.logs import start_log
 
     start_log(log_format)
     asyncio.run(main)

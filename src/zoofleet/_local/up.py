@@ -33,7 +33,7 @@ from rich.text import Text
 from zoofleet._client.async_client import AsyncClient
 from zoofleet._local.program import Program, say
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._serving.security import SecuritySettings
+from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._serving.settings import Setting, settings_of
 from zoofleet._values.resources import WorkerState
 from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_PORT, DEFAULT_STATUS_PORT

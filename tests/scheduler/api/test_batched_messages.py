@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import grpc.aio
 import pytest
 from tests.scheduler.conftest import MODEL, Cluster, job_of, messages, until
-from tests.scheduler.fake_worker import label
+from tests.support.scheduler.fake_worker import label
 
 import zoofleet
 from zoofleet import Classify

@@ -21,10 +21,10 @@ from tests.scheduler.conftest import MODEL, Cluster, free_port, until
 
 from zoofleet._cli import deletion_costs
 from zoofleet.errors import UnavailableError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.backlog import item_costs
-from zoofleet.scheduler.fleet import WorkerRecord
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.fleet.backlog import item_costs
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import external_scaler_pb2 as pb
 from zoofleet.v1 import external_scaler_pb2_grpc as pb_grpc
 from zoofleet.v1 import fleet_pb2, jobs_pb2
@@ -153,7 +153,7 @@ async def test_zero_to_four_workers_and_back(cluster: Cluster) -> None:
 
 async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster) -> None:
     """What it can do in that time counts, the rest goes to another one, and nothing runs twice."""
-    manifest = (Path(__file__).parents[2] / "deploy" / "base" / "worker.yaml").read_text()
+    manifest = (Path(__file__).parents[3] / "deploy" / "base" / "worker.yaml").read_text()
     (pod,) = (each["spec"]["template"]["spec"] for each in yaml.safe_load_all(manifest) if each["kind"] == "Deployment")
     (grace,) = (float(each["value"]) for each in pod["containers"][0]["env"] if each["name"] == "ZOOFLEET_GRACE")
     item_seconds = grace / 3.5
@@ -161,7 +161,12 @@ async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster)
     settings = {"schedulers": [cluster.address], "address": f"127.0.0.1:{free_port()}", "grace": grace}
     settings |= {"seconds": item_seconds, "batch_sizes": {"classify": 1}}
     worker = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "benchmarks.null", "--worker", json.dumps(settings), cwd=Path(__file__).parents[2]
+        sys.executable,
+        "-m",
+        "benchmarks.harness.noop_model",
+        "--worker",
+        json.dumps(settings),
+        cwd=Path(__file__).parents[3],
     )
     try:
         name = await cluster.client.create([b"sleep 0 %d" % number for number in range(8)], MODEL)

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 
 from zoofleet._serving.handlers import RequestCheck, aborting
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
 
 

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 from grpc.aio._call import StreamStreamCall
 from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, until
-from tests.scheduler.fake_worker import label
+from tests.support.scheduler.fake_worker import label
 
 from zoofleet import AsyncClient, Classify, errors
 from zoofleet._catalog import ModelName
@@ -23,9 +23,11 @@ from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler import server, spread, vision_proxy
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.routing import Router
+from zoofleet.scheduler import server
+from zoofleet.scheduler.api import fanout as spread
+from zoofleet.scheduler.api import vision_proxy
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.fleet.routing import Router
 from zoofleet.v1 import fleet_pb2, vision_pb2, vision_pb2_grpc
 
 

@@ -7,11 +7,11 @@ import os
 import signal
 
 import pytest
-from tests.scheduler import queue_steps
 from tests.scheduler.conftest import MODEL, OTHER_MODEL, Cluster, until
-from tests.scheduler.fake_worker import label
+from tests.support.scheduler import queue_steps
+from tests.support.scheduler.fake_worker import label
 
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import fleet_pb2, jobs_pb2
 
 SUCCEEDED = jobs_pb2.Job.STATE_SUCCEEDED

@@ -11,13 +11,14 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.chaos.proxy import FaultProxy
 from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, job_of, messages, until
-from tests.scheduler.fake_worker import label
+from tests.support.scheduler.fake_worker import label
+from tests.system.chaos.proxy import FaultProxy
 
 from zoofleet import errors
 from zoofleet._wire.status import from_rpc_error, from_status
-from zoofleet.scheduler import keys, task_stream
+from zoofleet.scheduler.dispatch import task_stream
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from tests.client.test_cli import zoofleet
 from tests.scheduler.conftest import MODEL, OTHER_MODEL, Cluster
-from tests.scheduler.queue_steps import LIMITS, claim, left_over, outcomes, put, read, register, stored_bytes
-from tests.scheduler.test_blobs import all_gone
-from tests.scheduler.test_window import begin, extend, items, run
+from tests.scheduler.maintenance.test_blobs import all_gone
+from tests.scheduler.manifests.test_window import begin, extend, items, run
+from tests.support.scheduler.queue_steps import LIMITS, claim, left_over, outcomes, put, read, register, stored_bytes
 
 from zoofleet import AsyncClient, JobState
 from zoofleet._wire.names import letter_name
@@ -26,12 +26,12 @@ from zoofleet.errors import (
     ResourceExhaustedError,
     UnavailableError,
 )
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.dead_letters import DeadLetters
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.window import Window
+from zoofleet.scheduler.jobs.dead_letters import DeadLetters
+from zoofleet.scheduler.manifests.window import Window
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
 
 

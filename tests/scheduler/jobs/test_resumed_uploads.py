@@ -14,13 +14,13 @@ from typing import Any
 import grpc.aio
 import pytest
 from tests.scheduler.conftest import Cluster, job_of, messages, until
-from tests.scheduler.fake_worker import label
-from tests.scheduler.queue_steps import MODEL, left_over, stored_bytes
+from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import MODEL, left_over, stored_bytes
 
 from zoofleet import AsyncClient, Classify
 from zoofleet._wire.uploads import STAGED_KEY, Staged
 from zoofleet.errors import AlreadyExistsError, UnavailableError
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 TASKS = [Classify(MODEL)]

@@ -16,16 +16,16 @@ import grpc.aio
 import pytest
 from google.protobuf import duration_pb2
 from tests.scheduler.conftest import Client, Cluster, job_of, messages, until
-from tests.scheduler.fake_worker import label
-from tests.scheduler.queue_steps import stored_bytes
+from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import stored_bytes
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, UnavailableError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.blobs import Blobs
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.records import StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.records import StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 SUCCEEDED = jobs_pb2.Job.STATE_SUCCEEDED

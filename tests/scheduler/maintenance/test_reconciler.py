@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 from tests.scheduler.conftest import until
-from tests.scheduler.invariants import read_dump
-from tests.scheduler.queue_steps import MODEL, OTHER_MODEL, claim, left_over, outcomes, put, read, try_claim
+from tests.support.scheduler.invariants import read_dump
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL, claim, left_over, outcomes, put, read, try_claim
 
 from zoofleet.errors import JobNotFoundError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.controls import Controls, JobUpdate
-from zoofleet.scheduler.mending import mend
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
+from zoofleet.scheduler.maintenance.reconciler import mend
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 

@@ -18,14 +18,14 @@ from typing import Any, TypeVar
 
 import grpc
 import pytest
-from tests.forked import PYTHON
 from tests.scheduler import conftest
 from tests.scheduler.conftest import MODEL, Cluster, job_of, until
-from tests.scheduler.queue_steps import left_over, stored_bytes
+from tests.support.forked import PYTHON
+from tests.support.scheduler.queue_steps import left_over, stored_bytes
 
 from zoofleet import AsyncClient, Classify, Client, Job, JobState, Manifest
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.status import from_status
 from zoofleet.errors import (
     DataLossError,
@@ -35,8 +35,10 @@ from zoofleet.errors import (
     ResourceExhaustedError,
     UnavailableError,
 )
-from zoofleet.scheduler import Scheduler, expander, manifest_reader
-from zoofleet.scheduler.manifest import ManifestItem, read_manifest
+from zoofleet.scheduler import Scheduler
+from zoofleet.scheduler.manifests import expander
+from zoofleet.scheduler.manifests import reader as manifest_reader
+from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.v1 import jobs_pb2
 
 T = TypeVar("T")

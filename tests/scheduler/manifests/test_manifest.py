@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -23,10 +23,11 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
-from zoofleet.scheduler import SchedulerConfig, manifest
-from zoofleet.scheduler.manifest import ManifestItem, read_manifest
-from zoofleet.scheduler.manifest_reader import ManifestReader, digest
-from zoofleet.scheduler.records import JobRecord, StagedItem
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.manifests import source as manifest
+from zoofleet.scheduler.manifests.reader import ManifestReader, digest
+from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 

@@ -8,7 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
-from tests.scheduler.queue_steps import (
+from tests.scheduler.queue.test_queue_lanes import commands
+from tests.support.scheduler.queue_steps import (
     LIMITS,
     MODEL,
     OTHER_MODEL,
@@ -21,16 +22,15 @@ from tests.scheduler.queue_steps import (
     stored_bytes,
     try_claim,
 )
-from tests.scheduler.test_queue_lanes import commands
 
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import AbortedError, CancelledError, DataLossError, InvalidMediaError, JobNotFoundError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, Lease, NewJob, StagedItem
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.window import Extension, Window
+from zoofleet.scheduler.manifests.window import Extension, Window
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, Lease, NewJob, StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 WINDOW = 8

@@ -7,17 +7,17 @@ from collections import Counter
 from typing import Any
 
 from prometheus_client.core import Metric
-from tests.scheduler.queue_steps import LIMITS, MODEL, OTHER_MODEL, claim, outcomes, put
+from tests.support.scheduler.queue_steps import LIMITS, MODEL, OTHER_MODEL, claim, outcomes, put
 
-from zoofleet._serving.buckets import OTHER
-from zoofleet.scheduler import census
-from zoofleet.scheduler.census import take_census
-from zoofleet.scheduler.controls import Controls
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.metrics import SchedulerMetrics
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Lease
-from zoofleet.scheduler.store import Store
+from zoofleet._serving.telemetry.histograms import OTHER
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.jobs.controls import Controls
+from zoofleet.scheduler.monitoring.metrics import SchedulerMetrics
+from zoofleet.scheduler.queue import stats as census
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Lease
+from zoofleet.scheduler.queue.stats import take_census
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
 
 

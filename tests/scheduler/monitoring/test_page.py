@@ -28,7 +28,7 @@ from tests.scheduler.conftest import Cluster, free_port, until
 
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.page import PageServer, Views, app, server
+from zoofleet.scheduler.monitoring.page import PageServer, Views, app, server
 from zoofleet.v1 import vision_pb2
 
 HOSTILE: Final = "<script>alert(1)</script>"

@@ -6,14 +6,14 @@ import logging
 import time
 
 import pytest
-from tests.scheduler.queue_steps import BUILDERS, LIMITS, MODEL, claim, outcomes, put
+from tests.support.scheduler.queue_steps import BUILDERS, LIMITS, MODEL, claim, outcomes, put
 
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.controls import Controls
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.watchdog import Watchdog
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.jobs.controls import Controls
+from zoofleet.scheduler.monitoring.watchdog import Watchdog
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import fleet_pb2
 
 

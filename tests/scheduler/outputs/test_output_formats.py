@@ -18,9 +18,9 @@ import pytest
 from PIL import Image
 from pycocotools import mask as coco_mask
 from pycocotools.coco import COCO
-from tests.forked import PYTHON
-from tests.scheduler import queue_steps
 from tests.scheduler.conftest import Cluster, until
+from tests.support.forked import PYTHON
+from tests.support.scheduler import queue_steps
 
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode
@@ -31,7 +31,7 @@ from zoofleet.errors import InvalidMediaError
 from zoofleet.scheduler.outputs.formats import Part, encode_part, image_id
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
-DOCS = Path(__file__).parents[2] / "docs" / "outputs.md"
+DOCS = Path(__file__).parents[3] / "docs" / "outputs.md"
 Output = jobs_pb2.Output
 
 MASK = np.zeros((40, 60), dtype=np.bool_)

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.forked import PYTHON
 from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, job_of, messages, until
-from tests.serving.test_object_files import s3
+from tests.serving.storage.test_object_files import s3
+from tests.support.forked import PYTHON
 
 import zoofleet
 from zoofleet import AsyncClient, Task, errors
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.status import from_status
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.outputs.progress import Progress
+from zoofleet.scheduler.queue.output_state import Progress
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2
 
 __all__ = ["s3"]  # a fixture

@@ -10,18 +10,18 @@ from typing import Final
 
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
-from tests.scheduler.invariants import Dump
-from tests.scheduler.protocol import CONFIG, FAILED, TTL, Known, Protocol, data_of, pick
-from tests.scheduler.queue_steps import MODEL, OTHER_MODEL, spec_of
+from tests.scheduler.queue.protocol import CONFIG, FAILED, TTL, Known, Protocol, data_of, pick
+from tests.support.scheduler.invariants import Dump
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL, spec_of
 
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import AbortedError, InternalError, JobNotFoundError, ResourceExhaustedError
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.outputs.log import Slice, read_slice
-from zoofleet.scheduler.outputs.progress import Claim, PartRule, Progress
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord, NewJob, StagedItem, StoredResult
-from zoofleet.scheduler.window import Window
+from zoofleet.scheduler.queue.output_state import Claim, PartRule, Progress
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord, NewJob, StagedItem, StoredResult
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _STORE: Final = "blobs"

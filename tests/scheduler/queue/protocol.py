@@ -19,9 +19,9 @@ from typing import Any, ClassVar, Final, TypeVar
 from google.rpc import status_pb2
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from tests.scheduler.invariants import Dump, Job, read_dump, violations
-from tests.scheduler.queue_steps import BUILDERS, MODEL, OTHER_MODEL, spec_of
-from tests.scheduler.timed_store import CLOCK, TimedStore
+from tests.support.scheduler.invariants import Dump, Job, read_dump, violations
+from tests.support.scheduler.queue_steps import BUILDERS, MODEL, OTHER_MODEL, spec_of
+from tests.support.scheduler.timed_store import CLOCK, TimedStore
 
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import (
@@ -35,11 +35,12 @@ from zoofleet.errors import (
     WeightsUnavailableError,
     ZoofleetError,
 )
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.controls import Controls, JobUpdate
-from zoofleet.scheduler.dead_letters import DeadLetters
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, Lease, NewJob, ReadyResult, StagedItem, Taker
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
+from zoofleet.scheduler.jobs.dead_letters import DeadLetters
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, Lease, NewJob, ReadyResult, StagedItem, Taker
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 # So long that no real time which a run takes comes near them, and in proportion as the defaults are.

@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 from tests.scheduler.conftest import MODEL, until
-from tests.scheduler.queue_steps import (
+from tests.scheduler.maintenance.test_reconciler import finish, lose
+from tests.scheduler.manifests.test_window import begin, extend, items, run
+from tests.support.scheduler.queue_steps import (
     LIMITS,
     claim,
     left_over,
@@ -24,25 +26,25 @@ from tests.scheduler.queue_steps import (
     stored_bytes,
     try_claim,
 )
-from tests.scheduler.test_mending import finish, lose
-from tests.scheduler.test_window import begin, extend, items, run
-from tests.scheduler.timed_store import TimedStore
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import AbortedError, JobNotFoundError, ResourceExhaustedError
-from zoofleet.scheduler import SchedulerConfig, expander, keys
-from zoofleet.scheduler.archive import Archive
-from zoofleet.scheduler.blobs import Blobs
-from zoofleet.scheduler.broken_uploads import BrokenUploads, Progress
-from zoofleet.scheduler.controls import Controls
-from zoofleet.scheduler.fleet import Fleet
-from zoofleet.scheduler.manifest_reader import ManifestReader
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.jobs.controls import Controls
+from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
+from zoofleet.scheduler.maintenance.archiver import Archive
+from zoofleet.scheduler.manifests import expander
+from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.outputs.writer import OutputWriter
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import NewJob, StagedItem
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.window import Window
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import NewJob, StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 SEGMENT = 2000

@@ -9,17 +9,17 @@ from typing import Any, Final
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
-from tests.scheduler.bulk_protocol import BulkProtocol
-from tests.scheduler.invariants import CHECKS, read_dump, violations
-from tests.scheduler.protocol import Protocol
-from tests.scheduler.queue_steps import MODEL, claim, outcomes, put, register
-from tests.scheduler.timed_store import TimedStore
+from tests.scheduler.queue.bulk_protocol import BulkProtocol
+from tests.scheduler.queue.protocol import Protocol
+from tests.support.scheduler.invariants import CHECKS, read_dump, violations
+from tests.support.scheduler.queue_steps import MODEL, claim, outcomes, put, register
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet._local.redis_server import RedisServer
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 
 EXAMPLES: Final = int(os.environ.get("ZOOFLEET_PROTOCOL_EXAMPLES", "0"))
 """Orders of steps to try beyond those that are tried each time, which are always the same ones."""

@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 from tests.scheduler.conftest import MODEL, OTHER_MODEL
-from tests.scheduler.queue_steps import (
+from tests.support.scheduler.queue_steps import (
     claim,
     dead_letters,
     left_over,
@@ -29,10 +29,11 @@ from zoofleet.errors import (
     LeaseLostError,
     ResourceExhaustedError,
 )
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, NewJob, Reaped, StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, NewJob, Reaped, StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 

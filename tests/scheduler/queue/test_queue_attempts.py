@@ -7,13 +7,23 @@ import dataclasses
 import time
 
 import pytest
-from tests.scheduler.queue_steps import LIMITS, beat, claim, dead_letters, outcomes, put, read, register, try_claim
+from tests.support.scheduler.queue_steps import (
+    LIMITS,
+    beat,
+    claim,
+    dead_letters,
+    outcomes,
+    put,
+    read,
+    register,
+    try_claim,
+)
 
 from zoofleet.errors import LeaseLostError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, Lease
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, Lease
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
-from tests.scheduler.queue_steps import (
+from tests.support.scheduler.queue_steps import (
     LIMITS,
     MODEL,
     OTHER_MODEL,
@@ -29,11 +29,12 @@ from zoofleet.errors import (
     JobNotFoundError,
     LeaseLostError,
 )
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.controls import Controls, JobUpdate
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 EMPTY = {"bytes", "sequence", "token"}

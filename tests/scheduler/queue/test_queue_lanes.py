@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.scheduler.queue_steps import MODEL, OTHER_MODEL, claim, outcomes, put, read, register, try_claim
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL, claim, outcomes, put, read, register, try_claim
 
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause
+from zoofleet.scheduler.store.store import Store
 
 ONLY_HERE = "squeezenet1_0@random"
 

@@ -7,15 +7,26 @@ import uuid
 from typing import Any
 
 import pytest
-from tests.scheduler.queue_steps import MODEL, claim, left_over, put, read, register, spec_of, stored_bytes, try_claim
+from tests.support.scheduler.queue_steps import (
+    MODEL,
+    claim,
+    left_over,
+    put,
+    read,
+    register,
+    spec_of,
+    stored_bytes,
+    try_claim,
+)
 
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.status import from_status
 from zoofleet.errors import AbortedError, DataLossError, InvalidArgumentError, ResourceExhaustedError
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import NewJob, ReadyResult, StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import NewJob, ReadyResult, StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 ITEMS = [StagedItem(f"item-{index}", b"data") for index in range(50)]

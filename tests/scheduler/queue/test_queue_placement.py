@@ -7,8 +7,8 @@ import uuid
 from collections import Counter
 
 from tests.scheduler.conftest import Cluster
-from tests.scheduler.fake_worker import label
-from tests.scheduler.queue_steps import (
+from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import (
     BUILDERS,
     MODEL,
     OTHER_MODEL,
@@ -22,10 +22,10 @@ from tests.scheduler.queue_steps import (
 
 from zoofleet._wire.kinds import resolve
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.pace import Pace
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Lease, NewJob, StagedItem, Taker
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.fleet.chunk_sizing import Pace
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Lease, NewJob, StagedItem, Taker
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 SLOW, FAST = 0.4, 0.001

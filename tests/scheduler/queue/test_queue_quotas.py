@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.scheduler.queue_steps import (
+from tests.support.scheduler.queue_steps import (
     MODEL,
     OTHER_MODEL,
     claim,
@@ -18,10 +18,11 @@ from tests.scheduler.queue_steps import (
 )
 
 from zoofleet.errors import InvalidMediaError, JobNotFoundError, ResourceExhaustedError
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, ReadyResult
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, ReadyResult
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 EMPTY = {"bytes", "sequence", "token"}

@@ -7,7 +7,7 @@ import time
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
-from tests.scheduler.queue_steps import (
+from tests.support.scheduler.queue_steps import (
     MODEL,
     OTHER_MODEL,
     claim,
@@ -21,13 +21,14 @@ from tests.scheduler.queue_steps import (
 from zoofleet import errors
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import InvalidArgumentError, LeaseLostError, ZoofleetError
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.controls import Controls
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import Cause, JobRecord, Lease
-from zoofleet.scheduler.store import Store
-from zoofleet.scheduler.task_stream import Chunk
-from zoofleet.scheduler.terms import retry_after, set_terms
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.dispatch.task_stream import Chunk
+from zoofleet.scheduler.jobs.controls import Controls
+from zoofleet.scheduler.queue.job_policy import retry_after, set_terms
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import Cause, JobRecord, Lease
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 EMPTY = {"bytes", "sequence", "token"}

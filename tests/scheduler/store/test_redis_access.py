@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.scheduler.conftest import Cluster, until
-from tests.scheduler.redis_servers import Node, node
+from tests.support.scheduler.redis_servers import Node, node
 
 from zoofleet.errors import UnavailableError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.redis_rights import RULES, check_rights
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.acl import RULES, check_rights
+from zoofleet.scheduler.store.store import Store
 
-DOCS = Path(__file__).parents[2] / "docs" / "redis.md"
+DOCS = Path(__file__).parents[3] / "docs" / "redis.md"
 
 
 async def allow(cluster: Cluster, *rules: str) -> str:

@@ -10,11 +10,11 @@ from typing import Any, cast
 import pytest
 from redis.crc import key_slot
 from tests.scheduler.conftest import Cluster, until
-from tests.scheduler.redis_servers import SLOT, ClusterNodes, Node, clustered
-from tests.scheduler.test_redis_failover import create, finished
+from tests.scheduler.store.test_redis_failover import create, finished
+from tests.support.scheduler.redis_servers import SLOT, ClusterNodes, Node, clustered
 
 from zoofleet.errors import UnavailableError
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 
 LARGE = b"sleep 0.01 " + bytes(10_000)
 """An item that is read by a command of its own after its claim, which must find the slot too."""

@@ -12,14 +12,14 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from redis.exceptions import RedisError
 from tests.scheduler.conftest import Cluster, until
-from tests.scheduler.queue_steps import LIMITS
-from tests.scheduler.redis_servers import Node, eventually, node
+from tests.support.scheduler.queue_steps import LIMITS
+from tests.support.scheduler.redis_servers import Node, eventually, node
 
 from zoofleet.errors import InternalError, ResourceExhaustedError, UnavailableError, ZoofleetError
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 

@@ -12,7 +12,7 @@ from typing import Any, cast
 import grpc
 import pytest
 from tests.scheduler.conftest import Cluster, until
-from tests.scheduler.redis_servers import Replicated, node, replicated
+from tests.support.scheduler.redis_servers import Replicated, node, replicated
 
 from zoofleet.v1 import jobs_pb2
 

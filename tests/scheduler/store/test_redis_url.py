@@ -6,7 +6,7 @@ import pytest
 
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.redis_url import Setup, parse_redis_url
+from zoofleet.scheduler.store.url import Setup, parse_redis_url
 
 
 @pytest.mark.parametrize(

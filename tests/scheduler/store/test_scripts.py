@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
 
-from zoofleet import scheduler
-from zoofleet.scheduler.store import Store, link
+from zoofleet.scheduler.store import scripts
+from zoofleet.scheduler.store.store import Store
 
-LUA = Path(scheduler.__file__).parent / "lua"
+LUA = Path(scripts.__file__).parent / "lua"
 GIVEN = {"redis", "KEYS", "ARGV", "string", "table", "math", "bit"} | {
     *("ipairs", "pairs", "tonumber", "tostring", "type", "unpack", "cjson")
 }
@@ -49,11 +49,14 @@ def globals_of(code: bytes) -> set[str]:
 
 
 async def test_scripts_have_all_that_they_name_and_no_more(store: Store) -> None:
-    prelude = (LUA / "prelude.lua").read_text()
-    for path in LUA.glob("*.lua"):
-        source = link(prelude, path.read_text())
+    for name, script in scripts.sources().items():
+        source, _ = scripts.linked(name)
         code = await store.call("EVAL", "return string.dump(assert(loadstring(ARGV[1])))", 0, source)
-        assert globals_of(code) <= GIVEN, path.name
-        if path.stem != "prelude":
-            assert source.count("\n") == (prelude + path.read_text()).count("\n"), "errors name other lines"
-    assert "local function stage" not in link(prelude, (LUA / "pulse.lua").read_text())
+        assert globals_of(code) <= GIVEN, name
+        assert source.count("\n") == (scripts.prelude() + script).count("\n"), "errors name other lines"
+    assert "local function stage" not in scripts.linked("pulse")[0]
+
+
+def test_script_names_are_unique() -> None:
+    files = [path for path in LUA.rglob("*.lua") if path.parent.name != "includes"]
+    assert sorted(path.stem for path in files) == sorted(scripts.sources())

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from zoofleet._serving.callers import OwnUserOnly
+from zoofleet._serving.auth.local_peer import OwnUserOnly
 from zoofleet._serving.handlers import RequestCheck
 
 RELAY = """

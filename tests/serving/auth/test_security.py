@@ -31,18 +31,18 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf import descriptor_pool, message_factory
 from google.rpc import status_pb2
-from tests.fuzz import sockets
+from tests.system.fuzz import sockets
 from typer.testing import CliRunner
 
 from zoofleet import AsyncClient, Classify, Credentials, JobState, Manifest, Uri
 from zoofleet._cli import _commands
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._serving.access import Access
-from zoofleet._serving.interceptors import interceptors
-from zoofleet._serving.limits import LimitSettings, server_options
-from zoofleet._serving.listening import listen
-from zoofleet._serving.roles import OPEN, role_for
-from zoofleet._serving.security import SecuritySettings
+from zoofleet._serving.auth.access import Access
+from zoofleet._serving.auth.limits import LimitSettings, server_options
+from zoofleet._serving.auth.roles import OPEN, role_for
+from zoofleet._serving.auth.settings import SecuritySettings
+from zoofleet._serving.server.interceptors import interceptors
+from zoofleet._serving.server.listening import listen
 from zoofleet._wire import watched
 from zoofleet._wire.calls import Ending
 from zoofleet._wire.credentials import is_loopback
@@ -55,8 +55,9 @@ from zoofleet.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from zoofleet.scheduler import Scheduler, SchedulerConfig, keys
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler import Scheduler, SchedulerConfig
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
 
@@ -235,7 +236,7 @@ async def cluster(redis_installed: None, tmp_path_factory: pytest.TempPathFactor
 
 def documented() -> dict[str, str]:
     """The role of each method, as users read it."""
-    page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "security.md").read_text()
     rows = re.findall(r"^\| `([\w.]+)` \| (.+) \| (\w+) \|$", page, re.MULTILINE)
     return {f"/{service}/{name}": role for service, names, role in rows for name in names.split(", ")}
 

@@ -10,11 +10,11 @@ import threading
 
 import pytest
 
-from zoofleet._serving import free_memory
+from zoofleet._serving.server import allocator as free_memory
 
 PROGRAM = """
 import sys, threading, psutil
-from zoofleet._serving.free_memory import return_free_memory, reuse_large_blocks
+from zoofleet._serving.server.allocator import return_free_memory, reuse_large_blocks
 
 def resident():
     return psutil.Process().memory_info().rss >> 20

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from zoofleet._serving.live_sources import LiveSources
+from zoofleet._serving.storage.rtsp import LiveSources
 
 
 async def test_who_is_cancelled_at_any_step_leaves_no_listener(monkeypatch: pytest.MonkeyPatch) -> None:

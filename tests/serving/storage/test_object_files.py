@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 from moto.server import ThreadedMotoServer
 
-from zoofleet._serving import object_files
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage import object_files
+from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     FailedPreconditionError,
     ItemTooLargeError,

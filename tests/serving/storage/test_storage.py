@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     InvalidArgumentError,
     ItemTooLargeError,
@@ -180,7 +180,7 @@ def test_signs_of_patterns_stand_for_themselves_where_they_are_encoded(inside: P
 
 
 def test_large_folders_are_listed_in_pages(inside: Path, storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoofleet._serving.local_files._PAGE", 10)
+    monkeypatch.setattr("zoofleet._serving.storage.local_files._PAGE", 10)
     for number in range(95):
         (inside / f"{number:02}").touch()
     assert list(storage.list(f"file://{inside}/")) == [f"file://{inside}/{number:02}" for number in range(95)]
@@ -245,7 +245,7 @@ def test_a_writer_that_is_killed_leaves_the_old_file_or_the_new_one(inside: Path
     uri = f"file://{inside}/file"
     storage.write(uri, b"0" * 5_000_000)
     program = (
-        "import sys; from zoofleet._serving.storage import Storage; storage = Storage([sys.argv[1]])\n"
+        "import sys; from zoofleet._serving.storage.storage import Storage; storage = Storage([sys.argv[1]])\n"
         "while True:\n  for sign in (b'1', b'2'): storage.write(sys.argv[1], sign * 5_000_000); print(flush=True)"
     )
     for delay in (0.001, 0.02, 0.04, 0.05):

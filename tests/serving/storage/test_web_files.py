@@ -21,8 +21,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from zoofleet._serving import hosts, web_files
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage import hosts, web_files
+from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     InvalidArgumentError,
     ItemTooLargeError,

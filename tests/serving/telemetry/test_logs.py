@@ -9,7 +9,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_span
 
-from zoofleet._serving.logs import _Json, _Repeats
+from zoofleet._serving.telemetry.logs import _Json, _Repeats
 
 
 def test_a_record_is_one_object_with_the_names_that_it_has() -> None:

@@ -14,8 +14,8 @@ import pytest
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client.core import Metric
 
-from zoofleet._serving.buckets import OTHER, SECONDS, Buckets, Names
-from zoofleet._serving.metrics import MetricsServer, gauge, histogram, with_most
+from zoofleet._serving.telemetry.histograms import OTHER, SECONDS, Buckets, Names
+from zoofleet._serving.telemetry.metrics import MetricsServer, gauge, histogram, with_most
 from zoofleet._wire.address import is_host_port
 from zoofleet.errors import UnavailableError
 

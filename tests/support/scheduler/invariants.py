@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 ACTIVE: Final = (jobs_pb2.Job.STATE_QUEUED, jobs_pb2.Job.STATE_RUNNING)

@@ -9,10 +9,11 @@ from typing import Any
 from google.rpc import status_pb2
 
 from zoofleet._wire.kinds import resolve
-from zoofleet.scheduler import SchedulerConfig, keys
-from zoofleet.scheduler.queue import Queue
-from zoofleet.scheduler.records import JobRecord, Lease, NewJob, ReadyResult, StagedItem
-from zoofleet.scheduler.store import Store
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord, Lease, NewJob, ReadyResult, StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 MODEL = "resnet50@random"

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
-from zoofleet import scheduler
-from zoofleet.scheduler import keys
-from zoofleet.scheduler.store import Store, link
+from zoofleet.scheduler.store import keys, scripts
+from zoofleet.scheduler.store.store import Store
 
-_LUA: Final = Path(scheduler.__file__).parent / "lua"
 _TIME: Final = "redis.call('TIME')"
 CLOCK: Final = "clock"
 """The key that holds the time in microseconds. It has no hash tag, so that no script and no check sees it."""
@@ -70,11 +67,11 @@ class TimedStore(Store):
         await self.call_many([("FLUSHALL",), ("SET", CLOCK, now), *(("RESTORE", *row) for row in saved)])
 
     def _source(self, name: str) -> str:
-        parts = {part: (_LUA / f"{part}.lua").read_text(encoding="utf-8") for part in ("prelude", name)}
+        parts = {"prelude": scripts.prelude(), name: scripts.sources()[name]}
         for part, (old, new) in self._edits.items():
             if part in parts:
                 assert parts[part].count(old) == 1, f"{part}.lua has changed: {old!r}"
                 parts[part] = parts[part].replace(old, new)
-        source = link(parts["prelude"], parts[name])
+        source = scripts.link(parts["prelude"], parts[name])
         assert source.count(_TIME) <= 1, "the scripts read the time in one place"
         return source.replace(_TIME, f"{{0, redis.call('INCR', '{CLOCK}')}}")

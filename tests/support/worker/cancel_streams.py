@@ -1,6 +1,6 @@
 """Cancels many streams of a real worker process, then has it fill all its slots at once.
 
-    python -m tests.worker.cancel_streams --count 20000
+    python -m tests.support.worker.cancel_streams --count 20000
 
 Ends with exit code 1 where a slot is missing. A thousand streams take some seconds.
 """
@@ -16,9 +16,9 @@ import time
 from typing import Any, Final
 
 import grpc.aio
-from tests.forked import PYTHON
-from tests.worker.calls import item, png, until
-from tests.worker.fleet import Fleet, serving_fleet
+from tests.support.forked import PYTHON
+from tests.support.worker.calls import item, png, until
+from tests.support.worker.fleet import Fleet, serving_fleet
 
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 

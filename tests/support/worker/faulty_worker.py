@@ -1,4 +1,7 @@
-"""A worker process with a fault: `python -m tests.worker.faulty_worker FAULT SETTINGS`, the settings in JSON."""
+"""A worker process with a fault.
+
+Usage: `python -m tests.support.worker.faulty_worker FAULT SETTINGS`, the settings in JSON.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from zoofleet.worker import Worker, WorkerConfig, batcher, loading, residency, runners, serve, transfer
-from zoofleet.worker.plan import Plan
-from zoofleet.worker.runner import Prepared, Raw, Runner
+from zoofleet.worker import Worker, WorkerConfig, serve
+from zoofleet.worker.engine import batcher
+from zoofleet.worker.runtime import loading, transfer
+from zoofleet.worker.runtime import model_cache as residency
+from zoofleet.worker.runtime import task_runners as runners
+from zoofleet.worker.runtime.plan import Plan
+from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
 
 HANGING_SIZE: Final = (31, 17)
 """(H, W) of images at which the device hangs."""

@@ -1,6 +1,6 @@
 """Watches a live source with a model half as fast as the source, and says how late the results were.
 
-    python -m tests.worker.slow_live --seconds 300
+    python -m tests.support.worker.slow_live --seconds 300
 
 Ends with exit code 1 where a frame is neither analysed nor counted as dropped.
 """
@@ -17,13 +17,13 @@ from typing import Any, Final
 
 import grpc.aio
 import numpy as np
-from tests.worker.video_files import video
+from tests.support.video_files import video
 
 from zoofleet import FrameResults
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
 
 TASK: Final = vision_pb2.Task(model="squeezenet1_1@random")
 _RATE: Final = 25

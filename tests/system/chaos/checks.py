@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Final, NamedTuple
 
-from tests.chaos.plans import Answer, Plan, answer_in, right_answer
+from tests.system.chaos.plans import Answer, Plan, answer_in, right_answer
 
 from zoofleet import Job, JobState
 from zoofleet.errors import DeadlineExceededError

@@ -23,13 +23,13 @@ from typing import Any, Final
 
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
-from tests.chaos.checks import Emptying
-from tests.chaos.plans import ITEM_ID
-from tests.chaos.proxy import FaultProxy
+from tests.system.chaos.checks import Emptying
+from tests.system.chaos.plans import ITEM_ID
+from tests.system.chaos.proxy import FaultProxy
 
 from zoofleet._local.child import command as child_command
 from zoofleet._local.redis_server import RedisServer
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 
 HEARTBEAT_TIMEOUT: Final = 5.0
 """More than the 3 s after which a fake worker turns from a silent scheduler to the other one."""

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from tests.chaos import checks
-from tests.chaos.cluster import Child, Cluster
-from tests.chaos.freezing_scheduler import STEPS
-from tests.chaos.proxy import FaultProxy
+from tests.system.chaos import checks
+from tests.system.chaos.cluster import Child, Cluster
+from tests.system.chaos.freezing_scheduler import STEPS
+from tests.system.chaos.proxy import FaultProxy
 
 WEIGHTS: Final = {
     "kill worker": 4,

@@ -12,17 +12,17 @@ from contextlib import aclosing, suppress
 from typing import Any, Final
 
 import grpc
-from tests.chaos import checks
-from tests.chaos.checks import Letter
-from tests.chaos.cluster import HEARTBEAT_TIMEOUT, UPLOAD_TIMEOUT, Cluster
-from tests.chaos.load import Ledger, Record
-from tests.chaos.plans import ITEM_ID, Answer, answer_of, make_plan
-from tests.scheduler.invariants import read_dump, violations
+from tests.support.scheduler.invariants import read_dump, violations
+from tests.system.chaos import checks
+from tests.system.chaos.checks import Letter
+from tests.system.chaos.cluster import HEARTBEAT_TIMEOUT, UPLOAD_TIMEOUT, Cluster
+from tests.system.chaos.load import Ledger, Record
+from tests.system.chaos.plans import ITEM_ID, Answer, answer_of, make_plan
 
 from zoofleet import AsyncClient, Job, Task
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet.errors import FailedPreconditionError, JobNotFoundError, ZoofleetError
-from zoofleet.scheduler import keys
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
 
 CALM: Final = 90.0

@@ -19,12 +19,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zoofleet._serving.local_files import LocalFiles
+from zoofleet._serving.storage.local_files import LocalFiles
 from zoofleet.scheduler import SchedulerConfig, serve
-from zoofleet.scheduler.blobs import Blobs
+from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.outputs.folder import Folder
-from zoofleet.scheduler.outputs.progress import Progress
-from zoofleet.scheduler.window import Window
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.output_state import Progress
 
 STEPS: Final = ("part-begun", "part-written", "part-counted", "page-read", "page-stored", "segment-written")
 """Steps of writing an output, expanding a manifest and archiving results."""

@@ -16,10 +16,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import grpc
-from tests.chaos import checks
-from tests.chaos.checks import Letter
-from tests.chaos.cluster import UPLOAD_TIMEOUT, Cluster
-from tests.chaos.plans import Answer, Plan, answer_of, make_plan
+from tests.system.chaos import checks
+from tests.system.chaos.checks import Letter
+from tests.system.chaos.cluster import UPLOAD_TIMEOUT, Cluster
+from tests.system.chaos.plans import Answer, Plan, answer_of, make_plan
 
 from zoofleet import AsyncClient, DeadLetter, Item, Job, Manifest, Output, Task
 from zoofleet.errors import (

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
 
-from tests.scheduler.fake_worker import label
+from tests.support.scheduler.fake_worker import label
 
 from zoofleet import Classification, Item, Result
 

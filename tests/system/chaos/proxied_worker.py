@@ -21,7 +21,7 @@ def main() -> None:
         return say
 
     grpc.aio.Server.add_insecure_port = add_insecure_port  # type: ignore[method-assign]
-    fake_worker = Path(__file__).parents[1] / "scheduler" / "fake_worker.py"
+    fake_worker = Path(__file__).parents[2] / "support" / "scheduler" / "fake_worker.py"
     sys.argv = [str(fake_worker), *sys.argv[3:]]
     runpy.run_path(str(fake_worker), run_name="__main__")
 

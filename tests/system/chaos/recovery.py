@@ -1,6 +1,6 @@
 """Measures how soon the work of a killed process runs elsewhere, and sees that a long chunk runs once.
 
-Schedulers have their default times here, which tests shorten. Run it with `python -m tests.chaos.recovery`.
+Schedulers have their default times here, which tests shorten. Run it with `python -m tests.system.chaos.recovery`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from benchmarks.machine import Machine
+from benchmarks.harness.machine import Machine
 from tests.scheduler.conftest import Cluster, until
 
 from zoofleet._local.redis_server import RedisServer

@@ -1,4 +1,7 @@
-"""Random faults on a real cluster: `python -m tests.chaos.run --seconds 600 --seed 7`; exit code 1 on any violation."""
+"""Random faults on a real cluster.
+
+Usage: `python -m tests.system.chaos.run --seconds 600 --seed 7`; exit code 1 on any violation.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.chaos.cluster import Cluster
-from tests.chaos.faults import Chaos
-from tests.chaos.final import CALM, FORGET, Inspection
-from tests.chaos.load import Client, Ledger
+from tests.system.chaos.cluster import Cluster
+from tests.system.chaos.faults import Chaos
+from tests.system.chaos.final import CALM, FORGET, Inspection
+from tests.system.chaos.load import Client, Ledger
 
 _CLIENTS: Final = 8
 _OVERHEAD: Final = 180.0

@@ -1,4 +1,4 @@
-"""Kills the scheduler while it writes outputs, and has others' tools read them: `python -m tests.chaos.sinks`.
+"""Kills the scheduler while it writes outputs, and has others' tools read them: `python -m tests.system.chaos.sinks`.
 
 Three jobs of detections are written at once, one in each format. Each time that a part has come, the process gets
 SIGKILL at a random moment, and is started again. In the end pandas, DuckDB and pycocotools must find each result once
@@ -25,9 +25,9 @@ import duckdb
 import numpy as np
 import pandas as pd
 from pycocotools.coco import COCO
-from tests import forked
-from tests.scheduler import queue_steps
 from tests.scheduler.conftest import Cluster, until
+from tests.support import forked
+from tests.support.scheduler import queue_steps
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._values.results import Detections

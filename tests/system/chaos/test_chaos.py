@@ -10,6 +10,6 @@ import pytest
 
 @pytest.mark.cluster
 def test_nothing_is_lost_doubled_wrong_stuck_or_left_over(redis_installed: None) -> None:
-    command = [sys.executable, "-m", "tests.chaos.run", "--seconds", "12", "--seed", "1"]
+    command = [sys.executable, "-m", "tests.system.chaos.run", "--seconds", "12", "--seed", "1"]
     ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     assert ran.returncode == 0, ran.stdout

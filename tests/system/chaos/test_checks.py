@@ -11,9 +11,9 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 
 import pytest
-from tests.chaos import checks, faults
-from tests.chaos.checks import Emptying, Letter
-from tests.chaos.plans import MODELS, Answer, Plan, make_plan, right_answer
+from tests.system.chaos import checks, faults
+from tests.system.chaos.checks import Emptying, Letter
+from tests.system.chaos.plans import MODELS, Answer, Plan, make_plan, right_answer
 
 from zoofleet import Job, JobState, Output
 from zoofleet.errors import DeadlineExceededError, InternalError

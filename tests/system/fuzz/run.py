@@ -1,4 +1,6 @@
-"""Wrong requests, damaged files and odd connections for a real cluster: `python -m tests.fuzz.run --requests 100000`.
+"""Wrong requests, damaged files and odd connections for a real cluster.
+
+Usage: `python -m tests.system.fuzz.run --requests 100000`.
 
 Each request, file and connection counts as one. After each round of them the servers must be healthy and as small as
 before, and their logs without a traceback. The exit code is 1 where anything was wrong.
@@ -29,7 +31,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from redis.asyncio import Redis
 from tests.cluster.conftest import Cluster, free_port
-from tests.fuzz import media, messages, sockets
+from tests.system.fuzz import media, messages, sockets
 
 import zoofleet
 from zoofleet import AsyncClient, Classify, Task

@@ -1,8 +1,8 @@
 """Servers that are replaced while clients use them, and servers and clients of two versions.
 
-`python -m tests.rolling.run` restarts two schedulers and two workers one by one under load. With `--revision REV` it
-has the client, the scheduler and the worker of that commit work with this tree's, in every pairing. The exit code is 1
-where a call failed that the client's retries do not hide, or anything was lost or came twice.
+`python -m tests.system.rolling.run` restarts two schedulers and two workers one by one under load. With `--revision
+REV` it has the client, the scheduler and the worker of that commit work with this tree's, in every pairing. The exit
+code is 1 where a call failed that the client's retries do not hide, or anything was lost or came twice.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from zoofleet._local.redis_server import RedisServer
 from zoofleet.errors import ZoofleetError
 from zoofleet.models.ops import _library
 
-_ROOT: Final = Path(__file__).parents[2]
+_ROOT: Final = Path(__file__).parents[3]
 _LOAD: Final = Path(__file__).with_name("load.py")
 _PATIENCE: Final = 300.0
 """Seconds for a server to start or end, on a machine that is busy with other things."""

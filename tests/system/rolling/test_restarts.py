@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.rolling.run import restart
+from tests.system.rolling.run import restart
 
 
 @pytest.mark.cluster

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import grpc.aio
 import pytest
-from tests.worker.calls import item, png, responses_of
+from tests.support.worker.calls import item, png, responses_of
 
 from zoofleet._values.results import Result
 from zoofleet._wire.parts import Joiner

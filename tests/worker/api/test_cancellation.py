@@ -11,9 +11,9 @@ from typing import Any
 import grpc
 import grpc.aio
 import torch
-from tests.worker import cancel_streams
-from tests.worker.calls import item, png, run, until
-from tests.worker.fake_runner import never
+from tests.support.worker import cancel_streams
+from tests.support.worker.calls import item, png, run, until
+from tests.support.worker.fake_runner import never
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.kinds import TaskKind
@@ -21,9 +21,9 @@ from zoofleet._wire.parts import split
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.pipeline import Pipeline
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.vision_service import VisionService
+from zoofleet.worker.api.vision_service import VisionService
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.runtime.model_cache import Residency
 
 TASK = vision_pb2.Task(model="shufflenet_v2_x0_5@random")
 CLIP = vision_pb2.Task(model="r3d_18@random", classify_clip=vision_pb2.ClassifyClipOptions(num_frames=3))

@@ -14,8 +14,8 @@ from zoofleet._values.tasks import Precision
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.inference_request import InferenceRequest
-from zoofleet.worker.inference_response import response_to
+from zoofleet.worker.api.inference_request import InferenceRequest
+from zoofleet.worker.api.inference_response import response_to
 
 CONFIG = WorkerConfig(schedulers=(), device="cpu", threads=1)
 

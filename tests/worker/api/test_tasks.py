@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tests.worker.calls import item, run
+from tests.support.worker.calls import item, run
 from torch.nn import functional
 
 from zoofleet import _catalog

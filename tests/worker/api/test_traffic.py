@@ -10,8 +10,8 @@ from typing import Any
 import grpc.aio
 import pytest
 import torch
-from tests.worker.calls import item, until
-from tests.worker.fake_runner import never
+from tests.support.worker.calls import item, until
+from tests.support.worker.fake_runner import never
 
 from zoofleet import AsyncClient, Task
 from zoofleet._local.redis_server import RedisServer
@@ -19,9 +19,9 @@ from zoofleet._wire.traffic import BULK_METADATA, is_bulk, traffic_metadata
 from zoofleet.scheduler import Scheduler, SchedulerConfig
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.decoders import Decoders
-from zoofleet.worker.pipeline import Pipeline
-from zoofleet.worker.residency import Residency
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.engine.preprocess_pool import Decoders
+from zoofleet.worker.runtime.model_cache import Residency
 
 TASK = vision_pb2.Task(model="shufflenet_v2_x0_5@random")
 URGENT = (("zoofleet-traffic", "urgent"),)

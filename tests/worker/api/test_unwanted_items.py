@@ -13,7 +13,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
-from tests.worker.calls import item, png, run, until
+from tests.support.worker.calls import item, png, run, until
 
 from zoofleet import AsyncClient, Classify, Item, Task, errors
 from zoofleet._local.redis_server import RedisServer
@@ -22,10 +22,10 @@ from zoofleet._wire.traffic import name_metadata
 from zoofleet.scheduler import Scheduler, SchedulerConfig
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.batcher import Batcher
-from zoofleet.worker.decoders import Decoders
-from zoofleet.worker.item_stream import ItemStream
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.api.item_stream import ItemStream
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.engine.preprocess_pool import Decoders
 
 TASK = vision_pb2.Task(model="shufflenet_v2_x0_5@random")
 IMAGE = png(32, 32, [bytes(32)] * 32)

@@ -17,8 +17,8 @@ import grpc.aio
 import numpy as np
 import pytest
 from PIL import Image
-from tests.odd_media import clip_with_latin1_tags
-from tests.worker.calls import item, png, responses_of, run, until
+from tests.support.odd_media import clip_with_latin1_tags
+from tests.support.worker.calls import item, png, responses_of, run, until
 
 from zoofleet._values.results import Classification, Flow
 from zoofleet._wire import kinds
@@ -36,8 +36,8 @@ from zoofleet.errors import (
 )
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.items import PreparedItem
-from zoofleet.worker.vision_task import VisionTask
+from zoofleet.worker.api.vision_task import VisionTask
+from zoofleet.worker.engine.items import PreparedItem
 
 MOBILENET = vision_pb2.Task(model="mobilenet_v3_large@random")
 RAFT = vision_pb2.Task(model="raft_small@random", estimate_flow=vision_pb2.EstimateFlowOptions(num_flow_updates=1))

@@ -8,17 +8,17 @@ from typing import Any, TypeAlias
 
 import pytest
 import torch
-from tests.worker.fake_runner import never
+from tests.support.worker.fake_runner import never
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import CancelledError, UnavailableError, ZoofleetError
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.batcher import Batcher
-from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import EXACT
-from zoofleet.worker.runner import Prepared, Raw, Runner
-from zoofleet.worker.transfer import HostTransfer
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.transfer import HostTransfer
 
 AnyRunner: TypeAlias = Runner[Any]
 

@@ -10,15 +10,15 @@ from typing import Any, NoReturn
 
 import pytest
 import torch
-from tests.worker.fake_runner import Clock, FakeRunner, never, numbered
+from tests.support.worker.fake_runner import Clock, FakeRunner, never, numbered
 
 from zoofleet.errors import CancelledError, InternalError, InvalidArgumentError, ResourceExhaustedError, ZoofleetError
-from zoofleet.worker.batch_sizes import BatchSizes
-from zoofleet.worker.batcher import Batcher
-from zoofleet.worker.plan import EXACT
-from zoofleet.worker.runner import Raw
-from zoofleet.worker.transfer import HostTransfer
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.engine.batch_sizes import BatchSizes
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.runner import Raw
+from zoofleet.worker.runtime.transfer import HostTransfer
 
 CULPRIT = 11
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from tests.worker.calls import item, png, run
+from tests.support.worker.calls import item, png, run
 
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker
-from zoofleet.worker.costs import ItemCosts
+from zoofleet.worker.engine.costs import ItemCosts
 
 
 def test_a_batch_counts_by_its_items_and_old_ones_fade() -> None:

@@ -6,11 +6,11 @@ import dataclasses
 import itertools
 
 import pytest
-from tests.worker.fake_runner import Clock, FakeRunner, numbered
+from tests.support.worker.fake_runner import Clock, FakeRunner, numbered
 
-from zoofleet.worker.batch_sizes import BatchSizes
-from zoofleet.worker.plan import EXACT
-from zoofleet.worker.turns import Entry, Taken, Turns
+from zoofleet.worker.engine.batch_sizes import BatchSizes
+from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
+from zoofleet.worker.runtime.plan import EXACT
 
 QUICK, SLOW = "squeezenet1_1@random", "raft_large@random"
 

@@ -6,9 +6,9 @@ import asyncio
 import threading
 import time
 
-from tests.worker.calls import until
+from tests.support.worker.calls import until
 
-from zoofleet.worker.encoders import Encoders
+from zoofleet.worker.engine.postprocess_pool import Encoders
 
 
 async def test_each_answer_is_delivered_once_and_those_of_a_batch_together() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from zoofleet.worker.decoders import Decoders
+from zoofleet.worker.engine.preprocess_pool import Decoders
 
 
 class Held:

@@ -48,10 +48,10 @@ def main() -> None:
         trial = {"name": "folded float32", "is_valid": True, "parts": [part], **times}
         print(json.dumps({**trial, "deviation": 1e-6, "seconds": 0.0, "message": ""}), flush=True)
         return
-    import zoofleet.worker.plans.child
-    from zoofleet.worker.plans.rungs import Rung
+    import zoofleet.worker.plans.search_process
+    from zoofleet.worker.plans.candidates import Rung
 
-    child: Any = zoofleet.worker.plans.child
+    child: Any = zoofleet.worker.plans.search_process
     assemble = child.assemble
     if FAULT in ("strays", "slow"):
         child.assemble = lambda *arguments: wrong(assemble(*arguments))

@@ -16,13 +16,13 @@ from zoofleet._catalog import ModelName
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import Plan
+from zoofleet.worker.plans.candidates import ladder
 from zoofleet.worker.plans.deviation import Deviation, Reference
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.regions import region_paths
-from zoofleet.worker.plans.rungs import ladder
-from zoofleet.worker.runner import Raw, Runner
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.plan import Plan
+from zoofleet.worker.runtime.runner import Raw, Runner
 
 SHAPES: Final = "SHAPES_V1"
 MODELS: Final = (

@@ -14,13 +14,13 @@ from torch.utils import _pytree as pytree
 
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plans.assembly import Part, assemble, memory_bytes
-from zoofleet.worker.plans.child import _Builder
+from zoofleet.worker.plans.candidates import ladder
 from zoofleet.worker.plans.graphs import CudaCapture, Graph, Graphed
-from zoofleet.worker.plans.rungs import ladder
+from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request, Trial, best_of
-from zoofleet.worker.transfer import CudaTransfer
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.transfer import CudaTransfer
 
 RUNGS = {rung.name: rung for rung in ladder(torch.device("cuda"))}
 GRAPHED = dataclasses.replace(RUNGS["graphed bfloat16"], dtype="float32", tf32=False)

@@ -11,14 +11,14 @@ import torch
 
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plans.assembly import assemble
-from zoofleet.worker.plans.child import _Builder
+from zoofleet.worker.plans.candidates import Rung, ladder
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.int8 import int8_builder
-from zoofleet.worker.plans.rungs import Rung, ladder
+from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request, Trial
-from zoofleet.worker.runner import Prepared
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.runner import Prepared
 
 INT8 = Rung("INT8", "int8")
 

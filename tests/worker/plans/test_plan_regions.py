@@ -16,13 +16,13 @@ from zoofleet.models import get_model
 from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.models.vision_transformer import VisionTransformer
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
 from zoofleet.worker.plans.assembly import Folds, Part, _Package, part_of
-from zoofleet.worker.plans.child import _Builder
+from zoofleet.worker.plans.candidates import Rung, compiler
 from zoofleet.worker.plans.compiled import CompiledCode
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
-from zoofleet.worker.plans.rungs import Rung, compiler
+from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
+from zoofleet.worker.runtime.loading import make_runner
 
 CATALOG = _catalog.builders()
 PARTED = [name for name, info in CATALOG.items() if info.task in ("detection", "optical_flow")]

@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 import psutil
 import pytest
 import torch
-from tests.forked import PYTHON
-from tests.worker.calls import item, png, run, until
+from tests.support.forked import PYTHON
+from tests.support.worker.calls import item, png, run, until
 from torch import Tensor
 
 from zoofleet._catalog import ModelName
@@ -25,20 +25,20 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker
-from zoofleet.worker.batcher import Batcher
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.loading import make_runner
-from zoofleet.worker.plan import EXACT, Plan, PlanState, PlanStatus
+from zoofleet.worker.engine.batcher import Batcher
+from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.plans import planner as planner_module
 from zoofleet.worker.plans.assembly import Part, assemble
 from zoofleet.worker.plans.cache import Entry as Found
 from zoofleet.worker.plans.cache import PlanCache
+from zoofleet.worker.plans.candidates import Rung
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.plans.rungs import Rung
-from zoofleet.worker.runner import Prepared, Runner
-from zoofleet.worker.transfer import transfer_for
-from zoofleet.worker.turns import Entry
+from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
+from zoofleet.worker.runtime.runner import Prepared, Runner
+from zoofleet.worker.runtime.transfer import transfer_for
 
 NAME = "mobilenet_v3_small@random"
 CHILD = str(Path(__file__).with_name("faulty_child.py"))
@@ -189,7 +189,7 @@ import torch, sys
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans import planner
-from zoofleet.worker.loading import make_runner
+from zoofleet.worker.runtime.loading import make_runner
 planner._COMMAND = (sys.executable, {CHILD!r}, "hangs")
 config = WorkerConfig(threads=1, plan_cache={str(tmp_path / "cache")!r})
 runner = make_runner(ModelName.parse({NAME!r}), torch.device("cpu"), config)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 import torch
-from tests.worker.calls import until
-from tests.worker.test_residency import SMALL, SMALLER, TINY
+from tests.support.worker.calls import until
+from tests.worker.runtime.test_model_cache import SMALL, SMALLER, TINY
 
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.activations import Activations
-from zoofleet.worker.plan import EXACT
-from zoofleet.worker.residency import Residency
+from zoofleet.worker.runtime.activations import Activations
+from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.plan import EXACT
 
 CPU = torch.device("cpu")
 CONFIG = WorkerConfig(schedulers=(), device="cpu")

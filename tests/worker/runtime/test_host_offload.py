@@ -7,15 +7,17 @@ from typing import Any
 
 import pytest
 import torch
-from tests.worker.test_residency import SMALL, SMALLER, TINY
+from tests.worker.runtime.test_model_cache import SMALL, SMALLER, TINY
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import InternalError
-from zoofleet.worker import WorkerConfig, loading, residency
-from zoofleet.worker.host_tier import HostTier, move_to_host
-from zoofleet.worker.plan import EXACT, Plan
-from zoofleet.worker.residency import Residency
-from zoofleet.worker.runner import Runner
+from zoofleet.worker import WorkerConfig
+from zoofleet.worker.runtime import loading
+from zoofleet.worker.runtime import model_cache as residency
+from zoofleet.worker.runtime.host_offload import HostTier, move_to_host
+from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.plan import EXACT, Plan
+from zoofleet.worker.runtime.runner import Runner
 
 CONFIG = WorkerConfig(schedulers=(), device="cpu")
 CPU = torch.device("cpu")

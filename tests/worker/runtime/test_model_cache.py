@@ -7,13 +7,13 @@ import asyncio
 import psutil
 import pytest
 import torch
-from tests.worker.calls import until
+from tests.support.worker.calls import until
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError
 from zoofleet.models import get_model
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.residency import Residency
+from zoofleet.worker.runtime.model_cache import Residency
 
 SMALL = ModelName.parse("mobilenet_v3_large@random")  # 22 MB
 SMALLER = ModelName.parse("mobilenet_v2@random")  # 14 MB

@@ -19,8 +19,8 @@ from zoofleet._catalog import ModelName
 from zoofleet._media.images import decode_image
 from zoofleet.models import transforms
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runners import runner_type
-from zoofleet.worker.transfer import HostTransfer, SlabTransfer
+from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.runtime.transfer import HostTransfer, SlabTransfer
 
 
 class LateEvent:

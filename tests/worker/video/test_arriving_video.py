@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from tests.worker.calls import analyze
-from tests.worker.video_files import KINDS, video
+from tests.support.video_files import KINDS, video
+from tests.support.worker.calls import analyze
 
 from zoofleet import AsyncClient, Classify, Uri
 from zoofleet._media.containers import recognise
@@ -32,7 +32,7 @@ from zoofleet.errors import (
 )
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.video_frames import TakenFrame, VideoFrames
+from zoofleet.worker.video.frames import TakenFrame, VideoFrames
 
 TASK = vision_pb2.Task(model="squeezenet1_1@random")
 

@@ -14,13 +14,13 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.worker.calls import analyze, until
-from tests.worker.test_decoder_process import decoders
-from tests.worker.video_files import KINDS, video
+from tests.support.video_files import KINDS, video
+from tests.support.worker.calls import analyze, until
+from tests.worker.video.test_decoder_process import decoders
 
 from zoofleet import Classify
 from zoofleet._client.video_segments import video_tasks
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.status import from_status
@@ -32,8 +32,10 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
-from zoofleet.worker import Worker, WorkerConfig, decoder_process, video_cutting
-from zoofleet.worker.cutting import cut_video
+from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.api import cut_video as video_cutting
+from zoofleet.worker.ffmpeg.cut import cut_video
+from zoofleet.worker.video import decoder_client as decoder_process
 
 TASKS = video_tasks([Classify("squeezenet1_1@random")])
 

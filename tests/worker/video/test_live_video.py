@@ -10,16 +10,16 @@ from collections.abc import AsyncIterator, Iterator
 import psutil
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.worker import slow_live
-from tests.worker.calls import analyze
-from tests.worker.video_files import video
-from tests.worker.video_soak import Camera, soak
+from tests.support.video_files import video
+from tests.support.worker import slow_live
+from tests.support.worker.calls import analyze
+from tests.system.video_soak import Camera, soak
 
 from zoofleet import AsyncClient, Classify, FrameResults, Uri, VideoTask
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.live_decoding import _Clock
+from zoofleet.worker.ffmpeg.decode_live import _Clock
 
 MODEL = "squeezenet1_1@random"
 TASK = vision_pb2.Task(model=MODEL)

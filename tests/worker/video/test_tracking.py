@@ -12,7 +12,7 @@ import numpy.typing as npt
 import pytest
 from demo import world
 from demo.recipes import HELD_OUT
-from tests.worker.calls import analyze
+from tests.support.worker.calls import analyze
 
 from zoofleet._values.results import Detections
 from zoofleet._values.tracking import Tracker

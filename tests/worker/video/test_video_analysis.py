@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from tests.odd_media import FRAMES, clip_with_latin1_tags
-from tests.worker.calls import analyze, item, run, small_clip
+from tests.support.odd_media import FRAMES, clip_with_latin1_tags
+from tests.support.worker.calls import analyze, item, run, small_clip
 
 from zoofleet._media.videos import VideoReader
 from zoofleet._values.results import Classification, Flow, Result

@@ -10,20 +10,21 @@ from typing import Any, cast
 
 import grpc.aio
 import pytest
-from tests.worker.calls import until
-from tests.worker.video_files import KINDS, video
+from tests.support.video_files import KINDS, video
+from tests.support.worker.calls import until
 
 from zoofleet import Classify, Videos
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._serving.storage import Storage
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.records import JobRecord, StagedItem
-from zoofleet.scheduler.video_reader import VideoReader
+from zoofleet.scheduler.manifests.video_reader import VideoReader
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import jobs_pb2, vision_pb2
-from zoofleet.worker import Worker, WorkerConfig, video_cutting
-from zoofleet.worker.cutting import cut_video
+from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.api import cut_video as video_cutting
+from zoofleet.worker.ffmpeg.cut import cut_video
 
 TASKS = video_tasks([Classify("mobilenet_v3_large@random")])
 

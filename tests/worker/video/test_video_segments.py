@@ -15,9 +15,9 @@ import av
 import grpc.aio
 import numpy as np
 import pytest
-from tests.worker.calls import analyze, responses_of
-from tests.worker.test_tracking import drawn_video
-from tests.worker.video_files import KINDS, video
+from tests.support.video_files import KINDS, video
+from tests.support.worker.calls import analyze, responses_of
+from tests.worker.video.test_tracking import drawn_video
 
 from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FrameResults, Segment, Videos, VideoTask
 from zoofleet._client.video_segments import SegmentItems, video_tasks
@@ -31,8 +31,8 @@ from zoofleet._wire.parts import Joiner
 from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker
-from zoofleet.worker.decoding import Takers, decode_segment
-from zoofleet.worker.sparse_reader import SparseReader
+from zoofleet.worker.ffmpeg.decode_file import Takers, decode_segment
+from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 _H264 = {"bf": "3", "g": "12", "preset": "ultrafast"}
 

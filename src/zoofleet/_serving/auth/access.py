@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import grpc.aio
 
+from zoofleet._serving.auth.identities import Caller, Identities
+from zoofleet._serving.auth.limits import LimitSettings
+from zoofleet._serving.auth.roles import OPEN, Role, role_for
 from zoofleet._serving.handlers import Refusals, guarded
-from zoofleet._serving.identities import Caller, Identities
-from zoofleet._serving.limits import LimitSettings
-from zoofleet._serving.roles import OPEN, Role, role_for
 from zoofleet._wire.credentials import AUTHORIZATION
 from zoofleet.errors import PermissionDeniedError, ResourceExhaustedError, UnauthenticatedError
 

@@ -25,8 +25,8 @@ from typing import Any, Final
 
 import jwt
 
-from zoofleet._serving.roles import Role
-from zoofleet._serving.security import SecuritySettings
+from zoofleet._serving.auth.roles import Role
+from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._wire.names import TENANT_RULE, is_tenant
 from zoofleet._wire.watched import Watched
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError, UnauthenticatedError, UnavailableError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from zoofleet._serving.security import SecuritySettings
+from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._serving.settings import setting
 from zoofleet._wire.limits import MAX_INFERENCE_BYTES
 

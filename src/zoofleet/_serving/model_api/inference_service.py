@@ -14,7 +14,7 @@ import zoofleet
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting
-from zoofleet._serving.inference_tensors import config_of, metadata_of, model_of
+from zoofleet._serving.model_api.inference_tensors import config_of, metadata_of, model_of
 from zoofleet._wire.splice import bytes_field
 from zoofleet.errors import (
     InvalidArgumentError,

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import grpc.aio
 
-from zoofleet._serving.access import Access
-from zoofleet._serving.callers import OwnUserOnly
+from zoofleet._serving.auth.access import Access
+from zoofleet._serving.auth.limits import LimitSettings
+from zoofleet._serving.auth.local_peer import OwnUserOnly
+from zoofleet._serving.auth.revocations import UnrevokedOnly
 from zoofleet._serving.handlers import Outermost, RequestCheck
-from zoofleet._serving.limits import LimitSettings
-from zoofleet._serving.revocations import UnrevokedOnly
-from zoofleet._serving.traced_calls import TracedCalls
+from zoofleet._serving.telemetry.traced_calls import TracedCalls
 from zoofleet._wire.tracing import is_traced
 
 __all__ = ["interceptors"]

@@ -9,8 +9,8 @@ from typing import Final
 import grpc
 import grpc.aio
 
-from zoofleet._serving.schemes import TENANT
-from zoofleet._serving.security import SecuritySettings
+from zoofleet._serving.auth.settings import SecuritySettings
+from zoofleet._serving.storage.schemes import TENANT
 from zoofleet._wire.credentials import Credentials, check_authorities, check_pair, is_loopback
 from zoofleet._wire.watched import Watched
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError

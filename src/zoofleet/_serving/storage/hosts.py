@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, TypeAlias
 from urllib.parse import SplitResult, quote, unquote
 
-from zoofleet._serving.uris import split
+from zoofleet._serving.storage.uris import split
 
 __all__ = ["Address", "Hosts", "is_public", "quoted"]
 

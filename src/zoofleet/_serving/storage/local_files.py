@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
-from zoofleet._serving.uris import denied, shown, split, split_pattern, walk
+from zoofleet._serving.storage.uris import denied, shown, split, split_pattern, walk
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 
 __all__ = ["LocalFiles"]

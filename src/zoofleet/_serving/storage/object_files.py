@@ -12,8 +12,8 @@ from typing import Any, BinaryIO, Final, cast
 import fsspec
 from fsspec.implementations.memory import MemoryFileSystem
 
-from zoofleet._serving.schemes import BUCKETS
-from zoofleet._serving.uris import denied, shown, split, split_pattern, walk
+from zoofleet._serving.storage.schemes import BUCKETS
+from zoofleet._serving.storage.uris import denied, shown, split, split_pattern, walk
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ItemTooLargeError
 
 __all__ = ["ObjectFiles"]

@@ -14,9 +14,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 from urllib.parse import SplitResult
 
-from zoofleet._serving.hosts import Hosts
-from zoofleet._serving.schemes import LIVE_PORTS
-from zoofleet._serving.uris import denied, shown, split
+from zoofleet._serving.storage.hosts import Hosts
+from zoofleet._serving.storage.schemes import LIVE_PORTS
+from zoofleet._serving.storage.uris import denied, shown, split
 from zoofleet.errors import PermissionDeniedError, UnavailableError
 
 __all__ = ["LiveSources"]

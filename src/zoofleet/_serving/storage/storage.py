@@ -9,12 +9,12 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import lru_cache
 from typing import BinaryIO, Final, cast
 
-from zoofleet._serving.live_sources import LiveSources
-from zoofleet._serving.local_files import LocalFiles
-from zoofleet._serving.object_files import ObjectFiles
-from zoofleet._serving.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RULE, is_uri_prefix
-from zoofleet._serving.uris import redacted, shown, split
-from zoofleet._serving.web_files import WebFiles
+from zoofleet._serving.storage.local_files import LocalFiles
+from zoofleet._serving.storage.object_files import ObjectFiles
+from zoofleet._serving.storage.rtsp import LiveSources
+from zoofleet._serving.storage.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RULE, is_uri_prefix
+from zoofleet._serving.storage.uris import redacted, shown, split
+from zoofleet._serving.storage.web_files import WebFiles
 from zoofleet.errors import (
     InvalidArgumentError,
     NotFoundError,

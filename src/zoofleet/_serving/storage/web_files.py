@@ -13,8 +13,8 @@ from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from typing import IO, Any, BinaryIO, Final, cast
 from urllib.parse import SplitResult, urljoin
 
-from zoofleet._serving.hosts import Hosts, quoted
-from zoofleet._serving.uris import denied, shown, split
+from zoofleet._serving.storage.hosts import Hosts, quoted
+from zoofleet._serving.storage.uris import denied, shown, split
 from zoofleet.errors import (
     ItemTooLargeError,
     NotFoundError,

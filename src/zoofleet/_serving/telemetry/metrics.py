@@ -24,7 +24,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 import zoofleet
-from zoofleet._serving.buckets import OTHER, Buckets
+from zoofleet._serving.telemetry.histograms import OTHER, Buckets
 from zoofleet.errors import UnavailableError, ZoofleetError
 
 __all__ = ["MetricsServer", "build_info", "counter", "gauge", "histogram", "with_most"]

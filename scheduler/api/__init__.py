@@ -1,0 +1,1 @@
+"""The scheduler's gRPC services, and the proxies that forward interactive calls to workers."""

@@ -1,0 +1,1 @@
+"""Leases chunks to workers, sends their items and commits their results."""

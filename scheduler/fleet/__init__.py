@@ -1,0 +1,1 @@
+"""The worker registry, routing, chunk sizing and backlog estimates."""

@@ -1,0 +1,1 @@
+"""Job submission and control: validation, uploads, updates and dead letters."""

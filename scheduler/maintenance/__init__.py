@@ -1,0 +1,1 @@
+"""Background tasks that archive results and repair Redis after data loss."""

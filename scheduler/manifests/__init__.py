@@ -1,0 +1,1 @@
+"""Reads manifests and adds their items to running jobs."""

@@ -1,0 +1,1 @@
+"""Jobs, leases and results as Redis and the blob store hold them."""

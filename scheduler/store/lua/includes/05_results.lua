@@ -1,0 +1,85 @@
+-- Results.
+
+-- Returns the name of the list with a job's item ids, and the index of the first item there. Jobs from a manifest have a
+-- list of another name, with the ids of the window alone: schedulers that know of no window take no id from a wrong place.
+local function ids_at(job)
+  local base = redis.call('HGET', key('job', job), 'base')
+  return key('job', job, base and 'window' or 'ids'), tonumber(base or 0)
+end
+
+-- Returns the id of an item, '' where it is lost.
+local function id_of(job, index)
+  local ids, base = ids_at(job)
+  return redis.call('LINDEX', ids, index - base) or ''
+end
+
+-- Position of the last result of each job that this script has written to, which spares questions for each result.
+local positions = {}
+
+-- Returns the position of a job's next result. Those before the ones in the stream lie in the blob store.
+local function next_position(job)
+  positions[job] = positions[job]
+    or tonumber(redis.call('HGET', key('job', job), 'archived') or 0) + redis.call('XLEN', key('job', job, 'results'))
+  positions[job] = positions[job] + 1
+  return positions[job]
+end
+
+-- Stores a result unless there is one: the one place that makes results exactly-once. Returns its bytes, or nil where
+-- it was not stored.
+local function record(job, tasks, task, index, ...)
+  local done, place = key('job', job, 'done'), index * tasks + task
+  if redis.call('GETBIT', done, place) == 1 then
+    return nil
+  end
+  local results, bytes = key('job', job, 'results'), 0
+  for _, field in ipairs({...}) do
+    bytes = bytes + #field
+  end
+  -- The bit comes last: where Redis refuses the result, there is none, and the item runs again.
+  redis.call('XADD', results, next_position(job) .. '-0', ...)
+  redis.call('SETBIT', done, place, 1)
+  return bytes
+end
+
+local function record_status(job, tasks, task, index, status)
+  local place = task .. ':' .. index
+  if redis.call('HEXISTS', key('job', job), 'base') == 0 then
+    return record(job, tasks, task, index, 's', status, 'p', place)
+  end
+  -- The window may have moved on when the result is read.
+  return record(job, tasks, task, index, 's', status, 'p', place, 'i', id_of(job, index))
+end
+
+-- Returns the index after `index`, whose result is in, or a later one if all results between are in.
+local function skip_done(done, tasks, task, index)
+  local byte = math.floor((index * tasks + task) / 8)
+  local bits = redis.call('GETRANGE', done, byte, byte + PAGE - 1)
+  local open = string.find(bits, '[^\255]') or #bits + 1
+  return math.max(index + 1, math.ceil(((byte + open - 1) * 8 - task) / tasks))
+end
+
+-- Returns the indices of a run's items without a result, at most `limit`, and the index after the last one looked at.
+-- Items that are postponed are left out.
+local function pending(job, tasks, task, first, count, limit)
+  local done, found, index, last = key('job', job, 'done'), {}, first, first + count
+  local postponed = key('job', job, 'postponed')
+  postponed = redis.call('EXISTS', postponed) == 1 and postponed
+  local size = math.min(math.ceil(math.min(count, limit) * tasks / 8) + 1, PAGE)
+  local bits, begin, passed = '', -size, 0
+  while index < last and #found < limit do
+    local place = index * tasks + task
+    local byte = math.floor(place / 8)
+    if byte >= begin + size then
+      bits, begin = redis.call('GETRANGE', done, byte, byte + size - 1), byte
+    end
+    if bit.band(string.byte(bits, byte - begin + 1) or 0, bit.rshift(128, place % 8)) == 0
+      and not (postponed and redis.call('ZSCORE', postponed, task .. ':' .. index)) then
+      found[#found + 1], index, passed = index, index + 1, 0
+    else
+      -- Failed uploads come in runs of hundreds of thousands: those are passed over bytewise.
+      passed = passed + 1
+      index = passed < 8 and index + 1 or skip_done(done, tasks, task, index)
+    end
+  end
+  return found, math.min(index, last)
+end

@@ -1,0 +1,69 @@
+-- Lanes and turns.
+
+-- Returns when a tenant that has nothing waiting would have its turn, in the virtual time of fair queueing: now, or where its
+-- work ended if that was later.
+local function next_turn(tenant)
+  return math.max(
+    tonumber(redis.call('GET', key('virtual')) or 0), tonumber(redis.call('ZSCORE', key('rested'), tenant) or 0))
+end
+
+-- Begins a tenant's turn, which grows by the microseconds of device time that the tenant gets.
+local function begin_turn(tenant)
+  local turn = next_turn(tenant)
+  redis.call('ZREM', key('rested'), tenant)
+  redis.call('HSET', key('turns'), tenant, whole(turn))
+  return turn
+end
+
+local function end_turn(tenant, turn)
+  redis.call('HDEL', key('turns'), tenant)
+  if redis.call('EXISTS', key('turns')) == 0 then
+    redis.call('DEL', key('rested'), key('virtual')) -- nobody waits, so time may start over
+  elseif turn > tonumber(redis.call('GET', key('virtual')) or 0) then
+    redis.call('ZADD', key('rested'), whole(turn), tenant)
+  end
+end
+
+-- Brings the indices of a lane up to date after its head may have changed.
+local function note_head(tenant, model)
+  local heads, head = key('heads', tenant), redis.call('ZRANGE', key('lane', tenant, model), 0, 0, 'WITHSCORES')
+  if head[1] then
+    redis.call('ZADD', heads, head[2], model)
+  else
+    redis.call('ZREM', heads, model)
+  end
+  if tenant == QUARANTINE then
+    return
+  end
+  if head[1] then
+    local turn = redis.call('HGET', key('turns'), tenant) or begin_turn(tenant)
+    redis.call('ZADD', key('waiting', model), turn, tenant)
+    redis.call('SADD', key('models'), model)
+    return
+  end
+  redis.call('ZREM', key('waiting', model), tenant)
+  if redis.call('EXISTS', key('waiting', model)) == 0 then
+    redis.call('SREM', key('models'), model)
+  end
+  if redis.call('EXISTS', heads) == 0 then
+    end_turn(tenant, tonumber(redis.call('HGET', key('turns'), tenant) or 0))
+  end
+end
+
+-- Puts a run of items up for leasing in the lane of a tenant or in quarantine; where the job is paused, once it goes on.
+local function enqueue(lane, job, model, score, task, first, count)
+  local entry = table.concat({job, task, first, count}, ':')
+  if redis.call('HEXISTS', key('job', job), 'paused') == 1 then
+    redis.call('ZADD', key('job', job, 'parked'), score, table.concat({lane, model, entry}, ' '))
+    return
+  end
+  redis.call('SADD', key('job', job, 'entries'), table.concat({lane, model, entry}, ' '))
+  redis.call('ZADD', key('lane', lane, model), score, entry)
+  note_head(lane, model)
+end
+
+local function dequeue(lane, model, entry)
+  redis.call('SREM', key('job', split(entry, ':')[1], 'entries'), table.concat({lane, model, entry}, ' '))
+  redis.call('ZREM', key('lane', lane, model), entry)
+  note_head(lane, model)
+end

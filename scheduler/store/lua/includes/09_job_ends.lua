@@ -1,0 +1,186 @@
+-- Ends of jobs.
+
+local function is_active(job)
+  local state = tonumber(redis.call('HGET', key('job', job), 'state') or 0)
+  return state == QUEUED or state == RUNNING
+end
+
+-- Counts the items that were sent with a tenant's unfinished jobs anew, job by job, and returns how many there are: schedulers
+-- that do not know of the count, as during an upgrade, leave the items of jobs that they end there.
+local function recount_queued(tenant)
+  local items = 0
+  for _, job in ipairs(redis.call('SMEMBERS', key('tenant', tenant, 'active'))) do
+    items = items + (redis.call('HGET', key('job', job), 'queued') or 0)
+  end
+  redis.call('HDEL', key('queued'), tenant)
+  if items > 0 then
+    redis.call('HSET', key('queued'), tenant, items)
+  end
+  return items
+end
+
+-- Lets what is left of a finished job expire once its ttl has passed from now on.
+local function expire_job(job, now)
+  local name = key('job', job)
+  local tenant, request, ttl, result_bytes =
+    unpack(redis.call('HMGET', name, 'tenant', 'request', 'ttl', 'result_bytes'))
+  local expire = now + ttl
+  redis.call('HSET', name, 'expire', expire)
+  redis.call('ZADD', key('endings'), expire, table.concat({job, tenant, result_bytes, request}, ':'))
+  redis.call('ZADD', key('tenant', tenant, 'endings'), expire, job)
+  for _, ending in ipairs({
+    name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results', name .. ':segments',
+    name .. ':parts', key('request', request),
+  }) do
+    redis.call('PEXPIREAT', ending, expire + SURPLUS)
+  end
+end
+
+-- Whether results of a job are still to be written to its output. Until then the job is kept.
+local function has_output_to_come(job)
+  local rule, ended = unpack(redis.call('HMGET', key('job', job), 'output:rule', 'output:end'))
+  return rule and not ended
+end
+
+-- Ends a job: its entries, leases and items go at once, and the rest expires.
+--
+-- added  bytes of results that were not counted yet
+local function finish(job, state, added)
+  local name = key('job', job)
+  local tenant, bytes, tasks, queued = unpack(redis.call('HMGET', name, 'tenant', 'bytes', 'tasks', 'queued'))
+  if tonumber(queued or 0) > 0 and redis.call('HINCRBY', key('queued'), tenant, 0 - queued) <= 0 then
+    redis.call('HDEL', key('queued'), tenant)
+  end
+  for _, member in ipairs(redis.call('SMEMBERS', name .. ':entries')) do
+    dequeue(unpack(split(member, ' ')))
+  end
+  for _, token in ipairs(redis.call('SMEMBERS', name .. ':leases')) do
+    drop_lease(job, token)
+  end
+  for task = 0, tasks - 1 do
+    redis.call('HDEL', key('skips'), job .. ':' .. task)
+  end
+  local now = now_ms()
+  redis.call('HSET', name, 'state', state, 'end', now, 'queued', 0)
+  count_bytes(tenant, added - bytes)
+  redis.call('UNLINK', name .. ':items', name .. ':attempts', name .. ':parked', name .. ':retries', name .. ':postponed')
+  drop_items(job)
+  redis.call('HDEL', name, 'paused', 'expanding', 'reader', 'tail', 'last', 'hindrance')
+  redis.call('ZREM', key('expanding'), job)
+  redis.call('ZREM', key('deadlines'), job)
+  redis.call('ZREM', key('postponed'), job)
+  redis.call('SREM', key('tenant', tenant, 'active'), job)
+  if not has_output_to_come(job) then
+    expire_job(job, now)
+  end
+  tell('job ' .. job)
+end
+
+-- Ends a job before it is done. Results that are not in stay out; readers see an error in their place.
+local function end_early(job, state, error)
+  local name = key('job', job)
+  local results, committed = unpack(redis.call('HMGET', name, 'results', 'committed'))
+  redis.call('HSET', name, 'committed', results, 'error', error)
+  redis.call('HINCRBY', name, 'errors', results - committed)
+  finish(job, state, 0)
+  tell('cancel ' .. job)
+end
+
+-- Ends a job whose deadline has passed.
+local function end_overdue(job)
+  redis.call('ZREM', key('deadlines'), job)
+  if is_active(job) then
+    end_early(job, FAILED, status_of(DEADLINE_EXCEEDED, 'the deadline of the job passed before this ran'))
+  end
+end
+
+-- Sets the time by which a job must have ended, 0 for none.
+local function set_deadline(job, deadline)
+  if deadline == 0 then
+    redis.call('HDEL', key('job', job), 'deadline')
+    redis.call('ZREM', key('deadlines'), job)
+    return
+  end
+  redis.call('HSET', key('job', job), 'deadline', whole(deadline))
+  redis.call('ZADD', key('deadlines'), whole(deadline), job)
+  if deadline <= now_ms() then
+    end_overdue(job)
+  end
+end
+
+-- Ends a job where more of its results are errors than it allows.
+--
+-- latest  serialized status of the last error, or nil where there was none since the last call
+local function check_errors(job, latest)
+  local name = key('job', job)
+  local errors, results, share, expanding, known =
+    unpack(redis.call('HMGET', name, 'errors', 'results', 'max_error_share', 'expanding', 'latest_error'))
+  if not share then
+    return
+  end
+  if latest then
+    redis.call('HSET', name, 'latest_error', latest)
+  end
+  local expected = expanding and math.max(results, LEAST_EXPECTED) or results
+  if tonumber(errors) > share * expected + 1e-6 then -- 0.29 * 100 is a little less than 29
+    end_early(job, FAILED, status_of(ABORTED, string.format(
+      '%s of %s results are errors, which is more than max_error_share = %s allows; the latest: %s',
+      errors, results, share, message_of(latest or known or ''))))
+  end
+end
+
+-- Counts results that were just stored, and ends the job with the last one, unless its manifest goes on, or where too
+-- many are errors. Returns whether the job goes on, and how many results it is to have.
+--
+-- latest  serialized status of the last error, where any failed
+local function count_results(job, task, stored, failed, bytes, latest)
+  local name, left = key('job', job), 'left:' .. task
+  local tenant, state, results, expanding, share, committed, errors, result_bytes, to_come =
+    unpack(redis.call('HMGET', name, 'tenant', 'state', 'results', 'expanding', 'max_error_share', 'committed', 'errors',
+      'result_bytes', left))
+  committed, result_bytes = committed + stored, result_bytes + bytes
+  redis.call('HSET', name, 'committed', committed, 'errors', errors + failed, 'result_bytes', result_bytes,
+    left, (to_come or 0) - stored)
+  note_segment(job, result_bytes, bytes, SEGMENT_BYTES)
+  note_segment(job, committed, stored, SEGMENT_RESULTS)
+  local goes_on = tonumber(state) == QUEUED or tonumber(state) == RUNNING
+  if goes_on and share then
+    check_errors(job, latest)
+    goes_on = is_active(job)
+  end
+  results = tonumber(results)
+  if goes_on and committed == results and not expanding then
+    finish(job, SUCCEEDED, bytes)
+    return false, results
+  end
+  count_bytes(tenant, bytes)
+  if goes_on then
+    tell('job ' .. job)
+  end
+  return goes_on, results
+end
+
+-- Removes everything that is left of a finished job.
+local function forget(job, tenant, result_bytes, request)
+  local name = key('job', job)
+  redis.call('UNLINK', name, name .. ':ids', name .. ':window', name .. ':done', name .. ':results',
+    name .. ':segments', name .. ':parts', key('request', request))
+  drop_blobs('results/' .. job)
+  redis.call('ZREM', key('jobs'), job)
+  redis.call('ZREM', key('tenant', tenant, 'jobs'), job)
+  redis.call('ZREM', key('endings'), table.concat({job, tenant, result_bytes, request}, ':'))
+  redis.call('ZREM', key('tenant', tenant, 'endings'), job)
+  count_bytes(tenant, 0 - result_bytes)
+  tell('job ' .. job)
+end
+
+-- Removes jobs that have expired, at most `most`, also where Redis has dropped all but their bytes by itself. Returns how
+-- many.
+local function forget_expired(most)
+  local endings = redis.call('ZRANGEBYSCORE', key('endings'), '-inf', now_ms(), 'LIMIT', 0, most)
+  for _, ending in ipairs(endings) do
+    local job, tenant, bytes, request = unpack(split(ending, ':'))
+    forget(job, tenant, bytes, request or '')
+  end
+  return #endings
+end

@@ -1,0 +1,19 @@
+-- Outputs.
+
+-- Whether a replica is still the one that writes a job's output: its token is the last one that was given out.
+local function writes_output(job, token)
+  return redis.call('HGET', key('job', job), 'output:token') == token
+end
+
+-- Ends the writing of a job's output, so that the job may expire.
+local function end_output(job)
+  local name, now = key('job', job), now_ms()
+  redis.call('HSET', name, 'output:end', now)
+  redis.call('HDEL', name, 'output:token')
+  redis.call('ZREM', key('outputs'), job)
+  redis.call('HDEL', key('outputs', 'folders'), redis.call('HGET', name, 'output:folder'))
+  if not is_active(job) then
+    expire_job(job, now)
+  end
+  tell('job ' .. job)
+end

@@ -1,0 +1,62 @@
+-- Dead letters.
+
+-- Notes that a dead letter needs a file of the blob store, or needs it no more. Its folder stays meanwhile, also where the
+-- job has ended.
+local function count_letters_of(file, job, letters)
+  local folder = split(file, '/')[1]
+  for _, name in ipairs({file, folder}) do
+    if redis.call('HINCRBY', key('blobs', 'letters'), name, letters) == 0 then
+      redis.call('HDEL', key('blobs', 'letters'), name)
+      if name == folder and redis.call('GET', key('job', job, 'folder')) ~= folder then
+        drop_blobs('items/' .. folder)
+      end
+    end
+  end
+end
+
+-- Keeps what it takes to run an item again that is given up. Its job may end, and its items go, right after this.
+local function keep_letter(job, task, index, status)
+  local name = key('job', job)
+  local item, item_id = redis.call('HGET', name .. ':items', index), nil
+  if not item then
+    return
+  end
+  item, item_id = without_id(item)
+  item_id = item_id or id_of(job, index)
+  local tenant, task_bytes = unpack(redis.call('HMGET', name, 'tenant', 'task:' .. task))
+  local attempts = redis.call('HGET', name .. ':attempts', task .. ':' .. index) or 0
+  local newest = redis.call('ZREVRANGE', key('letters'), 0, 0)[1]
+  -- Microseconds since the epoch, which order and date the letters.
+  local letter = whole(math.max(tonumber(newest or 0) + 1, now_us()))
+  local bytes = #item + #task_bytes + #item_id + #status
+  local size, file = blob_of(item)
+  if file then
+    count_letters_of(file, job, 1)
+  end
+  redis.call('HSET', key('letter', letter), 'job', job, 'tenant', tenant, 'task', task_bytes, 'item_id', item_id,
+    'item', item, 'item_bytes', size or #item, 'file', file or '', 'error', status, 'attempts', attempts, 'bytes', bytes)
+  redis.call('ZADD', key('letters'), letter, letter)
+  redis.call('ZADD', key('tenant', tenant, 'letters'), letter, letter)
+  redis.call('HINCRBY', key('letters', 'bytes'), tenant, bytes)
+  redis.call('SADD', key('letters', 'grown'), tenant)
+  count_bytes(tenant, bytes)
+end
+
+-- Removes a dead letter. Returns whether it was there.
+local function drop_letter(letter)
+  local tenant, bytes, file, job = unpack(redis.call('HMGET', key('letter', letter), 'tenant', 'bytes', 'file', 'job'))
+  redis.call('ZREM', key('letters'), letter)
+  if not tenant then
+    return false
+  end
+  redis.call('UNLINK', key('letter', letter))
+  if file and file ~= '' then
+    count_letters_of(file, job, -1)
+  end
+  redis.call('ZREM', key('tenant', tenant, 'letters'), letter)
+  if redis.call('HINCRBY', key('letters', 'bytes'), tenant, 0 - bytes) == 0 then
+    redis.call('HDEL', key('letters', 'bytes'), tenant)
+  end
+  count_bytes(tenant, 0 - bytes)
+  return true
+end

@@ -1,0 +1,57 @@
+"""Loads the Lua scripts and links each with the shared definitions that it uses.
+
+A script is named by its file's stem, which is unique across the folders of `lua/`. The files of `lua/includes/`, joined
+in name order, are the prelude.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+_LUA: Final = Path(__file__).parent / "lua"
+_DEFINITION: Final = re.compile(r"^(?=local )", re.MULTILINE)
+_HEAD: Final = re.compile(r"local (?:function )?([\w, ]+)")
+_COMMENT: Final = re.compile(r"--.*")
+_WORD: Final = re.compile(r"\w+")
+
+
+@cache
+def prelude() -> str:
+    """Return the shared definitions."""
+    return "".join(path.read_text(encoding="utf-8") for path in sorted(_LUA.glob("includes/*.lua")))
+
+
+@cache
+def sources() -> dict[str, str]:
+    """Return the unlinked source of every script, by name."""
+    paths = (path for path in _LUA.glob("*/*.lua") if path.parent.name != "includes")
+    return {path.stem: path.read_text(encoding="utf-8") for path in paths}
+
+
+@cache
+def linked(name: str) -> tuple[str, str]:
+    """Return a script as Redis receives it, and its SHA-1 digest for EVALSHA."""
+    source = link(prelude(), sources()[name])
+    return source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
+
+
+def link(prelude: str, script: str) -> str:
+    """Return a script behind those definitions of the prelude that it needs, since Redis makes all anew at each call.
+
+    Each definition begins with `local` at the beginning of a line, and needs none but earlier ones. Where one is left
+    out, empty lines take its place, so that the lines that Redis names in errors stay those of the prelude and the
+    script in a row.
+    """
+    result, words = script, set(_WORD.findall(_COMMENT.sub("", script)))
+    for definition in reversed(_DEFINITION.split(prelude)):
+        head = _HEAD.match(definition)
+        if head is None or words.isdisjoint(_WORD.findall(head[1])):
+            result = "\n" * definition.count("\n") + result
+        else:
+            result = definition + result
+            words.update(_WORD.findall(_COMMENT.sub("", definition)))
+    return result

@@ -1,0 +1,1 @@
+"""The Open Inference Protocol and the model messages that both servers return."""

@@ -1,0 +1,1 @@
+"""gRPC server setup: ports, interceptors, services and shutdown."""

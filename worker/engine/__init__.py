@@ -1,0 +1,1 @@
+"""The item pipeline: preprocessing, batching, fair queueing and postprocessing."""

@@ -1,0 +1,1 @@
+"""Code that runs in decoder processes. It must not import torch."""

@@ -119,7 +119,7 @@ class _Server:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             process = subprocess.Popen(
-                [sys.executable, "-c", f"from tests import forked; forked.serve({theirs.fileno()})"],
+                [sys.executable, "-c", f"from tests.support import forked; forked.serve({theirs.fileno()})"],
                 cwd=_ROOT,
                 env=self._environment | {"OPENBLAS_NUM_THREADS": "1"},  # a process with threads should not fork
                 pass_fds=[theirs.fileno()],

@@ -195,9 +195,7 @@ class Scheduler:
         if self._config.status_address is not None:
             from zoofleet.scheduler.monitoring.page import PageServer, Views  # the same
 
-            views = Views(
-                self._store, self._fleet, self._queue, self._jobs, self._letters, self._watchdog, self._config
-            )
+            views = Views(self._store, self._fleet, self._queue, self._letters, self._watchdog, self._config)
             self._page = PageServer(self._config, views)
             self._parts.start("status page", self._page.run())
             self._parts.start("pictures of results", views.pictures.run())

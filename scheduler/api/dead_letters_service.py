@@ -16,7 +16,7 @@ from zoofleet._wire.parts import cut
 from zoofleet.errors import InvalidArgumentError, JobNotFoundError
 from zoofleet.scheduler.api.tenancy import chosen_tenant, own_request_id, own_tenant, sees
 from zoofleet.scheduler.jobs.dead_letters import DeadLetters, letter_not_found
-from zoofleet.scheduler.jobs.upload import check_request_id, check_tenant
+from zoofleet.scheduler.jobs.validation import check_request_id, check_tenant
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.v1 import dead_letters_pb2, dead_letters_pb2_grpc
 

@@ -12,23 +12,23 @@ from typing import Any, Final
 import grpc.aio
 from google.protobuf import empty_pb2
 
-from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._wire import pages
 from zoofleet._wire.limits import BATCHES_KEY
 from zoofleet._wire.names import parse_job_name
 from zoofleet._wire.parts import completed, cut
 from zoofleet._wire.splice import splice, string_field
-from zoofleet._wire.status import to_status
 from zoofleet._wire.uploads import STAGED_KEY
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, UnavailableError
 from zoofleet.scheduler.api.job_stream import JobStream
 from zoofleet.scheduler.api.tenancy import chosen_tenant, own_request_id, own_tenant, sees, tenant_of_job
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads
-from zoofleet.scheduler.jobs.upload import Upload, check_request_id, check_tenant
+from zoofleet.scheduler.jobs.upload import Upload
+from zoofleet.scheduler.jobs.validation import check_request_id, check_tenant
+from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
 from zoofleet.scheduler.queue.job_reader import job_not_found, reach_end
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, StoredResult
@@ -58,7 +58,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
     def __init__(self, queue: Queue, fleet: Fleet, store: Store, config: SchedulerConfig) -> None:
         self._queue = queue
         self._controls = Controls(store)
-        self._fleet = fleet
+        self._wait_reasons = WaitReasons(queue, fleet, store)
         self._store = store
         self._config = config
         self._broken_uploads = BrokenUploads(store, config)
@@ -187,7 +187,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             before = pages.decode_number("page_token", scope, request.page_token) if request.page_token else None
             jobs, end = await self._queue.list_jobs(tenant, before, count)
             return jobs_pb2.ListJobsResponse(
-                jobs=await self.to_protos(jobs),
+                jobs=await self._wait_reasons.to_protos(jobs),
                 next_page_token="" if end is None else pages.encode(scope, str(end)),
             )
 
@@ -305,38 +305,8 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         return job_id
 
     async def _to_proto(self, job: JobRecord) -> jobs_pb2.Job:
-        (message,) = await self.to_protos([job])
+        (message,) = await self._wait_reasons.to_protos([job])
         return message
-
-    async def to_protos(self, jobs: Sequence[JobRecord]) -> list[jobs_pb2.Job]:
-        """Return the jobs as messages, the unfinished ones with what they wait for."""
-        to_run = {job.job_id: [] if job.paused else job.unfinished_models for job in jobs}
-        reasons = {model: await self._wait_reason(model) for model in sorted(set().union(*to_run.values()))}
-        messages = []
-        for job in jobs:
-            message = job.to_proto()
-            reason = next((reason for model in to_run[job.job_id] if (reason := reasons[model])), None)
-            if job.paused:
-                reason = FailedPreconditionError("the job is paused; resume it")
-            if job.hindrance is not None and not job.paused:
-                message.wait_reason.CopyFrom(job.hindrance)
-            elif reason is not None:
-                message.wait_reason.CopyFrom(to_status(reason))
-            messages.append(message)
-        return messages
-
-    async def _wait_reason(self, model: str) -> ZoofleetError | None:
-        """Return what keeps a model from running now, or None where nothing does."""
-        if self._store.trouble is not None:
-            return self._store.trouble
-        if not self._fleet.view:
-            return UnavailableError("no worker is registered")
-        able = self._fleet.able(ModelName.parse(model))
-        if not able:
-            return UnavailableError(f"none of {len(self._fleet.view)} workers takes work for {model}")
-        if any(model in worker.loaded for worker in able):
-            return None
-        return await self._queue.refusal(model)
 
     @contextmanager
     def _following(self, job_id: str) -> Iterator[asyncio.Event]:

@@ -1,4 +1,4 @@
-"""The dispatcher's side of one worker: the chunks that it is given, their results, and the models that it refuses."""
+"""The dispatcher's side of one worker: the chunks that it is given, and their results."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import grpc
@@ -33,6 +32,8 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
+from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
 from zoofleet.scheduler.fleet.chunk_sizing import Pace
 from zoofleet.scheduler.fleet.registry import WorkerRecord
@@ -43,9 +44,6 @@ _log: Final = logging.getLogger(__name__)
 
 _COMMIT_BYTES: Final = 8 * 1024 * 1024
 """Bytes of results from which on a chunk commits what it has before it is complete."""
-
-_LONGEST_REFUSAL: Final = 30.0
-"""Most seconds for which a worker is left alone with a model that it has refused."""
 
 _FIRST_RETRY: Final = 0.2
 _LONGEST_RETRY: Final = 2.0
@@ -61,21 +59,6 @@ _TASK_ERRORS: Final = (
 
 _LOAD_ERRORS: Final = (WeightsUnavailableError, DataLossError)
 """Errors with which a worker says that it cannot load a model now: a mirror is away, or serves other bytes."""
-
-
-@dataclass(slots=True)
-class _Refusal:
-    """The refusals of a model by this worker since it last gave a result of it.
-
-    Attributes:
-        pauses: the seconds for which the worker is left alone after each further refusal.
-        until: when this pause ends, by `time.monotonic`.
-        noted: whether Redis was told.
-    """
-
-    pauses: Iterator[float]
-    until: float = 0.0
-    noted: bool = False
 
 
 class WorkerLink:
@@ -102,11 +85,10 @@ class WorkerLink:
         self._queue = queue
         self._config = config
         self._pace = self._pace_of(worker)
-        self._able = able
         self._channel = channel
         self._streams: dict[tuple[bytes, bool], TaskStream] = {}
         self._chunks: dict[int, Chunk] = {}
-        self._refusals: dict[str, _Refusal] = {}
+        self._backoff = ModelBackoff(worker.worker_id, queue, config.refusal_backoff, able)
         self._wake = asyncio.Event()
         self._is_dry = False
         """Whether nothing waited for any worker at the last claim, and nothing has said otherwise since."""
@@ -152,7 +134,7 @@ class WorkerLink:
 
     def serves(self, model: str) -> bool:
         """Return whether the worker, which has the model, takes work for it."""
-        return model not in self._refusals and self._is_open
+        return model not in self._backoff and self._is_open
 
     def chunks(self, model: str, items: int) -> float:
         """Return the device time of items in chunks, infinite where it is not known; a single item is always one."""
@@ -282,8 +264,6 @@ class WorkerLink:
         if self._is_dry or not self._is_open or (room := self.room) < 1:
             return False
         self._is_dry = True  # unless somebody calls `wake` meanwhile
-        now = time.monotonic()
-        refused = [model for model, refusal in self._refusals.items() if refusal.until > now]
         lease = await self._queue.claim(
             self.worker.worker_id,
             room,
@@ -291,7 +271,7 @@ class WorkerLink:
             instance=self.worker.instance,
             window=self._pace.window(self.worker.window),
             loaded=self.worker.loaded.keys() | {stream.task.model for stream in self._streams.values()},
-            refused=refused,
+            refused=self._backoff.paused,
             costs=self._pace.costs,
             crowded=self._pace.crowded,
         )
@@ -358,14 +338,8 @@ class WorkerLink:
 
     async def _fetch(self, chunk: Chunk) -> None:
         """Read those of a chunk's items that are in the blob store, however long that is away, and send the chunk."""
-        pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
         try:
-            is_noted = False
-            while (away := await self._fill(chunk)) is not None and chunk.lease.token in self._chunks:
-                if not is_noted:
-                    _log.warning("items of jobs/%s wait for the blob store: %s", chunk.lease.job_id, away)
-                    is_noted = True
-                await asyncio.sleep(next(pauses))
+            await fetch_blobs(self._queue, chunk, lambda: chunk.lease.token in self._chunks)
         except Exception:  # noqa: BLE001 - what cannot be read must come back
             self._hand_back(chunk, Cause.FAULT, fault("reading items from the blob store"))
             return
@@ -375,22 +349,6 @@ class WorkerLink:
             self._send_chunk(chunk)
         else:  # all are lost
             self._spawn(self._commit(chunk), chunk)
-
-    async def _fill(self, chunk: Chunk) -> ZoofleetError | None:
-        """Read what a chunk lacks; return why some of it cannot be read now, or None where the chunk is complete."""
-        lacking = [item for item in chunk.waiting.values() if item.blob]
-        reads = (self._queue.read_item(item) for item in lacking)
-        away = None
-        for item, data in zip(lacking, await asyncio.gather(*reads, return_exceptions=True), strict=True):
-            if isinstance(data, bytes):
-                chunk.waiting[item.index] = replace(item, data=data)
-            elif isinstance(data, DataLossError):
-                chunk.settle(item, error_result(item.item_id, chunk.model, data))
-            elif isinstance(data, ZoofleetError):
-                away = data
-            else:
-                raise data
-        return away
 
     def _send_chunk(self, chunk: Chunk) -> None:
         lease = chunk.lease
@@ -403,13 +361,12 @@ class WorkerLink:
                 chunk.trace_first()
             stream.send(chunk)
         except Exception:  # noqa: BLE001 - what cannot be sent must come back, or its lease would be renewed for ever
-            self._back_off(chunk.model)
+            self._backoff.refused(chunk.model)
             self._hand_back(chunk, Cause.FAULT, fault(f"sending a chunk of {chunk.model}"))
 
     def _on_result(self, chunk: Chunk) -> None:
-        refusal = self._refusals.pop(chunk.model, None)
-        if refusal is not None and refusal.noted:
-            self._spawn(self._note_success(chunk.model), chunk)
+        if self._backoff.succeeded(chunk.model):
+            self._spawn(self._backoff.report_success(chunk.model), chunk)
         if not chunk.waiting or chunk.ready_bytes >= _COMMIT_BYTES:
             self._spawn(self._commit(chunk), chunk)
         self._wake.set()
@@ -434,38 +391,17 @@ class WorkerLink:
             for chunk in chunks:
                 self._fail(chunk, end.error)
         elif isinstance(end.error, InternalError):
-            self._back_off(model)
+            self._backoff.refused(model)
             for chunk in chunks:
                 self._hand_back(chunk, Cause.FAULT, end.error)
         else:
-            refusal = self._back_off(model)
+            too_large = isinstance(end.error, ResourceExhaustedError) and end.error.retry_after is None
+            is_load_failure = too_large or isinstance(end.error, _LOAD_ERRORS)
+            self._backoff.refused(model, is_load_failure=is_load_failure)
             for chunk in chunks:
                 self._hand_back(chunk, Cause.INNOCENT)
-            too_large = isinstance(end.error, ResourceExhaustedError) and end.error.retry_after is None
-            if end.error is not None and (too_large or isinstance(end.error, _LOAD_ERRORS)):
-                refusal.noted = True
-                self._spawn(self._note_refusal(chunks[0], end.error), chunks[0])
-
-    def _back_off(self, model: str) -> _Refusal:
-        """Leave the worker alone with this model for a while, longer with each refusal."""
-        first = _Refusal(backoff(self._config.refusal_backoff, _LONGEST_REFUSAL))
-        refusal = self._refusals.setdefault(model, first)
-        refusal.until = time.monotonic() + next(refusal.pauses)
-        return refusal
-
-    async def _note_refusal(self, chunk: Chunk, error: ZoofleetError) -> None:
-        """Tell all replicas that this worker cannot load the model, which ends jobs that have waited for too long."""
-        able = self._able(ModelName.parse(chunk.model))
-        if any(chunk.model in worker.loaded for worker in able):
-            return
-        names = [worker.worker_id for worker in able]
-        try:
-            ended = await self._queue.refuse(chunk.lease, chunk.model, self.worker.worker_id, names, error)
-        except ZoofleetError as away:
-            _log.warning("a refusal of %s is not noted: %s", chunk.model, away)  # the next one will be
-            return
-        if ended:
-            _log.error("%d jobs failed, none of %d workers could load %s: %s", ended, len(able), chunk.model, error)
+            if end.error is not None and is_load_failure:
+                self._spawn(self._backoff.report_failure(chunks[0], end.error), chunks[0])
 
     async def _note_fault(self) -> None:
         """Tell all replicas that this worker failed, which sets it aside if it keeps failing."""
@@ -476,13 +412,6 @@ class WorkerLink:
             return
         if pause:
             _log.error("%s fails again and again; it gets nothing for %.1f s", self.worker.name, pause)
-
-    async def _note_success(self, model: str) -> None:
-        """Tell all replicas that the model can be loaded after all."""
-        try:
-            await self._queue.accept(model)
-        except ZoofleetError as away:
-            _log.warning("that %s can be loaded is not noted: %s", model, away)
 
     def _fail(self, chunk: Chunk, error: ZoofleetError) -> None:
         for item in list(chunk.waiting.values()):

@@ -10,7 +10,7 @@ from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.names import job_name
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, JobNotFoundError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.jobs.upload import check_priority, check_ttl
+from zoofleet.scheduler.jobs.validation import check_priority, check_ttl
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import re
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,7 +13,6 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.frames_in_order import FramesInOrder
 from zoofleet._wire.kinds import precision_of, resolve_all
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
-from zoofleet._wire.names import TENANT_RULE, is_tenant
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.uploads import Staged, chained
@@ -27,6 +25,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
+from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.outputs.folder import check_folder, checked_output
 from zoofleet.scheduler.queue.job_policy import set_terms
@@ -34,59 +33,11 @@ from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, NewJob, StagedItem
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
-_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
-_MAX_PRIORITY: Final = 100
-
 _BATCH_ITEMS: Final = 256
 """Items from which on a batch is staged."""
 
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items from which on a batch is staged."""
-
-
-def check_tenant(tenant: str) -> str:
-    """Return the tenant's name.
-
-    Raises:
-        InvalidArgumentError: a tenant cannot have this name.
-    """
-    if not is_tenant(tenant):
-        raise InvalidArgumentError(f"tenant {tenant[:80]!r} is not {TENANT_RULE}", "tenant")
-    return tenant
-
-
-def check_request_id(request_id: str) -> str:
-    """Return a request's id in lower case; it may be empty.
-
-    Raises:
-        InvalidArgumentError: it is no UUID.
-    """
-    if request_id and not _UUID.fullmatch(request_id):
-        raise InvalidArgumentError(f"request_id {request_id[:80]!r} is no UUID", "request_id")
-    return request_id.lower()
-
-
-def check_priority(priority: int) -> int:
-    """Return the priority.
-
-    Raises:
-        InvalidArgumentError: it is out of range.
-    """
-    if not -_MAX_PRIORITY <= priority <= _MAX_PRIORITY:
-        raise InvalidArgumentError(f"priority is {priority}; accepted: -{_MAX_PRIORITY} to {_MAX_PRIORITY}", "priority")
-    return priority
-
-
-def check_ttl(job: jobs_pb2.Job, config: SchedulerConfig) -> float:
-    """Return the seconds for which a job is kept once it has finished, the server's default where it does not say.
-
-    Raises:
-        InvalidArgumentError: they are out of range.
-    """
-    ttl = job.ttl.seconds + job.ttl.nanos / 1e9 if job.HasField("ttl") else config.default_ttl
-    if not 0 < ttl <= config.max_ttl:
-        raise InvalidArgumentError(f"ttl is {ttl:g} s; accepted: more than 0 s, at most {config.max_ttl:g} s", "ttl")
-    return ttl
 
 
 class Upload:

@@ -1,9 +1,9 @@
-"""The device's threads: run batches, and find out what is to be done when one fails."""
+"""The device's threads: run batches."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
+import functools
 import threading
 import time
 from collections import deque
@@ -15,35 +15,26 @@ from typing import Final, NoReturn
 import torch
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.faults import fault
 from zoofleet.errors import (
-    CancelledError,
-    DeadlineExceededError,
-    ResourceExhaustedError,
     UnavailableError,
-    ZoofleetError,
 )
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.costs import ItemCosts
 from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
 from zoofleet.worker.engine.measurements import Measurements
+from zoofleet.worker.engine.recovery import Recovery, drop, recover
 from zoofleet.worker.runtime.devices import use_threads
-from zoofleet.worker.runtime.plan import EXACT, Plan
+from zoofleet.worker.runtime.plan import Plan
 from zoofleet.worker.runtime.runner import Raw
 from zoofleet.worker.runtime.transfer import Transfer
 
 __all__ = ["Batch", "Batcher"]
-
-_log: Final = logging.getLogger(__name__)
 
 _BULK_ROOM: Final = 0.75
 """Share of the waiting inputs' bytes from which on no more bulk items are prepared: interactive ones find room."""
 
 _OVERTAKES: Final = 2.0
 """An item overtakes batches that take that many times as long as it does on one thread, or longer."""
-
-_NO_MEMORY: Final = "DefaultCPUAllocator"
-"""What the RuntimeError of torch's CPU allocator names, which has no type of its own."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -101,6 +92,10 @@ class _Lane:
     bulk_seconds: float = 0.0
 
 
+def _unmeasured(*_: object) -> AbstractContextManager[None]:
+    return contextlib.nullcontext()
+
+
 class Batcher:
     """Runs prepared items in batches.
 
@@ -122,6 +117,9 @@ class Batcher:
         transfer: the way to the device.
         lost: called in a device's thread where the device is lost with all that it was given. Must end the process.
         clock: the time in seconds from any beginning.
+        has_taken: called in a device's thread whenever `has_bulk_room` may have become true.
+        expects_more: says whether further items are being prepared, for which a batch leaves a thread.
+        measured: makes the context of each forward pass from its model, plan, key and number of items.
     """
 
     def __init__(
@@ -131,17 +129,16 @@ class Batcher:
         transfer: Transfer,
         lost: Callable[[BaseException], NoReturn],
         clock: Callable[[], float] = time.monotonic,
+        *,
+        has_taken: Callable[[], object] = lambda: None,
+        expects_more: Callable[[], bool] = lambda: False,
+        measured: Callable[[ModelName, Plan, tuple[int, ...], int], AbstractContextManager[None]] = _unmeasured,
     ) -> None:
+        self._has_taken = has_taken
+        self._expects_more = expects_more
+        self._measured = measured
         self.is_abandoned = False
         """Whether nobody waits for the device any more."""
-        self.has_taken: Callable[[], object] = lambda: None
-        """Called in a device's thread whenever `has_bulk_room` may have become true."""
-        self.expects_more: Callable[[], bool] = lambda: False
-        """Says whether further items are being prepared, for which a batch leaves a thread."""
-        self.measured: Callable[[ModelName, Plan, tuple[int, ...], int], AbstractContextManager[None]] = lambda *_: (
-            contextlib.nullcontext()
-        )
-        """Makes the context of each forward pass of its model, plan, key and number of items."""
         self.costs = ItemCosts()
         """What items have cost the device."""
         self.measurements = Measurements()
@@ -149,7 +146,7 @@ class Batcher:
         self._threads = threads
         self._max_bytes = max_bytes
         self._transfer = transfer
-        self._lost = lost
+        self._recovery = Recovery(transfer, lost, self._shrink)
         self._clock = clock
         self._device_time = 0.0
         self._seen = clock()  # when the device's time was looked at last
@@ -222,7 +219,7 @@ class Batcher:
             for lane in self._all:
                 lane.work.notify()
             self._room.notify_all()
-        self.has_taken()
+        self._has_taken()
 
     def _run(self, lane: _Lane) -> None:
         threads = 0
@@ -240,8 +237,8 @@ class Batcher:
                 threads = lane.threads
                 use_threads(threads)
             if taken is not None:
-                self.has_taken()
-                self._drop(taken.dropped)
+                self._has_taken()
+                drop(taken.dropped)
                 if taken.batch:
                     self._launch(lane, taken)
             if lane.flights and (taken is None or len(lane.flights) >= self._transfer.depth):
@@ -284,7 +281,7 @@ class Batcher:
         self._pass_time()
         if overtaker:
             lane.threads = 1
-        elif self._turns or self.expects_more() or any(other.threads for other in self._all if other is not lane):
+        elif self._turns or self._expects_more() or any(other.threads for other in self._all if other is not lane):
             lane.threads = self._threads // len(self._lanes)
         else:
             lane.threads = self._threads
@@ -293,14 +290,6 @@ class Batcher:
         if self._turns:
             self._wake()
         return taken
-
-    @staticmethod
-    def _drop(entries: Sequence[Entry]) -> None:
-        for entry in entries:
-            if entry.cancelled:
-                entry.done(CancelledError("cancelled before it ran"))
-            else:
-                entry.done(DeadlineExceededError("the item's deadline passed before it ran"))
 
     def _launch(self, lane: _Lane, taken: Taken) -> None:
         """Give a batch to the device, and the answers where it fails at once."""
@@ -311,17 +300,17 @@ class Batcher:
         try:
             wait = self._forward(taken.batch)
         except Exception as error:  # noqa: BLE001 - a model may raise anything, and the device must go on
-            reason = self._reason(taken, error)
+            reason = self._recovery.reason(taken, error)
         else:
             lane.flights.append(_Flight(taken, batch, began, device_began, wait))
             return
         self._next_runs(lane)
-        self._recover(lane, taken, reason)
+        recover(taken, reason, functools.partial(self._rerun, lane))
 
     def _forward(self, batch: list[Entry]) -> Callable[[], Sequence[Raw]]:
         """Begin a forward pass, and return what waits for its outputs."""
         shape = (batch[0].runner.name, batch[0].plan, batch[0].prepared.key, len(batch))
-        with torch.inference_mode(), self.measured(*shape):
+        with torch.inference_mode(), self._measured(*shape):
             outputs = batch[0].runner.forward([entry.prepared for entry in batch], batch[0].plan)
             return self._transfer.to_host(outputs)
 
@@ -332,7 +321,7 @@ class Batcher:
         try:
             outputs = flight.wait()
         except Exception as error:  # noqa: BLE001 - as above: on CUDA, faults show only here
-            reason = self._reason(taken, error)
+            reason = self._recovery.reason(taken, error)
         else:
             self._note(lane, flight)
             self._next_runs(lane)
@@ -341,7 +330,7 @@ class Batcher:
             return
         del flight
         self._next_runs(lane)
-        self._recover(lane, taken, reason)
+        recover(taken, reason, functools.partial(self._rerun, lane))
 
     def _note(self, lane: _Lane, flight: _Flight) -> None:
         """Learn how much of the device's time a batch took, from the end of the one before if that was later."""
@@ -370,51 +359,12 @@ class Batcher:
     def _next_runs(lane: _Lane) -> None:
         lane.running = lane.flights[0].batch if lane.flights else None
 
-    def _reason(self, taken: Taken, error: Exception) -> ZoofleetError | None:
-        """Return what the only item of a batch that failed is told, None where the batch has several.
+    def _shrink(self, taken: Taken) -> int:
+        with self._lock:
+            return self._sizes.exhausted(taken.group, len(taken.batch))
 
-        Called while the error is handled. Nothing of the error must be kept: its traceback holds the tensors that the
-        batch had in memory.
-        """
-        if self._transfer.is_lost():
-            self._lost(error)
-        count, name = len(taken.batch), taken.batch[0].runner.name
-        if _is_out_of_memory(error):
-            with self._lock:
-                most = self._sizes.exhausted(taken.group, count)
-            _log.warning("no memory for %d items of %s at once; from now on at most %d", count, name, most)
-            self._transfer.release()
-            if count == 1:
-                return ResourceExhaustedError(f"the worker has no memory to run {name} on this item", retry_after=1.0)
-        elif taken.batch[0].plan is not EXACT:
-            taken.batch[0].runner.drop(taken.batch[0].plan, error)
-            for entry in taken.batch:
-                entry.fall_back()
-        elif count > 1:
-            _log.warning("a batch of %d for %s failed (%s); running it again in halves", count, name, error)
-        else:
-            return error if isinstance(error, ZoofleetError) else fault(f"a forward pass of {name}")
-        return None
-
-    def _recover(self, lane: _Lane, taken: Taken, reason: ZoofleetError | None) -> None:
-        """Answer the only item of a batch that failed with the reason, or run the batch's halves one after the other.
-
-        One item at fault among N costs 2 log2(N) more batches. Where a plan failed, they run by EXACT.
-        """
-        if reason is not None:
-            taken.batch[0].done(reason)
-            return
-        middle = len(taken.batch) // 2
-        for entries in (taken.batch[:middle], taken.batch[middle:]):
-            self._drop([entry for entry in entries if entry.cancelled])
-            if left := [entry for entry in entries if not entry.cancelled]:
-                self._launch(lane, Taken(left[0].group, left, []))
-            while lane.flights:
-                self._land(lane)
-
-
-def _is_out_of_memory(error: Exception) -> bool:
-    """Return whether an error says that the device, or the host, has no memory left for what was asked."""
-    return isinstance(error, torch.OutOfMemoryError | MemoryError) or (
-        isinstance(error, RuntimeError) and _NO_MEMORY in str(error)
-    )
+    def _rerun(self, lane: _Lane, taken: Taken) -> None:
+        """Run part of a failed batch to its end."""
+        self._launch(lane, taken)
+        while lane.flights:
+            self._land(lane)

@@ -165,17 +165,24 @@ class Pipeline:
     def __init__(self, config: WorkerConfig, residency: Residency, lost: Callable[[BaseException], NoReturn]) -> None:
         threads = config.resolved_decode_threads()
         transfer = transfer_for(find_device(config.device))
-        self.batcher = Batcher(config.resolved_threads(), config.max_prepared_bytes, transfer, lost)
-        self.batcher.measured = residency.activations.measured
+        self._unprepared: set[Work[Any]] = set()
+        self.batcher = Batcher(
+            config.resolved_threads(),
+            config.max_prepared_bytes,
+            transfer,
+            lost,
+            has_taken=lambda: self.decoders.wake(),
+            expects_more=lambda: bool(self._unprepared),
+            measured=residency.activations.measured,
+        )
+        self.decoders: Decoders = Decoders(
+            threads, functools.partial(use_threads, 1), lambda: self.batcher.has_bulk_room
+        )
+        """The threads that decode, for the decoding of whole videos too."""
         residency.activations.at_once = self.batcher.lane_count
         slots = config.resolved_inflight_items()
         self._slots = asyncio.Semaphore(slots)
         self._bulk_slots = asyncio.Semaphore(slots - max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
-        self.decoders = Decoders(threads, functools.partial(use_threads, 1), lambda: self.batcher.has_bulk_room)
-        """The threads that decode, for the decoding of whole videos too."""
-        self.batcher.has_taken = self.decoders.wake
-        self._unprepared: set[Work[Any]] = set()
-        self.batcher.expects_more = lambda: bool(self._unprepared)
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
         self._planner = Planner(config, residency.activations.on_growth)
         self._residency = residency

@@ -15,10 +15,10 @@ import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from zoofleet.errors import JobNotFoundError, ZoofleetError
-from zoofleet.scheduler.api.jobs_service import JobsService
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.jobs.dead_letters import DeadLetters
+from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
 from zoofleet.scheduler.monitoring.page.pictures import Pictures
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
 from zoofleet.scheduler.queue.queue import Queue
@@ -62,7 +62,6 @@ class Views:
         store: the connection to Redis.
         fleet: the live workers.
         queue: the jobs.
-        jobs: says what jobs wait for.
         letters: the dead letters.
         watchdog: knows what is stuck.
         config: the scheduler's limits.
@@ -73,7 +72,6 @@ class Views:
         store: Store,
         fleet: Fleet,
         queue: Queue,
-        jobs: JobsService,
         letters: DeadLetters,
         watchdog: Watchdog,
         config: SchedulerConfig,
@@ -81,7 +79,7 @@ class Views:
         self._store = store
         self._fleet = fleet
         self._queue = queue
-        self._jobs = jobs
+        self._wait_reasons = WaitReasons(queue, fleet, store)
         self._letters = letters
         self._watchdog = watchdog
         self._config = config
@@ -135,7 +133,7 @@ class Views:
         waiting = [each for each in census.waiting if not tenant or each.tenant == tenant]
         letters, _ = await self._letters.list_page(tenant, "", _LETTERS)
         index = keys.tenant_letters(tenant) if tenant else keys.LETTERS
-        jobs = await self._jobs.to_protos(await self._find_jobs(tenant))
+        jobs = await self._wait_reasons.to_protos(await self._find_jobs(tenant))
         return {
             "jobs": jobs,
             "waiting": sorted(waiting, key=lambda each: -each.items)[:_ROWS],

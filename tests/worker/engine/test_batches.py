@@ -274,7 +274,8 @@ class Lanes:
         ]
         for runner in self._runners:
             runner.fails = self._hold
-        self.batcher = Batcher(2, 1 << 20, HostTransfer(), never, self.clock)
+        self.expects_more = False
+        self.batcher = Batcher(2, 1 << 20, HostTransfer(), never, self.clock, expects_more=lambda: self.expects_more)
 
     def _hold(self, numbers: list[int]) -> None:
         self.began.put((numbers[0], torch.get_num_threads()))
@@ -307,7 +308,7 @@ def test_a_batch_that_is_alone_computes_on_all_threads(lanes: Lanes) -> None:
 
 
 def test_a_batch_leaves_a_thread_to_an_item_that_is_on_its_way(lanes: Lanes) -> None:
-    lanes.batcher.expects_more = lambda: True
+    lanes.expects_more = True
     for number in range(2):
         lanes.add(number)
         assert lanes.began.get(timeout=60) == (number, 1)

@@ -1,0 +1,99 @@
+"""Per-model backoff for a worker that fails to load or run a model."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from zoofleet._catalog import ModelName
+from zoofleet._wire.backoff import backoff
+from zoofleet.errors import (
+    ZoofleetError,
+)
+from zoofleet.scheduler.dispatch.task_stream import Chunk
+from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.queue.queue import Queue
+
+_log: Final = logging.getLogger(__name__)
+
+_LONGEST_REFUSAL: Final = 30.0
+"""Most seconds for which a worker is left alone with a model that it has refused."""
+
+
+@dataclass(slots=True)
+class _Refusal:
+    """The refusals of a model by this worker since it last gave a result of it.
+
+    Attributes:
+        pauses: the seconds for which the worker is left alone after each further refusal.
+        until: when this pause ends, by `time.monotonic`.
+        noted: whether Redis was told.
+    """
+
+    pauses: Iterator[float]
+    until: float = 0.0
+    noted: bool = False
+
+
+class ModelBackoff:
+    """The models that one worker has refused since its last result for them.
+
+    Args:
+        worker_id: the worker.
+        queue: the queue, which shares load failures with the other schedulers.
+        initial: the first backoff, in seconds.
+        able: returns the live workers that might run a model.
+    """
+
+    def __init__(
+        self, worker_id: str, queue: Queue, initial: float, able: Callable[[ModelName], Sequence[WorkerRecord]]
+    ) -> None:
+        self._worker_id = worker_id
+        self._queue = queue
+        self._initial = initial
+        self._able = able
+        self._refusals: dict[str, _Refusal] = {}
+
+    def __contains__(self, model: str) -> bool:
+        return model in self._refusals
+
+    @property
+    def paused(self) -> list[str]:
+        """The models that the worker must not be given now."""
+        now = time.monotonic()
+        return [model for model, refusal in self._refusals.items() if refusal.until > now]
+
+    def refused(self, model: str, *, is_load_failure: bool = False) -> None:
+        """Pause a model, for longer with each refusal. After a load failure, call `report_failure` too."""
+        refusal = self._refusals.setdefault(model, _Refusal(backoff(self._initial, _LONGEST_REFUSAL)))
+        refusal.until = time.monotonic() + next(refusal.pauses)
+        refusal.noted |= is_load_failure
+
+    def succeeded(self, model: str) -> bool:
+        """End the backoff of a model, and return whether `report_success` must be called."""
+        refusal = self._refusals.pop(model, None)
+        return refusal is not None and refusal.noted
+
+    async def report_failure(self, chunk: Chunk, error: ZoofleetError) -> None:
+        """Tell all replicas that this worker cannot load the model, which ends jobs that have waited for too long."""
+        able = self._able(ModelName.parse(chunk.model))
+        if any(chunk.model in worker.loaded for worker in able):
+            return
+        names = [worker.worker_id for worker in able]
+        try:
+            ended = await self._queue.refuse(chunk.lease, chunk.model, self._worker_id, names, error)
+        except ZoofleetError as away:
+            _log.warning("a refusal of %s is not noted: %s", chunk.model, away)  # the next one will be
+            return
+        if ended:
+            _log.error("%d jobs failed, none of %d workers could load %s: %s", ended, len(able), chunk.model, error)
+
+    async def report_success(self, model: str) -> None:
+        """Tell all replicas that the model can be loaded after all."""
+        try:
+            await self._queue.accept(model)
+        except ZoofleetError as away:
+            _log.warning("that %s can be loaded is not noted: %s", model, away)

@@ -1,0 +1,61 @@
+"""Validates the job fields that several RPCs accept."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from zoofleet._wire.names import TENANT_RULE, is_tenant
+from zoofleet.errors import (
+    InvalidArgumentError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.v1 import jobs_pb2
+
+_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+_MAX_PRIORITY: Final = 100
+
+
+def check_tenant(tenant: str) -> str:
+    """Return the tenant's name.
+
+    Raises:
+        InvalidArgumentError: a tenant cannot have this name.
+    """
+    if not is_tenant(tenant):
+        raise InvalidArgumentError(f"tenant {tenant[:80]!r} is not {TENANT_RULE}", "tenant")
+    return tenant
+
+
+def check_request_id(request_id: str) -> str:
+    """Return a request's id in lower case; it may be empty.
+
+    Raises:
+        InvalidArgumentError: it is no UUID.
+    """
+    if request_id and not _UUID.fullmatch(request_id):
+        raise InvalidArgumentError(f"request_id {request_id[:80]!r} is no UUID", "request_id")
+    return request_id.lower()
+
+
+def check_priority(priority: int) -> int:
+    """Return the priority.
+
+    Raises:
+        InvalidArgumentError: it is out of range.
+    """
+    if not -_MAX_PRIORITY <= priority <= _MAX_PRIORITY:
+        raise InvalidArgumentError(f"priority is {priority}; accepted: -{_MAX_PRIORITY} to {_MAX_PRIORITY}", "priority")
+    return priority
+
+
+def check_ttl(job: jobs_pb2.Job, config: SchedulerConfig) -> float:
+    """Return the seconds for which a job is kept once it has finished, the server's default where it does not say.
+
+    Raises:
+        InvalidArgumentError: they are out of range.
+    """
+    ttl = job.ttl.seconds + job.ttl.nanos / 1e9 if job.HasField("ttl") else config.default_ttl
+    if not 0 < ttl <= config.max_ttl:
+        raise InvalidArgumentError(f"ttl is {ttl:g} s; accepted: more than 0 s, at most {config.max_ttl:g} s", "ttl")
+    return ttl

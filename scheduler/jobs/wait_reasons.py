@@ -1,0 +1,59 @@
+"""Explains why a job is waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zoofleet._catalog import ModelName
+from zoofleet._wire.status import to_status
+from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.store.store import Store
+from zoofleet.v1 import jobs_pb2
+
+
+class WaitReasons:
+    """Adds to each unfinished job the reason why it cannot make progress.
+
+    Args:
+        queue: the queue, which records model load failures.
+        fleet: the live workers.
+        store: the connection to Redis.
+    """
+
+    def __init__(self, queue: Queue, fleet: Fleet, store: Store) -> None:
+        self._queue = queue
+        self._fleet = fleet
+        self._store = store
+
+    async def to_protos(self, jobs: Sequence[JobRecord]) -> list[jobs_pb2.Job]:
+        """Return the jobs as messages, the unfinished ones with what they wait for."""
+        to_run = {job.job_id: [] if job.paused else job.unfinished_models for job in jobs}
+        reasons = {model: await self._wait_reason(model) for model in sorted(set().union(*to_run.values()))}
+        messages = []
+        for job in jobs:
+            message = job.to_proto()
+            reason = next((reason for model in to_run[job.job_id] if (reason := reasons[model])), None)
+            if job.paused:
+                reason = FailedPreconditionError("the job is paused; resume it")
+            if job.hindrance is not None and not job.paused:
+                message.wait_reason.CopyFrom(job.hindrance)
+            elif reason is not None:
+                message.wait_reason.CopyFrom(to_status(reason))
+            messages.append(message)
+        return messages
+
+    async def _wait_reason(self, model: str) -> ZoofleetError | None:
+        """Return what keeps a model from running now, or None where nothing does."""
+        if self._store.trouble is not None:
+            return self._store.trouble
+        if not self._fleet.view:
+            return UnavailableError("no worker is registered")
+        able = self._fleet.able(ModelName.parse(model))
+        if not able:
+            return UnavailableError(f"none of {len(self._fleet.view)} workers takes work for {model}")
+        if any(model in worker.loaded for worker in able):
+            return None
+        return await self._queue.refusal(model)

@@ -1,0 +1,38 @@
+"""The errors for exceeded quotas."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zoofleet.errors import (
+    ResourceExhaustedError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+
+_QUOTA_RETRY: Final = 5.0
+"""Seconds after which a client that met a full queue should try again."""
+
+
+def too_many_jobs(config: SchedulerConfig, tenant: str) -> ResourceExhaustedError:
+    """Return the error for a tenant at its limit of unfinished jobs."""
+    return ResourceExhaustedError(
+        f"tenant {tenant!r} has its limit of {config.max_tenant_jobs} unfinished jobs", _QUOTA_RETRY
+    )
+
+
+def too_many_items(config: SchedulerConfig, tenant: str, held: int, count: int) -> ResourceExhaustedError:
+    """Return the error for a job of `count` items from a tenant that already has `held`."""
+    return ResourceExhaustedError(
+        f"tenant {tenant!r} has {held} items in its unfinished jobs, this one {count}; accepted: together "
+        f"{config.max_tenant_items}",
+        _QUOTA_RETRY,
+    )
+
+
+def too_many_bytes(config: SchedulerConfig, which: bytes, tenant: str) -> ResourceExhaustedError:
+    """Return the error for a full tenant (`which` is TENANT) or a full store."""
+    if which == b"TENANT":
+        held = f"tenant {tenant!r} has more than its limit of {config.max_tenant_bytes} bytes"
+    else:
+        held = f"the store has more than its limit of {config.max_stored_bytes} bytes"
+    return ResourceExhaustedError(f"{held} of items and results; delete finished jobs, or try later", _QUOTA_RETRY)

@@ -1,0 +1,228 @@
+"""Stages the items of an upload and publishes them as a job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from zoofleet._wire.names import job_name
+from zoofleet.errors import (
+    AbortedError,
+    AlreadyExistsError,
+    InvalidArgumentError,
+    ResourceExhaustedError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
+from zoofleet.scheduler.queue.job_policy import to_argument, weight_of
+from zoofleet.scheduler.queue.job_reader import to_hash
+from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule
+from zoofleet.scheduler.queue.quotas import too_many_bytes, too_many_items, too_many_jobs
+from zoofleet.scheduler.queue.records import (
+    JobRecord,
+    Lease,
+    NewJob,
+    StagedItem,
+    Taker,
+)
+from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
+
+_NOBODY: Final = Taker("", "", window=0, is_full=False, cost=0, take=lambda _: None)
+"""In the place of a worker where none may get a job as it is published."""
+
+_FULL: Final = (b"TENANT", b"ALL")
+"""What scripts answer where the tenant or the store has its limit of bytes."""
+
+
+class Submission(JobControl):
+    """The part of `Queue` that creates jobs."""
+
+    def __init__(self, store: Store, config: SchedulerConfig, blobs: Blobs | None = None) -> None:
+        super().__init__(store, config, blobs)
+        self.find_taker: Callable[[str, int], Taker | None] = lambda model, items: None
+        """Returns a worker that would take so many items of a model at once, or None; the dispatcher sets it."""
+
+    async def check_tenant(self, tenant: str) -> None:
+        """Raise ResourceExhaustedError where the tenant has as many unfinished jobs, or items in them, as it may."""
+        jobs, items = await self._store.call_many(
+            [("SCARD", keys.tenant_active(tenant)), ("HGET", keys.QUEUED, tenant)]
+        )
+        if jobs >= self._config.max_tenant_jobs:
+            raise too_many_jobs(self._config, tenant)
+        most = self._config.max_tenant_items
+        if int(items or 0) >= most and (items := await self._store.run("recount", tenant)) >= most:
+            raise too_many_items(self._config, tenant, items, 1)
+
+    async def find_request(self, request_id: str) -> str | None:
+        """Return the digest of the job that was made with this request id, or None where none was."""
+        digest = await self._store.call("HGET", keys.request(request_id), "digest")
+        return None if digest is None else digest.decode()
+
+    async def stage(
+        self,
+        job_id: str,
+        first: int,
+        task_count: int,
+        items: Sequence[StagedItem],
+        tenant: str = "default",
+        progress: str = "",
+    ) -> None:
+        """Store the next items of an upload.
+
+        Args:
+            job_id: the job that is being uploaded, 32 hex digits.
+            first: the index of the first of these items, from 0.
+            task_count: the number of the job's tasks.
+            items: the items.
+            tenant: whose quota they count against.
+            progress: how far the upload has come with them, as `Progress` writes it; empty where it will not go on if
+                it breaks off.
+
+        Raises:
+            InvalidArgumentError: two items have the same id.
+            ResourceExhaustedError: the job has too many items, or the tenant or the store too many bytes.
+            AbortedError: the upload paused for too long and has expired, or Redis has lost some of it.
+        """
+        items = await self._blobs.put_items(job_id, first, items, tenant)
+        arguments = (job_id, tenant, task_count, *self._staging(first, items, progress))
+        outcome, *details = await self._store.run("stage", *arguments)
+        if outcome in _FULL and await self._make_room(outcome, tenant, task_count, items):
+            outcome, *details = await self._store.run("stage", *arguments)
+        if outcome != b"OK":
+            raise self._refusal(outcome, details, tenant)
+
+    def _staging(self, first: int, items: Sequence[StagedItem], progress: str) -> list[Any]:
+        """Return the arguments by which a script stages items."""
+        config = self._config
+        return [
+            first,
+            config.max_job_items,
+            config.max_tenant_bytes,
+            config.max_stored_bytes,
+            milliseconds(config.upload_timeout),
+            progress,
+            *(field for item in items for field in (item.item_id, item.data, item.status)),
+        ]
+
+    async def _make_room(self, which: bytes, tenant: str, task_count: int, items: Sequence[StagedItem]) -> bool:
+        """Return whether there may be room now for items that were refused."""
+        size = sum(len(item.item_id) + len(item.data) + task_count * len(item.status) for item in items)
+        evicted = await self._store.run("evict_uploads", tenant if which == b"TENANT" else "")
+        return bool(evicted) or await make_room(self._store, self._config, tenant, size)
+
+    def _refusal(self, outcome: bytes, details: Sequence[bytes], tenant: str) -> ZoofleetError:
+        """Return the error for items that a script did not stage."""
+        if outcome == b"DUPLICATE":
+            return InvalidArgumentError(f"two items have the item_id {details[0].decode()[:80]!r}")
+        if outcome == b"LONG":
+            return ResourceExhaustedError(f"more than {self._config.max_job_items} items; split the job")
+        if outcome in _FULL:
+            return too_many_bytes(self._config, outcome, tenant)
+        return AbortedError(
+            f"the upload paused for more than {self._config.upload_timeout:g} s, or the store lost some of it; it was "
+            "discarded"
+        )
+
+    async def discard(self, job_id: str) -> None:
+        """Drop an upload. Nothing happens where there is none."""
+        await self._store.run("discard", job_id)
+
+    async def publish(self, job: NewJob, last: Sequence[StagedItem] = (), progress: str = "") -> JobRecord:
+        """Make an upload a job, and return it.
+
+        Where the request id was used for the same job before, that job is returned, and the upload is dropped.
+
+        Args:
+            job: the job.
+            last: those of its items that are not staged yet, the last ones. A short job thus takes a single step.
+            progress: how far the upload has come with them, as in `stage`.
+
+        Raises:
+            InvalidArgumentError: two items have the same id.
+            AlreadyExistsError: the request id was used for a different job, or another job's output is being written to
+                the folder.
+            ResourceExhaustedError: the tenant has as many unfinished jobs as it may, the job too many items, or the
+                tenant or the store too many bytes.
+            AbortedError: the upload has expired, or Redis has lost some of it, or a dead letter is there no more.
+            JobNotFoundError: the job that was made before has expired.
+        """
+        spec = job.spec
+        if last:
+            first = (job.item_count or 0) - len(last)
+            last = await self._blobs.put_items(job.job_id, first, last, spec.tenant)
+        taker = self._taker_of(job, last) or _NOBODY
+        lease = None
+        try:
+            outcome, *details = await self._publish(job, last, progress, taker)
+            if outcome == b"LEASED":
+                lease = Lease.of(job, last, int(details[0]), is_ahead=bool(details[2]))
+                self.counts.leased(spec.tenant, len(last))
+        finally:
+            taker.take(lease)
+        if outcome == b"LEASED":
+            return JobRecord.begun(job, len(last), details[1])
+        if outcome == b"CONFLICT":
+            raise AlreadyExistsError("the request_id was used for a different job")
+        if outcome == b"JOBS":
+            raise too_many_jobs(self._config, spec.tenant)
+        if outcome == b"ITEMS":
+            raise too_many_items(self._config, spec.tenant, details[0], job.item_count or 0)
+        if outcome == b"FOLDER":
+            raise AlreadyExistsError(
+                f"{job_name(details[0].decode())} writes its output to {spec.output.uri[:200]!r}; name an empty folder"
+            )
+        if outcome == b"EXISTS":
+            return await self.get(details[0].decode())
+        if outcome != b"OK":
+            raise self._refusal(outcome, details, spec.tenant)
+        return JobRecord.parse(job.job_id, to_hash(details[0]))
+
+    def _taker_of(self, job: NewJob, last: Sequence[StagedItem]) -> Taker | None:
+        """Return a worker that may get a job as it is published, which saves the job the steps of waiting in a lane."""
+        spec, tasks = job.spec, job.spec.tasks
+        is_whole = len(last) == job.item_count == job.data_count
+        is_plain = len(tasks) == 1 and weight_of(tasks[0]) == 1 and not spec.HasField("output")
+        is_chunk = len(last) == 1 or sum(len(item.data) for item in last) <= self._config.chunk_bytes
+        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline"):
+            return None
+        if any(item.data.startswith(b"\0") for item in last):  # references to the blob store, to who knows how much
+            return None
+        # Where replicas must have the job first, it is claimed while they are waited for.
+        return None if self._store.asks_replicas else self.find_taker(tasks[0].model, len(last))
+
+    async def _publish(
+        self, job: NewJob, last: Sequence[StagedItem], progress: str, taker: Taker
+    ) -> tuple[bytes, *tuple[Any, ...]]:
+        """Return what `publish.lua` says."""
+        spec, config = job.spec, self._config
+        rule = PartRule(PART_RESULTS // weight_of(spec.tasks[0]), config.output_part_bytes)
+        letters = [keys.letter(letter_id) for letter_id in job.letters]
+        arguments = [
+            job.job_id,
+            spec.tenant,
+            spec.priority,
+            spec.ttl.ToMilliseconds(),
+            job.request_id,
+            job.digest,
+            config.max_tenant_jobs,
+            spec.SerializeToString(),
+            "" if job.item_count is None else job.item_count,
+            job.data_count,
+            f"{to_argument(spec, config)} {job.trace}",
+            f"{rule} {spec.output.uri}" if spec.HasField("output") else "",
+            taker.worker_id,
+            taker.instance,
+            f"{taker.window} {milliseconds(config.lease)} {config.max_tenant_running} {taker.is_full:d} {taker.cost}",
+            len(spec.tasks),
+            *(field for task in spec.tasks for field in (task.model, task.SerializeToString(deterministic=True))),
+        ]
+        if last:
+            arguments += self._staging((job.item_count or 0) - len(last), last, progress)
+        answer = await self._store.run_with_keys("publish", letters, *arguments)
+        if answer[0] in _FULL and await self._make_room(answer[0], spec.tenant, len(spec.tasks), last):
+            answer = await self._store.run_with_keys("publish", letters, *arguments)
+        return tuple(answer)

@@ -74,7 +74,7 @@ def _connected() -> socket.socket:
     if _server is None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            program = f"from zoofleet.worker import forkserver; forkserver.serve({theirs.fileno()})"
+            program = f"from zoofleet.worker.ffmpeg import forkserver; forkserver.serve({theirs.fileno()})"
             process = subprocess.Popen(
                 [sys.executable, "-P", "-c", program],
                 stdin=subprocess.DEVNULL,

@@ -21,7 +21,7 @@ from tests.support.odd_media import clip_with_latin1_tags, odd_images
 from typer.testing import CliRunner
 
 from zoofleet._cli import _commands
-from zoofleet._cli.console import to_uri
+from zoofleet._cli.options import to_uri
 from zoofleet._cli.output import ResultWriter
 from zoofleet._client.items import item_ids
 from zoofleet._media.rle import encode

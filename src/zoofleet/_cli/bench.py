@@ -13,7 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from zoofleet._bench.modes import Arrivals, Mode
-from zoofleet._cli.console import Address, PrecisionOption, complete_model, stderr, stdout, table, tasks_of, unreachable
+from zoofleet._cli.connection import unreachable
+from zoofleet._cli.console import escape, printable, stderr, stdout, table
+from zoofleet._cli.options import Address, PrecisionOption, complete_model
+from zoofleet._cli.tasks import tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError
 
@@ -130,7 +133,7 @@ def bench(
     _print(summary, load, title)
     if json_file is not None:
         json_file.write_text(summary.to_json(title=title, model=task.model, mode=mode.value), encoding="utf-8")
-        stdout().print(f"→ {json_file}", markup=False, soft_wrap=True)
+        stdout().print(f"→ {escape(str(json_file))}", soft_wrap=True)
     raise typer.Exit(130 if summary.is_cut_short else 0 if summary.item_count else 1)
 
 
@@ -197,7 +200,7 @@ def _media_words(paths: list[str] | None, size: str) -> str:
 
 def _print(summary: Summary, load: Load, title: str) -> None:
     out = stdout()
-    out.print(title, markup=False, soft_wrap=True)
+    out.print(printable(title), markup=False, soft_wrap=True)
     out.print(
         f"{summary.request_count} requests in {summary.duration:.1f} s: {summary.rate:.2f} sent a second"
         + (f" of {summary.asked_rate:g} asked" if summary.asked_rate is not None else "")
@@ -220,7 +223,7 @@ def _print(summary: Summary, load: Load, title: str) -> None:
     lag = "" if load.rate is None else f", {_milliseconds(summary.lag.p99)} ms behind its schedule at p99"
     out.print(f"client: {summary.client_cpu:.2f} cores{lag}", soft_wrap=True)
     for warning in summary.warnings:
-        stderr().print(f"warning: {warning}", markup=False, style="yellow", soft_wrap=True)
+        stderr().print(f"warning: {printable(warning)}", markup=False, style="yellow", soft_wrap=True)
 
 
 def _milliseconds(seconds: float) -> str:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.console import Address, ago, connect, job_table, stderr, stdout, table
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import ago, escape, job_table, printable, stderr, stdout, table
+from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import letter_name
 
@@ -47,8 +49,6 @@ def list_(
     """List items that were given up, the newest first."""
     from itertools import islice
 
-    from rich.markup import escape
-
     listing = table("dead letter", "item", "model", "tenant", "job", ">attempts", ">KiB", ">given up")
     listing.columns[0].no_wrap = True  # names are there to be copied
     with connect(address) as client:
@@ -81,8 +81,6 @@ def show(
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Show an item that was given up, and why."""
-    from rich.markup import escape
-
     with connect(address) as client:
         letter = client.get_dead_letter(_full(name))
         item = client.read_dead_letter_item(letter.name) if save is not None else None
@@ -109,9 +107,9 @@ def _save(item: Item, path: Path) -> None:
         target = path if len(media) == 1 else path.with_name(f"{path.stem}-{number}{path.suffix}")
         if isinstance(one, bytes):
             target.write_bytes(one)
-            stderr().print(f"Wrote {target}.", markup=False, soft_wrap=True)
+            stderr().print(f"Wrote {printable(str(target))}.", markup=False, soft_wrap=True)
         else:
-            stderr().print(f"Wrote nothing: the item was sent as {one}", markup=False, soft_wrap=True)
+            stderr().print(f"Wrote nothing: the item was sent as {printable(str(one))}", markup=False, soft_wrap=True)
 
 
 @app.command()

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
-from zoofleet._cli.console import Address, connect, stdout
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import escape, stdout
+from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import FailedPreconditionError, NotFoundError, UnavailableError
 
@@ -37,7 +39,7 @@ def deletion_costs(address: Address = DEFAULT_ADDRESS) -> None:
         if cost != pod["metadata"].get("annotations", {}).get(_ANNOTATION, "0"):
             with suppress(NotFoundError):  # it has just gone
                 _ask("PATCH", f"{pods}/{quote(name)}", {"metadata": {"annotations": {_ANNOTATION: cost}}})
-                stdout().print(f"{name} {cost}")
+                stdout().print(f"{escape(name)} {cost}")
 
 
 def _cost(worker: Worker) -> int:

@@ -14,7 +14,9 @@ from typing import Annotated, Final
 
 import typer
 
-from zoofleet._cli.console import Address, connect, stdout
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import escape, stdout
+from zoofleet._cli.options import Address
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
@@ -52,8 +54,6 @@ def doctor(
 
     The exit code is 1 where something is broken.
     """
-    from rich.markup import escape
-
     broken = False
     for finding in _findings(address, redis_url):
         broken |= finding.verdict is Verdict.BROKEN

@@ -8,17 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from zoofleet._cli.console import (
-    Address,
-    Bar,
-    PrecisionOption,
-    complete_model,
-    connect,
-    progress,
-    stderr,
-    stdout,
-    table,
-)
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
+from zoofleet._cli.options import Address, PrecisionOption, complete_model
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 if TYPE_CHECKING:
@@ -90,7 +82,7 @@ def evaluate(
     _print(evaluation, before)
     if json_file is not None:
         json_file.write_text(evaluation.to_json(), encoding="utf-8")
-        stdout().print(f"→ {json_file}", markup=False, soft_wrap=True)
+        stdout().print(f"→ {escape(str(json_file))}", soft_wrap=True)
     raise typer.Exit(1 if evaluation.failures else 0)
 
 
@@ -132,8 +124,6 @@ def _run(dataset: Dataset, address: str) -> Evaluation:
 
 def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
     """Print the failures, the table of metrics, and what was measured."""
-    from rich.markup import escape
-
     from zoofleet._evaluate import rows
 
     lines = rows(evaluation, before)
@@ -156,9 +146,9 @@ def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
     stdout().print(result)
     for name, one in (("before: ", before), ("after: ", evaluation)):
         if one is not None:
-            stdout().print(f"{name if before else ''}{_summary(one)}", markup=False, soft_wrap=True)
+            stdout().print(printable(f"{name if before else ''}{_summary(one)}"), markup=False, soft_wrap=True)
     for note in evaluation.notes:
-        stderr().print(note, markup=False, style="yellow", soft_wrap=True)
+        stderr().print(printable(note), markup=False, style="yellow", soft_wrap=True)
 
 
 def _number(value: float, *, sign: bool = False) -> str:

@@ -10,13 +10,11 @@ from typing import Annotated, Literal
 
 import typer
 
+from zoofleet._cli.connection import connect
 from zoofleet._cli.console import (
-    Address,
     Bar,
-    JobName,
-    connect,
     counted,
-    deadline_at,
+    escape,
     job_state,
     job_table,
     print_error,
@@ -26,6 +24,7 @@ from zoofleet._cli.console import (
     stdout,
     stopped,
 )
+from zoofleet._cli.options import Address, JobName, deadline_at
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
@@ -51,8 +50,6 @@ def list_(
 @app.command()
 def get(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
     """Show a job."""
-    from rich.markup import escape
-
     from zoofleet._cli.submit import print_output
 
     with connect(address) as client:
@@ -70,8 +67,6 @@ def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 
     The exit code is 1 where the job failed or was cancelled, or where some of its items failed.
     """
-    from rich.markup import escape
-
     said = ""
     with connect(address) as client:
         job = client.get_job(name)

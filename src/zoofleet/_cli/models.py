@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.console import Address, complete_model, connect, fail, gib, stderr, stdout, table
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import escape, fail, gib, stderr, stdout, table
+from zoofleet._cli.options import Address, complete_model
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
@@ -69,8 +71,6 @@ def list_(
     if loaded:
         _list_loaded(patterns, kind, address)
         return
-    from rich.markup import escape
-
     from zoofleet import _catalog
 
     listing = table("model", "task", ">parameters", ">GFLOPs", "accuracy", ">file", "weights")
@@ -96,8 +96,6 @@ def list_(
 
 
 def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str) -> None:
-    from rich.markup import escape
-
     from zoofleet import TaskName
 
     listing = table("model", "task", ">memory", "worker", "pinned", "fast")
@@ -128,8 +126,6 @@ def _plan(plan: Plan) -> str:
 @app.command()
 def show(name: _Model) -> None:
     """Show a model's weight sets with their accuracy, cost, input, license and file."""
-    from rich.markup import escape
-
     from zoofleet import _catalog
 
     builder, at, _ = name.partition("@")
@@ -289,7 +285,9 @@ def load(
     """Load a model into a worker's memory."""
     with connect(address) as client:
         loaded = client.load_model(name, worker=worker, pin=pin)
-    stdout().print(f"{loaded.model} is on {loaded.worker}, {gib(loaded.memory_bytes)}{', pinned' if pin else ''}")
+    stdout().print(
+        f"{loaded.model} is on {escape(loaded.worker)}, {gib(loaded.memory_bytes)}{', pinned' if pin else ''}"
+    )
 
 
 @app.command()
@@ -317,4 +315,4 @@ def pin(
     """Pin a loaded model, so that the worker does not unload it to make room for others."""
     with connect(address) as client:
         loaded = client.pin_model(name, worker=worker, pinned=not unpin)
-    stdout().print(f"{loaded.model} on {loaded.worker} is {'pinned' if loaded.pinned else 'unpinned'}")
+    stdout().print(f"{loaded.model} on {escape(loaded.worker)} is {'pinned' if loaded.pinned else 'unpinned'}")

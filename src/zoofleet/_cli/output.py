@@ -2,21 +2,132 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
+import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, BinaryIO, Final, Self
 
 from PIL import Image, ImageOps
 
+from zoofleet._cli.console import escape, stderr
 from zoofleet._values.pictures import annotate
 from zoofleet._values.records import attachment_of, harmless_name, record_of
 from zoofleet._values.results import Outcome, Result
-from zoofleet.errors import ZoofleetError
+from zoofleet.errors import FailedPreconditionError, ZoofleetError
 
 _MAX_PICTURE_SIDE: Final = 1600
 """Annotated pictures have no longer side, in pixels: they are for looking at."""
+
+_RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Characters that `json` leaves unescaped although they control terminals, end lines, or are not valid UTF-8."""
+
+
+def json_line(record: dict[str, Any]) -> str:
+    """Return a record as one line of JSON Lines, with its line end. It is safe to print."""
+    text = json.dumps(record, ensure_ascii=False, separators=(",", ":"))
+    return _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text) + "\n"
+
+
+class ResultFile:
+    """A JSON Lines file that one run writes at a time. Use it as a context manager.
+
+    The file is locked at once, but earlier content is replaced only by the first record or by `begin`, with a notice
+    on standard error. A run that fails before that leaves the file as it was. Hold the lock while writing related
+    files too, such as an annotated video.
+
+    Args:
+        path: the file. Missing folders are created.
+        append: keep earlier content and flush each record, as live sources need.
+
+    Raises:
+        FailedPreconditionError: another run is writing the file.
+        OSError: the file cannot be opened for writing.
+    """
+
+    def __init__(self, path: Path, *, append: bool = False) -> None:
+        self.path = path
+        self._append = append
+        self._has_begun = False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._is_new = not os.path.lexists(path)
+        self._file = _open_locked(path)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def begin(self) -> None:
+        """Replace earlier content now. Call this after a successful run that may have written no record."""
+        if self._has_begun:
+            return
+        self._has_begun = True
+        descriptor = self._file.fileno()
+        size = os.fstat(descriptor).st_size
+        if size and self._append:
+            stderr().print(f"Appending to {escape(str(self.path))}", soft_wrap=True)
+            if os.pread(descriptor, 1, size - 1) != b"\n":  # the last run was killed in mid-line
+                self._file.write(b"\n")
+        elif size:
+            stderr().print(f"[yellow]Replacing the earlier results in {escape(str(self.path))}[/]", soft_wrap=True)
+            self._file.truncate(0)
+
+    def write(self, record: dict[str, Any]) -> None:
+        """Write a record as one line.
+
+        Raises:
+            OSError: the write failed, for example on a full disk. The message names the file.
+        """
+        with _naming(self.path):
+            self.begin()
+            self._file.write(json_line(record).encode())
+            if self._append:
+                self._file.flush()
+
+    def close(self) -> None:
+        """Flush the file and release the lock. A file that this run created and never began is removed."""
+        if self._file.closed:
+            return
+        if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
+            self.path.unlink(missing_ok=True)
+        with _naming(self.path):
+            self._file.close()
+
+
+def _open_locked(path: Path) -> BinaryIO:
+    """Open a file for appending, with an exclusive lock that also ends when the process is killed."""
+    while True:
+        file = path.open("a+b")
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.close()
+            raise FailedPreconditionError(
+                f"another run is writing {path}; wait for it, or choose a different folder with --out"
+            ) from None
+        except OSError:
+            return file  # some network file systems have no locks
+        # The previous holder may have removed the file between our open and our lock.
+        with suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                return file
+        file.close()
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    """Add the file's name to errors of writes, which lack it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is not None and error.filename is None:
+            error.filename = str(path)
+        raise
 
 
 class ResultWriter:
@@ -36,9 +147,8 @@ class ResultWriter:
         self._folder = folder
         self._picture_of = picture_of
         self._names: set[str] = set()
-        folder.mkdir(parents=True, exist_ok=True)
         self.path = folder / "results.jsonl"
-        self._file = self.path.open("w", encoding="utf-8")
+        self._file = ResultFile(self.path)
         self.picture_count = 0
 
     def write(self, result: Result) -> None:
@@ -54,8 +164,7 @@ class ResultWriter:
             picture = self._picture_of(result.item_id)
             if picture is not None:
                 record |= self._annotated(picture, outcome, f"annotated/{name}.jpg")
-        json.dump(record, self._file, ensure_ascii=False, separators=(",", ":"))
-        self._file.write("\n")
+        self._file.write(record)
 
     def close(self) -> None:
         """Close `results.jsonl`."""

@@ -13,9 +13,10 @@ from urllib.parse import unquote
 
 import typer
 
-from zoofleet._cli.console import (
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import Bar, counted, escape, print_error, progress, stderr, stdout, stopped, table
+from zoofleet._cli.options import (
     Address,
-    Bar,
     FramesPerSecond,
     FrameStep,
     KeyFrames,
@@ -25,20 +26,11 @@ from zoofleet._cli.console import (
     ScoreThreshold,
     TopK,
     Track,
-    connect,
-    counted,
     deadline_at,
-    in_videos,
     is_uri,
-    print_error,
-    progress,
-    stderr,
-    stdout,
-    stopped,
-    table,
-    tasks_of,
     to_uri,
 )
+from zoofleet._cli.tasks import in_videos, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 if TYPE_CHECKING:
@@ -400,8 +392,6 @@ def await_output(client: Client, job: Job, local_failures: Sequence[tuple[str, s
         local_failures: id and error of each item that was not sent.
         seconds: of a job of videos, how many it analyses, for all tasks together; 0 where that is unknown.
     """
-    from rich.markup import escape
-
     noun = _noun(job)
     try:
         with progress() as bars:
@@ -434,8 +424,6 @@ def _noun(job: Job) -> str:
 
 def print_output(job: Job) -> None:
     """Print how far a job's output is, where it has one."""
-    from rich.markup import escape
-
     output = job.output
     if output is None:
         return
@@ -456,8 +444,6 @@ def _list(failures: Sequence[tuple[str, str]], rest: str) -> None:
         failures: the id and the error of each.
         rest: where those are that are too many to be listed.
     """
-    from rich.markup import escape
-
     if failures:
         listing = table("item", "error")
         reasons = list(dict.fromkeys(failures))  # an item fails alike in most of a job's tasks
@@ -469,8 +455,6 @@ def _list(failures: Sequence[tuple[str, str]], rest: str) -> None:
 
 
 def _report(job: Job, writer: ResultWriter, failures: list[tuple[str, str]], count: int, seconds: float) -> None:
-    from rich.markup import escape
-
     _list(failures, f" in {escape(str(writer.path))}")
     stdout().print(
         f"{escape(job.name)} {job.state.name.lower()}: {counted(count, 'result')} in {seconds:.1f} s "

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from zoofleet._cli.console import Address, connect, counted, gib, job_state, state, stderr, stdout, table
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import counted, escape, gib, job_state, printable, state, stderr, stdout, table
+from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError
 
@@ -66,7 +68,7 @@ def top(
                     try:
                         view: RenderableType = _look(client, address, rates)
                     except UnavailableError as error:
-                        view = Text(f"{address} does not answer; trying again: {error}", "yellow")
+                        view = Text(printable(f"{address} does not answer; trying again: {error}"), "yellow")
                     live.update(view, refresh=True)
         except KeyboardInterrupt:
             stderr().print("Stopped watching; the cluster goes on.")
@@ -75,7 +77,6 @@ def top(
 def _look(client: Client, address: str, rates: _Rates) -> Group:
     """Ask for everything, and return it as a screen."""
     from rich.console import Group
-    from rich.markup import escape
 
     workers = sorted(client.list_workers(), key=lambda worker: worker.name)
     jobs = [job for job in islice(client.list_jobs(), _JOBS) if not job.finished]
@@ -92,8 +93,6 @@ def _look(client: Client, address: str, rates: _Rates) -> Group:
 
 
 def _workers(workers: Iterable[Worker], rates: _Rates) -> Table:
-    from rich.markup import escape
-
     view = table("worker", "state", "device", ">active", ">items/s", ">errors", ">device memory", "models")
     for worker in workers:
         memory = ""
@@ -114,8 +113,6 @@ def _workers(workers: Iterable[Worker], rates: _Rates) -> Table:
 
 def _queues(jobs: Sequence[Job]) -> Table:
     """Return what each tenant has in the queue, those with most first."""
-    from rich.markup import escape
-
     by_tenant: dict[str, list[Job]] = defaultdict(list)
     for job in jobs:
         by_tenant[job.tenant].append(job)
@@ -130,8 +127,6 @@ def _queues(jobs: Sequence[Job]) -> Table:
 
 
 def _jobs(jobs: Iterable[Job], rates: _Rates) -> Table:
-    from rich.markup import escape
-
     view = table("job", "state", "progress", ">results", ">a second", ">errors", "models")
     view.columns[0].no_wrap = True  # names are there to be copied
     for job in jobs:

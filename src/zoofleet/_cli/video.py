@@ -14,9 +14,10 @@ import typer
 
 from zoofleet._catalog import ModelName
 from zoofleet._cli.annotated_video import AnnotatedVideo
-from zoofleet._cli.console import (
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import Bar, escape, progress, stdout
+from zoofleet._cli.options import (
     Address,
-    Bar,
     FramesPerSecond,
     FrameStep,
     KeyFrames,
@@ -26,12 +27,8 @@ from zoofleet._cli.console import (
     ScoreThreshold,
     TopK,
     Track,
-    connect,
-    in_videos,
-    progress,
-    stdout,
-    tasks_of,
 )
+from zoofleet._cli.tasks import in_videos, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 if TYPE_CHECKING:
@@ -120,7 +117,7 @@ def video(
     if analysis.summary is not None:
         frames = f"{analysis.summary.analyzed_frame_count} of {analysis.summary.decoded_frame_count} frames"
         dropped = f", {analysis.summary.dropped_frame_count} dropped" if live else ""
-        stdout().print(f"{name}: {frames}{dropped} → {lines}" + (f", {picture}" if file else ""))
+        stdout().print(escape(f"{name}: {frames}{dropped} → {lines}" + (f", {picture}" if file else "")))
 
 
 def _opened(source: str) -> tuple[VideoSource, str]:

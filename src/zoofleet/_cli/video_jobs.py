@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from zoofleet._catalog import ModelName
-from zoofleet._cli.console import Bar, counted, is_uri, print_error, progress, stdout, stopped
+from zoofleet._cli.console import Bar, counted, print_error, printable, progress, stdout, stopped
+from zoofleet._cli.options import is_uri
 
 if TYPE_CHECKING:
     from zoofleet import Client, FrameResults, Job, Task, Videos
@@ -145,7 +146,7 @@ def collect_videos(
     job = client.get_job(job.name)
     stdout().print(
         f"{job.name} {job.state.name.lower()}: {counted(counts['frames'], 'frame')} in "
-        f"{time.monotonic() - started:.1f} s, {counted(counts['errors'], 'error')} → {path}",
+        f"{time.monotonic() - started:.1f} s, {counted(counts['errors'], 'error')} → {printable(str(path))}",
         soft_wrap=True,
         markup=False,
     )

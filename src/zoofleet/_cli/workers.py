@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from zoofleet._cli.console import Address, ago, connect, gib, state, stderr, stdout, table
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import ago, escape, gib, state, stderr, stdout, table
 from zoofleet._cli.deletion_costs import deletion_costs
+from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import worker_name
 
@@ -21,8 +23,6 @@ app.command()(deletion_costs)
 @app.command("list")
 def list_(address: Address = DEFAULT_ADDRESS) -> None:
     """List the live workers."""
-    from rich.markup import escape
-
     listing = table(
         "worker",
         "state",
@@ -48,7 +48,7 @@ def list_(address: Address = DEFAULT_ADDRESS) -> None:
                 f"[red]{worker.error_count}[/]" if worker.error_count else "0",
                 gib(worker.resident_bytes),
                 _of_device(worker),
-                escape("\n".join(loaded.model for loaded in worker.loaded_models)),
+                "\n".join(escape(loaded.model) for loaded in worker.loaded_models),
                 ago(worker.batch_start_time),
                 ago(worker.heartbeat_time),
             )
@@ -80,4 +80,4 @@ def drain(
     """Give a worker no further work. It finishes the work that it has."""
     with connect(address) as client:
         worker = client.drain_worker(worker_name(name.removeprefix("workers/")))
-    stdout().print(f"{worker.name} {state(worker.state.name)}")
+    stdout().print(f"{escape(worker.name)} {state(worker.state.name)}")

@@ -1,0 +1,41 @@
+"""The connection of a command to the scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from zoofleet.errors import UnavailableError
+
+if TYPE_CHECKING:
+    from zoofleet import Client
+
+
+@contextmanager
+def connect(address: str, timeout: float = 5.0) -> Iterator[Client]:
+    """Connect to a server, and close the connection at the end.
+
+    Args:
+        address: the server as `host:port`.
+        timeout: seconds to wait for the server to answer at most.
+
+    Raises:
+        UnavailableError: the server did not answer in that time.
+    """
+    from zoofleet import Client
+
+    with Client(address) as client:
+        try:
+            client.wait_ready(timeout=timeout)
+        except UnavailableError as error:
+            raise unreachable(error) from None
+        yield client
+
+
+def unreachable(error: UnavailableError) -> UnavailableError:
+    """Return the error of a server that does not answer, with what the user may do."""
+    return type(error)(
+        f"{error}; start one with 'zoofleet up', name another with --address, or, where it encrypts, give "
+        "'zoofleet --tls-ca FILE'"
+    )

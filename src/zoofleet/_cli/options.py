@@ -1,0 +1,146 @@
+"""Options and arguments that several commands share, and the parsing of their values.
+
+typer prints the line breaks in a command's docstring, but for those of its first paragraph, so docstrings of commands
+have lines that fit a terminal of 80 columns.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from datetime import datetime
+from enum import Enum
+from glob import has_magic
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from urllib.parse import quote
+
+import typer
+
+from zoofleet._wire.address import ADDRESS_VARIABLE
+from zoofleet._wire.names import job_name
+
+if TYPE_CHECKING:
+    pass
+
+Address: TypeAlias = Annotated[
+    str,
+    typer.Option(
+        "--address",
+        "-a",
+        envvar=ADDRESS_VARIABLE,
+        metavar="HOST:PORT",
+        help="The address of the scheduler.",
+        show_default=True,
+    ),
+]
+
+
+def complete_model(incomplete: str) -> list[str]:
+    """Return the models that begin with what was typed in a shell; their weight sets once there is an `@`."""
+    from zoofleet import _catalog
+
+    builder, at, _ = incomplete.partition("@")
+    names = [f"{builder}@{each.member}" for each in _catalog.weights(builder)] if at else list(_catalog.builders())
+    return [name for name in names if name.startswith(incomplete)]
+
+
+Models: TypeAlias = Annotated[
+    list[str],
+    typer.Option(
+        "--model",
+        "-m",
+        metavar="NAME",
+        autocompletion=complete_model,
+        help="A model, such as [bold]resnet50[/] or [bold]resnet50@IMAGENET1K_V2[/]. May be given several times.",
+    ),
+]
+TopK: TypeAlias = Annotated[
+    int | None, typer.Option(min=1, max=1000, help="Number of categories to return. 5 by default.")
+]
+ScoreThreshold: TypeAlias = Annotated[
+    float | None, typer.Option(min=0, max=1, help="Lowest score of a detection to return. 0.5 by default.")
+]
+MaxDetections: TypeAlias = Annotated[
+    int | None,
+    typer.Option(
+        min=1, max=1000, help="Number of detections to return for an image at most, best first. 100 by default."
+    ),
+]
+FrameStep: TypeAlias = Annotated[
+    int, typer.Option(min=1, help="Analyse every N-th frame of a video, beginning with the first.", metavar="N")
+]
+FramesPerSecond: TypeAlias = Annotated[
+    float | None,
+    typer.Option(min=0.001, max=1000, help="Analyse N frames for each second of a video instead.", metavar="N"),
+]
+KeyFrames: TypeAlias = Annotated[
+    bool, typer.Option("--key-frames", help="Analyse only frames that can be decoded without others: fast.")
+]
+Track: TypeAlias = Annotated[
+    bool,
+    typer.Option("--track", help="Follow objects from frame to frame: each detection gets its track's number."),
+]
+JobName: TypeAlias = Annotated[
+    str,
+    typer.Argument(
+        metavar="NAME",
+        help="The job: [bold]jobs/ID[/], or the ID alone.",
+        callback=lambda name: job_name(name.removeprefix("jobs/")),
+    ),
+]
+
+
+class PrecisionName(Enum):
+    """The members of `Precision` by name, which help must not load."""
+
+    EXACT = "exact"
+    FAST = "fast"
+
+
+PrecisionOption: TypeAlias = Annotated[
+    PrecisionName | None,
+    typer.Option(
+        "--precision",
+        help="How closely results must follow the reference: exact, or fast for whatever way of running the models was "
+        "found to be fast and to give nearly the same. By default, the operator's choice.",
+    ),
+]
+
+
+def deadline_at(text: str) -> datetime:
+    """Return the time that a user has written for a deadline, which is a local one where it names no zone.
+
+    Raises:
+        BadParameter: it is no time in ISO 8601.
+    """
+    try:
+        return datetime.fromisoformat(text).astimezone()
+    except (ValueError, OverflowError):
+        raise typer.BadParameter(f"{text!r} is no time such as 2027-01-31T18:00 or 2027-01-31T18:00Z") from None
+
+
+_SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]*://", re.IGNORECASE)
+
+
+def is_uri(text: str) -> bool:
+    """Say whether a user has written a URI, and not a path."""
+    return _SCHEMES.match(text) is not None
+
+
+def to_uri(text: str) -> str:
+    """Return the URI of what a user names by a path on this machine, or by a URI, which stays as it is.
+
+    A folder's URI ends with `/`. Where there is no such file, `*`, `?` and `[` are those of a pattern.
+    """
+    if is_uri(text):
+        return text
+    pattern = ""
+    if not os.path.lexists(text) and has_magic(text):
+        # Only what the user wrote is a pattern, not the folder that it is relative to.
+        split = re.search(r"[^/]*[*?[]", text)
+        start = split.start() if split else len(text)
+        text, pattern = text[:start], text[start:]
+    path = os.path.abspath(os.path.expanduser(text))  # noqa: PTH100, PTH111 - it takes `..` out, which URIs may not have
+    is_folder = pattern or text.endswith("/") or os.path.isdir(path)  # noqa: PTH112 - unlike Path, it takes a zero byte
+    end = "/" if is_folder and path != "/" else ""
+    return f"file://{quote(os.fsencode(path))}{end}{quote(os.fsencode(pattern), safe='/*?[]!')}"

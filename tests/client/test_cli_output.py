@@ -1,0 +1,64 @@
+"""What commands print and write: escaping, and result files that are locked and never lost."""
+
+import io
+import json
+
+import pytest
+from rich.console import Console
+
+from zoofleet._cli import output
+from zoofleet._cli.console import escape, printable
+from zoofleet._cli.output import ResultFile, json_line
+from zoofleet.errors import FailedPreconditionError
+
+
+@pytest.fixture
+def notices(monkeypatch):
+    text = io.StringIO()
+    monkeypatch.setattr(output, "stderr", lambda: Console(file=text))
+    return text
+
+
+def test_control_characters_are_printed_escaped():
+    assert printable("a\x1b[2J\x9b\n\u202e\udcff 猫.jpg") == r"a\x1b[2J\x9b\n\u202e\udcff 猫.jpg"
+    text = io.StringIO()
+    Console(file=text).print(escape("[red]\x1b]0;title\x07"))
+    assert text.getvalue() == "[red]\\x1b]0;title\\x07\n"
+
+
+def test_json_lines_have_no_raw_control_characters():
+    record = {"item": "猫\x1b\x9b\u2028\udcff"}
+    line = json_line(record)
+    assert line == '{"item":"猫\\u001b\\u009b\\u2028\\udcff"}\n'
+    assert json.loads(line) == record
+
+
+def test_two_runs_never_write_one_file(tmp_path):
+    path = tmp_path / "results.jsonl"
+    with ResultFile(path) as first:
+        first.write({"run": 1})
+        with pytest.raises(FailedPreconditionError, match=r"another run is writing .*--out"):
+            ResultFile(path, append=True)
+    assert path.read_text() == '{"run":1}\n'
+
+
+def test_a_failed_start_changes_nothing_and_replacing_is_announced(tmp_path, notices):
+    path = tmp_path / "results.jsonl"
+    ResultFile(path).close()
+    assert not path.exists()
+    path.write_text("earlier\n")
+    ResultFile(path).close()
+    assert (path.read_text(), notices.getvalue()) == ("earlier\n", "")
+    with ResultFile(path) as file:
+        file.write({"run": 2})
+    assert path.read_text() == '{"run":2}\n'
+    assert "Replacing the earlier results" in notices.getvalue()
+
+
+def test_appended_records_start_on_a_new_line_and_are_flushed(tmp_path, notices):
+    path = tmp_path / "camera.jsonl"
+    path.write_text('{"frame":0}\n{"fra')
+    with ResultFile(path, append=True) as file:
+        file.write({"frame": 0})
+        assert path.read_text() == '{"frame":0}\n{"fra\n{"frame":0}\n'
+    assert "Appending to" in notices.getvalue()

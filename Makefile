@@ -1,5 +1,5 @@
-# Each target is a script of the same name; CI runs the same ones.
-.PHONY: install demo test chaos check fix bench bench-scaling bench-autoscaling bench-kernels bench-detection bench-queue bench-video simulate build-cuda clean
+# Each target calls a script in scripts/; CI runs the same ones.
+.PHONY: install demo test test-all chaos check fix bench bench-scaling bench-autoscaling bench-kernels bench-detection bench-queue bench-video simulate build-cuda clean
 
 install:
 	scripts/install
@@ -8,6 +8,9 @@ demo: install
 	scripts/demo
 
 test: install
+	scripts/test -m "not slow"
+
+test-all: install
 	scripts/test
 
 chaos: install

@@ -1,4 +1,4 @@
-"""Fixtures that several rooms share."""
+"""Fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.models import parts
 from tests.support import forked
 
 from zoofleet._local.redis_server import RedisServer, find_redis_server
 from zoofleet.errors import UnavailableError
+
+pytest_plugins = ["tests.support.tiers"]
 
 MEDIA = Path(__file__).parent / "data" / "media"
 
@@ -23,18 +24,6 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     forked.install()
-
-
-def pytest_report_header() -> str:
-    """Say which of the zoo's tests this run has."""
-    return f"zoo: {parts.VARIABLE}={parts.chosen()}"
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of this run's part."""
-    part = parts.chosen()
-    config.hook.pytest_deselected(items=[item for item in items if not parts.takes(part, item)])
-    items[:] = [item for item in items if parts.takes(part, item)]
 
 
 @pytest.fixture(scope="session")

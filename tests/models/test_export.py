@@ -113,7 +113,7 @@ def test_compiled_networks_are_one_graph(quick: tuple[str, nn.Module]) -> None:
             torch.testing.assert_close(_leaves(compiled(*args)), _leaves(network(*args)), rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.rest
+@pytest.mark.slow
 @torch.no_grad()
 @pytest.mark.parametrize("name", OTHERS)
 def test_all_other_networks_are_exported(name: str) -> None:

@@ -78,7 +78,7 @@ def _assert_reach(results: Sequence[Tensor], images: Sequence[Tensor]) -> None:
     [
         pytest.param(torch.float32, id="float32"),
         # The gradients of losses are compared with differences in float64 anyway.
-        pytest.param(torch.float64, id="float64", marks=pytest.mark.rest),
+        pytest.param(torch.float64, id="float64", marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.parametrize("name", DETECTORS)

@@ -38,7 +38,7 @@ def _groups() -> list[Any]:
     for row in ROWS:
         groups.setdefault((_catalog.builders()[row.builder].task, parts.in_sample(row.builder)), []).append(row)
     return [
-        pytest.param(rows, marks=[] if sample else pytest.mark.rest, id=task if sample else f"{task}-rest")
+        pytest.param(rows, marks=[] if sample else pytest.mark.slow, id=task if sample else f"{task}-rest")
         for (task, sample), rows in sorted(groups.items())
     ]
 

@@ -62,7 +62,7 @@ def test_output_equals_the_reference(built: Built) -> None:
     reference.assert_matches(output, expected["output"])
 
 
-@pytest.mark.rest
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WIDER)
 @torch.inference_mode()
 def test_a_wider_model_equals_the_reference(name: str) -> None:

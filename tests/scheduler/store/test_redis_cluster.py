@@ -89,7 +89,7 @@ async def committed(cluster: Cluster, name: str, count: int) -> bool:
     return (await cluster.client.get(name)).committed_count >= count
 
 
-@pytest.mark.rest
+@pytest.mark.slow
 async def test_the_slots_node_dies_under_a_running_job(cluster: Cluster, servers: ClusterNodes) -> None:
     _, _, owner, replica = servers.nodes
     await cluster.start(min_replicas=1, replicas_timeout=0.4)

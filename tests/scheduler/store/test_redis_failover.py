@@ -68,7 +68,7 @@ async def finished(cluster: Cluster, name: str) -> list[str]:
     return ids
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.rest)])
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
 async def test_no_acknowledged_job_is_lost_or_doubled(
     cluster: Cluster, servers: Replicated, number: signal.Signals
 ) -> None:

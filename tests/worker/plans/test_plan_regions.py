@@ -80,7 +80,7 @@ def test_what_is_compiled_leaves_nothing_at_all_to_the_region() -> None:
 
 
 @pytest.mark.skipif(compiler() is None, reason="there is no C++ compiler")
-@pytest.mark.rest
+@pytest.mark.slow
 @pytest.mark.timeout(900)  # it compiles for minutes
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method:DeprecationWarning")  # of inductor's own
 def test_a_compiled_detector_equals_exact(tmp_path: Path) -> None:

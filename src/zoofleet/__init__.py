@@ -14,6 +14,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
+from zoofleet._compat import modules as _moved_modules
+
 if TYPE_CHECKING:
     from zoofleet import errors
     from zoofleet._client.async_client import AsyncClient
@@ -139,6 +141,8 @@ _HOMES: Final = {
     "errors": ("ZoofleetError",),
 }
 _HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names}
+
+_moved_modules.install()
 
 
 def __getattr__(name: str) -> Any:

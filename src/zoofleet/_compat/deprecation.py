@@ -1,0 +1,18 @@
+"""Helpers that keep a deprecated name or signature working."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from types import FrameType
+
+
+def warn(old: str, new: str) -> None:
+    """Emit a DeprecationWarning, attributed to the first caller outside Zoofleet so that Python shows it."""
+    level = 1
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in ("zoofleet", "importlib"):
+        # `warnings` does not count the frames of the import system.
+        level += "importlib._bootstrap" not in frame.f_code.co_filename
+        frame = frame.f_back
+    warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=level)

@@ -1,0 +1,149 @@
+"""Keeps moved modules importable by their old paths."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+from zoofleet._compat.deprecation import warn
+
+_MOVED: Final = {
+    "scheduler.archive": "scheduler.maintenance.archiver",
+    "scheduler.backlog": "scheduler.fleet.backlog",
+    "scheduler.blobs": "scheduler.queue.blobs",
+    "scheduler.broken_uploads": "scheduler.jobs.resumable_uploads",
+    "scheduler.census": "scheduler.queue.stats",
+    "scheduler.controls": "scheduler.jobs.controls",
+    "scheduler.dead_letters": "scheduler.jobs.dead_letters",
+    "scheduler.dead_letters_service": "scheduler.api.dead_letters_service",
+    "scheduler.dispatcher": "scheduler.dispatch.dispatcher",
+    "scheduler.expander": "scheduler.manifests.expander",
+    "scheduler.fleet": "scheduler.fleet.registry",
+    "scheduler.fleet_service": "scheduler.api.fleet_service",
+    "scheduler.inference_proxy": "scheduler.api.inference_proxy",
+    "scheduler.job_reader": "scheduler.queue.job_reader",
+    "scheduler.job_stream": "scheduler.api.job_stream",
+    "scheduler.jobs_service": "scheduler.api.jobs_service",
+    "scheduler.keys": "scheduler.store.keys",
+    "scheduler.light_client": "scheduler.store.light_client",
+    "scheduler.manifest": "scheduler.manifests.source",
+    "scheduler.manifest_reader": "scheduler.manifests.reader",
+    "scheduler.manifest_rows": "scheduler.manifests.formats",
+    "scheduler.mending": "scheduler.maintenance.reconciler",
+    "scheduler.metrics": "scheduler.monitoring.metrics",
+    "scheduler.models_service": "scheduler.api.models_service",
+    "scheduler.newest": "scheduler.queue.recent_results",
+    "scheduler.outputs.progress": "scheduler.queue.output_state",
+    "scheduler.pace": "scheduler.fleet.chunk_sizing",
+    "scheduler.page": "scheduler.monitoring.page",
+    "scheduler.page.app": "scheduler.monitoring.page.app",
+    "scheduler.page.pictures": "scheduler.monitoring.page.pictures",
+    "scheduler.page.server": "scheduler.monitoring.page.server",
+    "scheduler.page.views": "scheduler.monitoring.page.views",
+    "scheduler.queue": "scheduler.queue.queue",
+    "scheduler.records": "scheduler.queue.records",
+    "scheduler.redis_client": "scheduler.store.client",
+    "scheduler.redis_errors": "scheduler.store.errors",
+    "scheduler.redis_rights": "scheduler.store.acl",
+    "scheduler.redis_url": "scheduler.store.url",
+    "scheduler.retention": "scheduler.queue.retention",
+    "scheduler.routing": "scheduler.fleet.routing",
+    "scheduler.scaler_service": "scheduler.api.scaler_service",
+    "scheduler.spread": "scheduler.api.fanout",
+    "scheduler.store": "scheduler.store.store",
+    "scheduler.task_stream": "scheduler.dispatch.task_stream",
+    "scheduler.tenancy": "scheduler.api.tenancy",
+    "scheduler.terms": "scheduler.queue.job_policy",
+    "scheduler.upload": "scheduler.jobs.upload",
+    "scheduler.video_reader": "scheduler.manifests.video_reader",
+    "scheduler.vision_proxy": "scheduler.api.vision_proxy",
+    "scheduler.watchdog": "scheduler.monitoring.watchdog",
+    "scheduler.window": "scheduler.manifests.window",
+    "scheduler.worker_link": "scheduler.dispatch.worker_link",
+    "worker.activations": "worker.runtime.activations",
+    "worker.batch_sizes": "worker.engine.batch_sizes",
+    "worker.batcher": "worker.engine.batcher",
+    "worker.costs": "worker.engine.costs",
+    "worker.cutting": "worker.ffmpeg.cut",
+    "worker.decoder_process": "worker.video.decoder_client",
+    "worker.decoders": "worker.engine.preprocess_pool",
+    "worker.decoding": "worker.ffmpeg.decode_file",
+    "worker.devices": "worker.runtime.devices",
+    "worker.draining": "worker.api.draining",
+    "worker.encoders": "worker.engine.postprocess_pool",
+    "worker.forkserver": "worker.ffmpeg.forkserver",
+    "worker.frame_state": "worker.video.frame_cache",
+    "worker.host_tier": "worker.runtime.host_offload",
+    "worker.inference_request": "worker.api.inference_request",
+    "worker.inference_response": "worker.api.inference_response",
+    "worker.inference_service": "worker.api.inference_service",
+    "worker.item_stream": "worker.api.item_stream",
+    "worker.item_trace": "worker.api.item_trace",
+    "worker.items": "worker.engine.items",
+    "worker.live_decoding": "worker.ffmpeg.decode_live",
+    "worker.live_frames": "worker.video.live_frames",
+    "worker.loading": "worker.runtime.loading",
+    "worker.measurements": "worker.engine.measurements",
+    "worker.models_service": "worker.api.models_service",
+    "worker.pipeline": "worker.engine.pipeline",
+    "worker.plan": "worker.runtime.plan",
+    "worker.plans.child": "worker.plans.search_process",
+    "worker.plans.rungs": "worker.plans.candidates",
+    "worker.residency": "worker.runtime.model_cache",
+    "worker.runner": "worker.runtime.runner",
+    "worker.runners": "worker.runtime.task_runners",
+    "worker.sparse_reader": "worker.ffmpeg.sparse_reader",
+    "worker.transfer": "worker.runtime.transfer",
+    "worker.turns": "worker.engine.fair_queue",
+    "worker.video_call": "worker.api.analyze_video",
+    "worker.video_cutting": "worker.api.cut_video",
+    "worker.video_frames": "worker.video.frames",
+    "worker.video_segment": "worker.api.video_segment",
+    "worker.vision_service": "worker.api.vision_service",
+    "worker.vision_task": "worker.api.vision_task",
+}
+MOVED: Final = {f"zoofleet.{old}": f"zoofleet.{new}" for old, new in _MOVED.items()}
+"""The new path of each moved module, by its old path."""
+
+
+class _Importer:
+    """Imports an old path as the same module object as its new path."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        # A module that became a package still exists, and uses `forward`.
+        if name not in MOVED or MOVED[name].startswith(f"{name}."):
+            return None
+        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc.Loader is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        warn(module.__name__, MOVED[module.__name__])
+        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+
+
+def install() -> None:
+    """Make the old paths importable."""
+    # First, or the default finder would load a second copy of each submodule of a moved package.
+    sys.meta_path.insert(0, _Importer())
+
+
+def forward(package: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a package that replaced a module; it serves the names of that module."""
+
+    def get(name: str) -> Any:
+        # `from package import submodule` asks for the attribute before it imports the submodule.
+        if not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}") is None:
+            module = importlib.import_module(MOVED[package])
+            if hasattr(module, name):
+                warn(f"{package}.{name}", f"{module.__name__}.{name}")
+                return getattr(module, name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return get

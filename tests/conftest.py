@@ -13,6 +13,7 @@ from tests.support import forked
 from zoofleet._local.redis_server import RedisServer, find_redis_server
 from zoofleet.errors import UnavailableError
 
+pytest.register_assert_rewrite("tests.support.models", "tests.support.scheduler", "tests.support.worker")
 pytest_plugins = ["tests.support.tiers"]
 
 MEDIA = Path(__file__).parent / "data" / "media"

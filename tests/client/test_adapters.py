@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from tests.client.conftest import Server
+from tests.support.client.server import Server
 
 from zoofleet import Classify, Detections
 from zoofleet._media import rle

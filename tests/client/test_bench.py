@@ -18,8 +18,8 @@ from typing import Any
 import grpc
 import pytest
 from PIL import Image
-from tests.client.conftest import Server
-from tests.client.test_cli import zoofleet
+from tests.support.client.cli import zoofleet
+from tests.support.client.server import Server
 from tests.support.forked import PYTHON
 
 from zoofleet import AsyncClient, Classify

@@ -17,7 +17,7 @@ import fsspec
 import pandas as pd
 import pytest
 from moto.server import ThreadedMotoServer
-from tests.client.test_up import Up
+from tests.support.client.up import Up
 
 pytestmark = pytest.mark.cluster
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 from pathlib import Path
 from urllib.parse import quote
 
@@ -14,9 +13,9 @@ import pytest
 from google.protobuf import duration_pb2
 from PIL import Image
 from pycocotools import mask as coco
-from tests.client.conftest import Server
-from tests.client.test_messages import OUTCOMES, detections
-from tests.support.forked import PYTHON
+from tests.support.client.cli import zoofleet
+from tests.support.client.outcomes import OUTCOMES, detections
+from tests.support.client.server import Server
 from tests.support.odd_media import clip_with_latin1_tags, odd_images
 from typer.testing import CliRunner
 
@@ -31,17 +30,6 @@ from zoofleet._values.results import Flow, Result, Segmentation
 from zoofleet._wire.status import to_status
 from zoofleet.errors import DeadlineExceededError, InvalidMediaError, MediaNotFoundError, PermissionDeniedError
 from zoofleet.v1 import jobs_pb2, vision_pb2
-
-
-def zoofleet(*arguments: str | Path, address: str = "127.0.0.1:1") -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [PYTHON, "-m", "zoofleet", *arguments],
-        env=os.environ | {"ZOOFLEET_ADDRESS": address, "COLUMNS": "400"},
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from PIL import Image
-from tests.client.test_up import Up
+from tests.support.client.up import Up
 from tests.support.forked import PYTHON
 
 from zoofleet import Client

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.client.conftest import Server
-from tests.client.test_cli import zoofleet
+from tests.support.client.cli import zoofleet
+from tests.support.client.server import Server
 
 from zoofleet._evaluate import Evaluation, Failure, published, rows
 from zoofleet.errors import InvalidArgumentError

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from google.rpc import code_pb2
-from tests.client.test_up import Up
+from tests.support.client.up import Up
 from tests.support.worker.calls import small_clip
 
 import zoofleet

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 from google.protobuf import duration_pb2
 from google.rpc import status_pb2
-from tests.client import conftest
-from tests.client.conftest import Server
+from tests.support.client.server import Server
 
 from zoofleet import Classify, Client, Item, JobState, Output, Task, VideoTask
 from zoofleet._wire.status import DETAILS_KEY, to_status
@@ -93,7 +92,7 @@ BROKEN_DETAIL.details.add(type_url="type.googleapis.com/google.rpc.ErrorInfo", v
 def test_details_that_only_another_program_sends_do_not_hide_the_error(
     client: Client, monkeypatch: pytest.MonkeyPatch, details: bytes, message: str
 ) -> None:
-    monkeypatch.setattr(conftest, "trailing_metadata", lambda _: ((DETAILS_KEY, details),))
+    monkeypatch.setattr("tests.support.client.server.trailing_metadata", lambda _: ((DETAILS_KEY, details),))
     with pytest.raises(NotFoundError, match=message):
         client.get_job("jobs/2")
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from google.protobuf import struct_pb2
 from google.rpc import error_details_pb2
+from tests.support.client.outcomes import OUTCOMES
 
 from zoofleet import (
     Classify,
@@ -28,10 +29,9 @@ from zoofleet import (
 from zoofleet._cli import models as models_command
 from zoofleet._cli import options
 from zoofleet._cli import submit as submit_command
-from zoofleet._media.rle import encode
 from zoofleet._values import tasks
 from zoofleet._values.resources import Job, JobState, Model, Worker
-from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
+from zoofleet._values.results import Classification, Detections, Flow, Result, Segmentation
 from zoofleet._values.video import VideoSummary
 from zoofleet._wire.fields import check_fields
 from zoofleet._wire.kinds import resolve
@@ -106,34 +106,6 @@ def test_an_encoding_of_a_later_version_is_data_loss() -> None:
 def test_values_that_no_message_holds_are_refused(task: Task) -> None:
     with pytest.raises(InvalidArgumentError):
         task.to_proto()
-
-
-def detections(**changes: Any) -> Detections:
-    mask = np.zeros((4, 6), dtype=np.bool_)
-    mask[1:3, 2:5] = True
-    fields: dict[str, Any] = {
-        "image_size": (4, 6),
-        "boxes": np.array([[2, 1, 5, 3]], dtype=np.float32),
-        "scores": np.array([0.5], dtype=np.float32),
-        "labels": np.array([7]),
-        "categories": ("train",),
-        "rles": (encode(mask),),
-    }
-    return Detections(**fields | changes)
-
-
-OUTCOMES: list[Outcome] = [
-    Classification(np.array([3, 1]), np.array([0.75, 0.25], dtype=np.float32), ("c", "a")),
-    Segmentation(np.arange(24, dtype=np.uint8).reshape(4, 6), ("background", "cat")),
-    detections(),
-    detections(rles=None),
-    detections(
-        keypoints=np.ones((1, 2, 3), dtype=np.float32),
-        keypoint_scores=np.ones((1, 2), dtype=np.float32),
-        keypoint_names=("nose", "tail"),
-    ),
-    Flow(np.array([[[0.5, -2]], [[1, 3]]], dtype=np.float32)),
-]
 
 
 OUTCOME_NAMES = ["classification", "segmentation", "masks", "boxes", "keypoints", "flow"]

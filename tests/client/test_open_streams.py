@@ -8,7 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
-from tests.client.conftest import Server
+from tests.support.client.server import Server
 
 from zoofleet import AsyncClient, Classify, Client, ItemSource
 from zoofleet._client import single_calls

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from tests.client.conftest import Server
+from tests.support.client.server import Server
 
 from zoofleet import AsyncClient, Classify, Client, Item, ItemSource, Result, Task
 from zoofleet._values.results import Classification

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
 import re
 import signal
 import subprocess
-import sys
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 from rich.console import Console
+from tests.support.client.up import WAIT, Up, command
+from tests.support.waiting import block_until
 
 from zoofleet import Client, JobState, Output, Task
 from zoofleet._local.program import Program
@@ -27,20 +25,6 @@ from zoofleet.worker import WorkerConfig
 
 pytestmark = pytest.mark.cluster
 
-WAIT = 120.0
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    """Wait for something, and fail where it does not come."""
-    deadline = time.monotonic() + WAIT
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
-
-
-def command(*options: str, data_dir: Path, port: str = "0") -> list[str]:
-    return [sys.executable, "-m", "zoofleet", "up", "--port", port, "--data-dir", str(data_dir), *options]
-
 
 def refused(*options: str, data_dir: Path, port: str = "0") -> subprocess.CompletedProcess[str]:
     """Run one that ends by itself, with exit code 1."""
@@ -50,56 +34,6 @@ def refused(*options: str, data_dir: Path, port: str = "0") -> subprocess.Comple
     assert run.returncode == 1
     assert "Traceback" not in run.stdout + run.stderr
     return run
-
-
-class Up:
-    """A running `zoofleet up`, with further options, and variables beside those of this process."""
-
-    def __init__(self, folder: Path, *options: str, **variables: str) -> None:
-        self._options = options
-        self._variables = variables
-        self.data_dir = folder / "data"
-        self.log = folder / "up.log"
-        self._ready_file = folder / "ready"
-        self.process = self.start()
-        self.wait_ready()
-
-    def start(self) -> subprocess.Popen[bytes]:
-        with self.log.open("ab") as log:
-            return subprocess.Popen(
-                command(
-                    *("--device", "cpu", "--ready-file", str(self._ready_file)),
-                    *self._options,
-                    data_dir=self.data_dir,
-                ),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=os.environ | {"OMP_NUM_THREADS": "1"} | self._variables,
-            )
-
-    def wait_ready(self) -> None:
-        def ready() -> bool:
-            assert self.process.poll() is None, self.log.read_text()
-            return self._ready_file.exists()
-
-        until(ready, self.log.read_text())
-
-    @property
-    def address(self) -> str:
-        return self._ready_file.read_text().strip()
-
-    def children(self) -> list[psutil.Process]:
-        """Redis, the scheduler and the worker."""
-        return psutil.Process(self.process.pid).children(recursive=True)
-
-    def child(self, role: str) -> psutil.Process:
-        (child,) = [child for child in self.children() if role in child.cmdline()[:4]]
-        return child
-
-    def stop(self, number: signal.Signals) -> int:
-        self.process.send_signal(number)
-        return self.process.wait(WAIT)
 
 
 @pytest.fixture
@@ -152,7 +86,7 @@ def test_what_dies_is_started_again(up: Up, media: Path) -> None:
     for role in ("worker", "scheduler"):
         victim = up.child(role)
         victim.kill()
-        until(
+        block_until(
             lambda gone=victim, role=role: any(  # type: ignore[misc]
                 child.pid != gone.pid and role in child.cmdline()[:4] for child in up.children()
             ),
@@ -172,14 +106,14 @@ def test_no_process_is_left_when_it_is_killed(up: Up) -> None:
     children = up.children()
     assert len(children) == 3
     assert up.stop(signal.SIGKILL) == -signal.SIGKILL
-    until(lambda: not any(child.is_running() and child.status() != "zombie" for child in children), str(children))
+    block_until(lambda: not any(child.is_running() and child.status() != "zombie" for child in children), str(children))
 
 
 def test_a_second_interrupt_ends_it_at_once(up: Up) -> None:
     children = up.children()
     up.child("worker").suspend()  # it would never drain
     up.process.send_signal(signal.SIGINT)
-    until(lambda: "Stopping" in up.log.read_text(), "no word of stopping")
+    block_until(lambda: "Stopping" in up.log.read_text(), "no word of stopping")
     up.process.send_signal(signal.SIGINT)
     up.process.wait(WAIT)
     assert not any(child.is_running() for child in children)

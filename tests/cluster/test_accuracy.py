@@ -16,7 +16,7 @@ import pytest
 import torch
 from demo import dataset as shapes
 from PIL import Image
-from tests.cluster.conftest import Cluster
+from tests.support.cluster import Cluster
 from torch.nn import functional
 
 from zoofleet import Client

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import av
 import pytest
-from tests.cluster.conftest import Cluster, jpegs
+from tests.support.cluster import Cluster, jpegs
 from tests.support.worker.calls import png
 
 from zoofleet import Classify, ClassifyClip, Client, Detections, FrameResults, Item, Job, JobState, Result, Task, Uri

@@ -24,7 +24,7 @@ from demo.world import scene
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from PIL import Image
-from tests.cluster.conftest import Cluster, jpegs
+from tests.support.cluster import Cluster, jpegs
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer

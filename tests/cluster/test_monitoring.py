@@ -20,8 +20,9 @@ from typing import Any
 import pytest
 import redis
 import yaml
-from tests.cluster.conftest import Cluster, free_port, jpegs
+from tests.support.cluster import Cluster, jpegs
 from tests.support.forked import PYTHON
+from tests.support.ports import free_port
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer

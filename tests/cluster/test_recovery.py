@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from tests.cluster.conftest import Cluster, jpegs
+from tests.support.cluster import Cluster, jpegs
 
 from zoofleet import Client, Job, JobState, Task
 

@@ -14,7 +14,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from tests.cluster.conftest import Cluster
+from tests.support.cluster import Cluster
 from tests.system.fuzz.messages import FIRST, methods, odd_bytes
 from tests.system.fuzz.run import Fuzzer
 

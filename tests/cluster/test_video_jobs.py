@@ -11,11 +11,10 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
-from tests.cluster.conftest import Cluster
+from tests.support.cluster import Cluster
 from tests.support.forked import PYTHON
 from tests.support.video_files import FRAMES, video
-from tests.worker.video.test_tracking import drawn_video
-from tests.worker.video.test_video_segments import assert_same
+from tests.support.worker.videos import assert_same, drawn_video
 
 from zoofleet import Classify, Client, Detect, FrameResults, JobState, Videos, VideoTask
 from zoofleet.errors import FailedPreconditionError

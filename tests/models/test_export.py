@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.models import parts, reference
+from tests.support.models import parts, reference
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.models import facts, own_facts, reference, test_registry, test_weights, test_zoo
+from tests.support.models import checks, facts, own_facts, reference
 
 from zoofleet import _catalog, models
 from zoofleet.models import _registry, _weights
@@ -185,15 +185,15 @@ def test_what_is_missing_is_said_with_its_file(
 def check() -> None:
     """What the tests of all builders ask of this one."""
     built = reference.build(NAME)
-    test_zoo.test_state_dict_equals_the_manifest(built)
-    test_zoo.test_initialisation_draws_the_same_numbers(built)
-    test_zoo.test_number_of_parameters_equals_the_catalog(built)
-    test_zoo.test_output_equals_the_reference(built)
-    test_zoo.test_two_threads_on_one_model_equal_one(NAME)
-    test_registry.test_the_registry_holds_the_catalog()
-    test_registry.test_each_builder_is_exported_where_its_task_stands(NAME)
+    checks.assert_state_dict(built)
+    checks.assert_initialisation(built)
+    checks.assert_parameter_count(built)
+    checks.assert_output(built)
+    checks.assert_thread_safe(NAME)
+    assert models.list_models() == sorted(_catalog.builders())
+    checks.assert_exported(NAME)
     for info in _catalog.weights(NAME):
-        test_weights.test_a_set_resolves_by_enum_string_and_full_name(info)
+        checks.assert_resolves(info)
     test_the_facts_are_about_the_catalogs_builders()
 
 

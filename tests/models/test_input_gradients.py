@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.models import seeded
-from tests.models.detection import scenes
+from tests.support.models import scenes, seeded
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 

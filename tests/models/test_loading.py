@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.models import parts, reference
-from tests.models.published import state_of
+from tests.support.models import parts, reference
+from tests.support.models.published import state_of
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 

@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.models import parts
-from tests.models.published import state_of
+from tests.support.models import parts
+from tests.support.models.published import state_of
 from tests.support.weights_server import Hub, serving
 from torch import Tensor
 from torch.utils import _pytree as pytree

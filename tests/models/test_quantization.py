@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.models import parts, reference, seeded
+from tests.support.models import parts, reference, seeded
 from torch import Tensor, nn
 from torch.ao import quantization as ao
 from torch.utils import _pytree as pytree

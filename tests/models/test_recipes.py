@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.models.detection import scenes
+from tests.support.models import scenes
 from torch import Tensor, nn
 
 from zoofleet import models, ops

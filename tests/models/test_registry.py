@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import importlib
 import inspect
 import pickle
 import re
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.models import checks
 from torch import nn
 
 import zoofleet.models
@@ -82,14 +82,7 @@ def test_the_registry_holds_the_catalog() -> None:
 
 @pytest.mark.parametrize("name", list(_catalog.builders()))
 def test_each_builder_is_exported_where_its_task_stands(name: str) -> None:
-    info = _catalog.builders()[name]
-    place = "" if info.task == "classification" else f".{info.task}"
-    module = importlib.import_module(f"zoofleet.models{place}")
-    weights = get_model_weights(name)
-    assert getattr(module, info.function) is get_model_builder(name)
-    assert getattr(module, weights.__name__) is weights
-    assert {info.function, weights.__name__} <= set(module.__all__)
-    assert name in list_models(module)
+    checks.assert_exported(name)
 
 
 def test_all_names_in_all_exist() -> None:

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 import pytest
 import torch
 from safetensors.torch import load_file, save
-from tests.models import reference
+from tests.support.models import reference
 from torch import Tensor, nn
 
 from zoofleet import _catalog

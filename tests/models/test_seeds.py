@@ -23,7 +23,7 @@ import av
 import pytest
 import torch
 from PIL import Image, ImageShow
-from tests.models.published import state_of
+from tests.support.models.published import state_of
 from tests.support.weights_server import Hub, serving
 from torch import Tensor, nn
 

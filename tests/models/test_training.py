@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import torch
-from tests.models import seeded
+from tests.support.models import seeded
 from torch import Tensor, nn
 
 from zoofleet.models.optical_flow import raft_small

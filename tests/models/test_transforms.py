@@ -11,7 +11,7 @@ import pytest
 import torch
 from numpy.typing import NDArray
 from PIL import Image
-from tests.models import seeded
+from tests.support.models import seeded
 from torch import Tensor
 
 from zoofleet import _catalog

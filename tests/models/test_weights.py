@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
 import pytest
-from tests.models import reference
+from tests.support.models import checks, reference
+from tests.support.models.checks import _name
 
 from zoofleet import _catalog
 from zoofleet._catalog import WeightsInfo
 from zoofleet.errors import UnknownWeightsError
-from zoofleet.models import get_model_builder, get_model_weights, get_weight
+from zoofleet.models import get_model_weights, get_weight
 
 ROWS: list[dict[str, Any]] = reference.load("weights.json")
 
 
 def _id(row: dict[str, Any]) -> str:
     return f"{row['enum']}.{row['member']}"
-
-
-def _name(info: WeightsInfo) -> str:
-    return f"{info.enum}.{info.member}"
 
 
 def test_all_of_the_references_sets_are_there_and_none_is_there_twice() -> None:
@@ -32,18 +28,7 @@ def test_all_of_the_references_sets_are_there_and_none_is_there_twice() -> None:
 
 @pytest.mark.parametrize("info", _catalog.all_weights(), ids=_name)
 def test_a_set_resolves_by_enum_string_and_full_name(info: WeightsInfo) -> None:
-    task = _catalog.builders()[info.builder].task
-    package = importlib.import_module("zoofleet.models" + ("" if task == "classification" else f".{task}"))
-    enum = getattr(package, info.enum)
-    member = getattr(enum, info.member)
-    assert get_model_weights(info.builder) is enum
-    assert get_model_weights(get_model_builder(info.builder)) is enum
-    assert enum[info.member] is enum(member.value) is member
-    assert enum.verify(info.member) is enum.verify(_name(info)) is enum.verify(member) is member
-    assert get_weight(_name(info)) is member
-    assert (enum.DEFAULT is member) == info.default
-    assert (get_weight(f"{info.enum}.DEFAULT") is member) == info.default
-    assert type(member.transforms()).__name__ == info.transforms["preset"]
+    checks.assert_resolves(info)
 
 
 @pytest.mark.parametrize("row", ROWS, ids=_id)

@@ -8,7 +8,9 @@ import tempfile
 from pathlib import Path
 
 from demo.dataset import write_classes, write_images
-from tests.scheduler.conftest import Cluster, free_port, until
+from tests.support.ports import free_port
+from tests.support.scheduler.cluster import Cluster
+from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, Detect, Item, Segment
 from zoofleet._local.redis_server import RedisServer
@@ -46,7 +48,7 @@ async def _work(cluster: Cluster, folder: Path) -> None:
         ):
             many = (Item(path, f"{path.stem}-{n}.png") for n in range(5) for path in paths)
             job = await client.create_job(many, [task], tenant=tenant, priority=priority)
-        await until(lambda: _has_results(client, job.name), 120)
+        await until(lambda: _has_results(client, job.name))
 
 
 async def _has_results(client: AsyncClient, job: str) -> bool:
@@ -81,7 +83,7 @@ async def _look_at_all(redis: RedisServer, made: Path, folder: Path) -> list[boo
             *(sys.executable, "-m", "zoofleet", "worker", "--device", "cpu", "--threads", "1"),
             *("--scheduler", cluster.address, "--address", "127.0.0.1:0", "--name", "gpu-1"),
         )
-        await until(cluster.client.workers, 120)
+        await until(cluster.client.workers)
         await _work(cluster, made)
         good.append(await _look(pages[1], "work", folder))
         worker.terminate()

@@ -13,7 +13,8 @@ import grpc.aio
 import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from tests.scheduler.conftest import Client, Cluster, until
+from tests.support.scheduler.cluster import Client, Cluster
+from tests.support.waiting import until
 
 from zoofleet._serving.server.lifecycle import LIVENESS
 from zoofleet.errors import InvalidArgumentError, UnavailableError

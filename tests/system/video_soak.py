@@ -21,7 +21,8 @@ from pathlib import Path
 import grpc.aio
 import psutil
 from tests.support.video_files import KINDS, video
-from tests.support.worker.calls import analyze, until
+from tests.support.waiting import until
+from tests.support.worker.calls import analyze
 
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 

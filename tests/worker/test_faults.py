@@ -12,7 +12,8 @@ from typing import Any
 import grpc.aio
 import pytest
 from tests.support.forked import PYTHON
-from tests.support.worker.calls import item, png, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item, png
 from tests.support.worker.faulty_worker import HANGING_SIZE
 from tests.support.worker.fleet import serving_fleet
 

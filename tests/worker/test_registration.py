@@ -7,7 +7,7 @@ import socket
 from typing import Any
 
 import pytest
-from tests.support.worker.calls import until
+from tests.support.waiting import until
 from tests.support.worker.fleet import serving_fleet
 from typer.testing import CliRunner
 

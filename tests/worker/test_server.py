@@ -19,7 +19,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from PIL import Image
 from tests.support.forked import PYTHON
 from tests.support.odd_media import clip_with_latin1_tags, odd_images
-from tests.support.worker.calls import item, run, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item, run
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._serving import handlers

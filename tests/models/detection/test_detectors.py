@@ -10,7 +10,7 @@ from typing import Any, get_type_hints
 
 import pytest
 import torch
-from tests.models.detection import scenes
+from tests.support.models import scenes
 from torch import Tensor, nn
 
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, UnknownWeightsError

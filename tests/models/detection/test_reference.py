@@ -6,9 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 import torch
-from tests.models import parts, reference, test_zoo
-from tests.models.detection import scenes
-from tests.models.reference import Built
+from tests.support.models import checks, parts, reference, scenes
+from tests.support.models.reference import Built
 
 from zoofleet.models.detection import Detector
 
@@ -27,13 +26,13 @@ def built(request: pytest.FixtureRequest) -> Iterator[Built]:
 
 
 def test_layout_and_initialisation_equal_the_reference(built: Built) -> None:
-    test_zoo.test_state_dict_equals_the_manifest(built)
-    test_zoo.test_initialisation_draws_the_same_numbers(built)
-    test_zoo.test_number_of_parameters_equals_the_catalog(built)
+    checks.assert_state_dict(built)
+    checks.assert_initialisation(built)
+    checks.assert_parameter_count(built)
 
 
 def test_output_equals_the_reference(built: Built) -> None:
-    test_zoo.test_output_equals_the_reference(built)
+    checks.assert_output(built)
 
 
 def test_losses_equal_the_reference(built: Built) -> None:

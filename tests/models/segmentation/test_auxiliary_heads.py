@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.models import reference
+from tests.support.models import reference
 from torch import Tensor, nn
 
 from zoofleet import _catalog, models

@@ -8,8 +8,10 @@ from collections.abc import AsyncIterator
 
 import grpc.aio
 import pytest
-from tests.scheduler.conftest import MODEL, Cluster, job_of, messages, until
+from tests.support.scheduler.cluster import Cluster, job_of, messages
 from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import MODEL
+from tests.support.waiting import until
 
 import zoofleet
 from zoofleet import Classify

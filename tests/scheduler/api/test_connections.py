@@ -7,7 +7,7 @@ import time
 import grpc.aio
 import psutil
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from tests.scheduler.conftest import Cluster
+from tests.support.scheduler.cluster import Cluster
 
 from zoofleet import AsyncClient
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc

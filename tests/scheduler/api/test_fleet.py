@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
 from typing import Any
 
 import grpc.aio
 import pytest
-from tests.scheduler.conftest import MODEL, OTHER_MODEL, Cluster, until
+from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.waiting import until
 
 from zoofleet import _catalog, errors
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.store import keys
 from zoofleet.v1 import fleet_pb2, models_pb2
 
 
@@ -172,3 +177,23 @@ async def test_models_are_moved_on_the_right_worker(cluster: Cluster) -> None:
     assert type(await failure(load(model=OTHER_MODEL))) is errors.UnavailableError
     unload = models.UnloadModel(models_pb2.UnloadModelRequest(model=OTHER_MODEL))
     assert type(await failure(unload)) is errors.NotFoundError
+
+
+async def test_a_dead_worker_leaves_the_view_while_others_beat(cluster: Cluster) -> None:
+    scheduler = await cluster.start()
+    await cluster.start_worker("a")
+    dead = await cluster.start_worker("b")
+
+    async def beat_like_a_large_fleet() -> None:
+        while True:
+            await cluster.store.call("PUBLISH", keys.EVENTS, "worker a")
+            await asyncio.sleep(0.01)
+
+    beating = asyncio.create_task(beat_like_a_large_fleet())
+    dead.send_signal(signal.SIGSTOP)
+
+    async def gone() -> bool:
+        return "b" not in scheduler._fleet.view
+
+    await until(gone)
+    beating.cancel()

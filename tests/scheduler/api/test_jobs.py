@@ -11,7 +11,9 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, job_of, messages, until
+from tests.support.scheduler.cluster import Client, Cluster, job_of, messages
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.waiting import until
 
 from zoofleet import errors
 from zoofleet._wire.calls import Ending, typed_errors

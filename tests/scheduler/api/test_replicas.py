@@ -16,7 +16,10 @@ from typing import Any
 
 import psutil
 import pytest
-from tests.scheduler.conftest import MODEL, Cluster, free_port, until
+from tests.support.ports import free_port
+from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.queue_steps import MODEL
+from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify
 
@@ -146,7 +149,7 @@ async def test_calls_go_to_both_schedulers_and_go_on_with_one(cluster: Cluster, 
                 _ = [worker async for worker in client.list_workers()]
             return all(hosts_reached(pid, proxy.schedulers) == set(HOSTS) for pid in (os.getpid(), proxy.pid))
 
-        await until(are_reached, timeout=60)
+        await until(are_reached)
         cluster.client = cluster.connect(addresses[1])
         await cluster.start_worker("w", addresses=addresses)
         job = await by_proxy.create_job([b"sleep 0.05 %d" % number for number in range(40)], [Classify(MODEL)])

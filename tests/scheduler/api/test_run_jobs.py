@@ -8,7 +8,8 @@ from typing import TypeAlias
 
 import grpc.aio
 import pytest
-from tests.scheduler.conftest import MODEL, Cluster, job_of
+from tests.support.scheduler.cluster import Cluster, job_of
+from tests.support.scheduler.queue_steps import MODEL
 
 from zoofleet import AsyncClient, Classify
 from zoofleet._client import short_jobs

@@ -17,7 +17,10 @@ import grpc.aio
 import pytest
 import trustme
 import yaml
-from tests.scheduler.conftest import MODEL, Cluster, free_port, until
+from tests.support.ports import free_port
+from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.queue_steps import MODEL
+from tests.support.waiting import until
 
 from zoofleet._cli import deletion_costs
 from zoofleet.errors import UnavailableError
@@ -144,7 +147,7 @@ async def test_zero_to_four_workers_and_back(cluster: Cluster) -> None:
         return wanted == 0
 
     name = await cluster.client.create([b"sleep 0.05 %d" % number for number in range(160)], MODEL)
-    await until(scale, timeout=120)
+    await until(scale)
     results = await cluster.client.results(name)
     assert len(results) == 160 and not any(result.HasField("error") for result in results.values())
     assert sorted(cluster.executions()) == sorted(f"sleep 0.05 {number}" for number in range(160))
@@ -174,7 +177,7 @@ async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster)
         async def works() -> bool:
             return any(each.status.inflight_items >= 4 for each in (await cluster.client.workers()).values())
 
-        await until(works, timeout=120)
+        await until(works)
         worker.terminate()
         await cluster.start_worker("other")
         await asyncio.wait_for(worker.wait(), pod["terminationGracePeriodSeconds"])  # then Kubernetes kills it

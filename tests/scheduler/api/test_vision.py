@@ -13,8 +13,10 @@ import grpc
 import grpc.aio
 import pytest
 from grpc.aio._call import StreamStreamCall
-from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, until
+from tests.support.scheduler.cluster import Client, Cluster
 from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, errors
 from zoofleet._catalog import ModelName

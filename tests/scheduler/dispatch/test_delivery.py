@@ -7,9 +7,11 @@ import os
 import signal
 
 import pytest
-from tests.scheduler.conftest import MODEL, OTHER_MODEL, Cluster, until
 from tests.support.scheduler import queue_steps
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.waiting import until
 
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import fleet_pb2, jobs_pb2

@@ -11,9 +11,11 @@ from datetime import UTC, datetime, timedelta
 import grpc
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
-from tests.scheduler.conftest import MODEL, Cluster, until
 from tests.support.forked import PYTHON
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.fake_worker import label
+from tests.support.scheduler.queue_steps import MODEL
+from tests.support.waiting import until
 
 from zoofleet import AsyncClient, JobState, Task, errors
 from zoofleet.v1 import jobs_pb2

@@ -10,11 +10,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.client.test_cli import zoofleet
-from tests.scheduler.conftest import MODEL, OTHER_MODEL, Cluster
-from tests.scheduler.maintenance.test_blobs import all_gone
-from tests.scheduler.manifests.test_window import begin, extend, items, run
-from tests.support.scheduler.queue_steps import LIMITS, claim, left_over, outcomes, put, read, register, stored_bytes
+from tests.support.client.cli import zoofleet
+from tests.support.scheduler.blob_files import all_gone
+from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.queue_steps import (
+    LIMITS,
+    MODEL,
+    OTHER_MODEL,
+    claim,
+    left_over,
+    outcomes,
+    put,
+    read,
+    register,
+    stored_bytes,
+)
+from tests.support.scheduler.window_steps import begin, extend, items, run
 
 from zoofleet import AsyncClient, JobState
 from zoofleet._wire.names import letter_name

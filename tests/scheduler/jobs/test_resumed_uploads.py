@@ -13,9 +13,10 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.scheduler.conftest import Cluster, job_of, messages, until
+from tests.support.scheduler.cluster import Cluster, job_of, messages
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import MODEL, left_over, stored_bytes
+from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify
 from zoofleet._wire.uploads import STAGED_KEY, Staged

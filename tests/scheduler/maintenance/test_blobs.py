@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import glob
 import shutil
 import signal
 import time
@@ -15,9 +14,11 @@ from typing import Any
 import grpc.aio
 import pytest
 from google.protobuf import duration_pb2
-from tests.scheduler.conftest import Client, Cluster, job_of, messages, until
+from tests.support.scheduler.blob_files import all_gone, files
+from tests.support.scheduler.cluster import Cluster, answers, job_of, messages
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import stored_bytes
+from tests.support.waiting import until
 
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, UnavailableError
@@ -29,12 +30,6 @@ from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
 SUCCEEDED = jobs_pb2.Job.STATE_SUCCEEDED
-
-
-def files(folder: Path, kind: str = "*") -> list[Path]:
-    """The files of items and results in a blob store."""
-    # Not Path.glob, which fails where a folder goes meanwhile.
-    return [path for path in map(Path, glob.glob(f"{folder}/*/{kind}/*/*")) if path.is_file()]  # noqa: PTH207
 
 
 async def held(cluster: Cluster, name: str) -> int:
@@ -50,24 +45,6 @@ async def has_files(folder: Path, count: int) -> bool:
     return len(files(folder)) == count
 
 
-async def answers(client: Client) -> bool:
-    try:
-        await client.jobs.ListJobs(jobs_pb2.ListJobsRequest())
-    except grpc.aio.AioRpcError:
-        return False
-    return True
-
-
-async def all_gone(cluster: Cluster, folder: Path) -> None:
-    """Wait until neither the store nor Redis has anything left of items and results."""
-
-    async def gone() -> bool:
-        counters = (f"{keys.ROOT}:blobs:held", keys.BLOB_BYTES, keys.BLOB_TRASH)
-        return not files(folder) and not await cluster.store.call("EXISTS", *counters)
-
-    await until(gone)
-
-
 async def test_older_results_leave_redis_and_are_read_as_one_log(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     await cluster.start(blob_uri=str(blobs), chunk_items=256)
@@ -79,7 +56,7 @@ async def test_older_results_leave_redis_and_are_read_as_one_log(cluster: Cluste
     async def archived() -> bool:
         return (await cluster.client.get(name)).state == SUCCEEDED and await held(cluster, name) == 100
 
-    await until(archived, 60)
+    await until(archived)
     assert len(files(blobs, "results")) == 2
     results = await follower
     assert sorted(result.item_id for result, _ in results) == sorted(f"item-{index}" for index in range(4100))

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.scheduler.conftest import until
+from tests.support.scheduler.background import output_in, put_segment, running
 from tests.support.scheduler.invariants import read_dump
 from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL, claim, left_over, outcomes, put, read, try_claim
+from tests.support.waiting import until
 
 from zoofleet.errors import JobNotFoundError
+from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.jobs.controls import Controls, JobUpdate
+from zoofleet.scheduler.maintenance.archiver import Archive
 from zoofleet.scheduler.maintenance.reconciler import mend
+from zoofleet.scheduler.outputs.writer import OutputWriter
+from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import StagedItem
 from zoofleet.scheduler.store import keys
@@ -142,3 +148,45 @@ async def test_it_is_done_once_for_each_process_and_by_pages(store: Store, queue
     assert await mend(store) == (0, 0)  # the same process has lost nothing
     await store.call("HSET", f"{keys.ROOT}:mending", "process", "another")
     assert (await mend(store))[0] == 12
+
+
+async def test_an_output_that_lost_its_place_in_the_index_is_written(
+    store: Store, config: SchedulerConfig, tmp_path: Path
+) -> None:
+    queue = Queue(store, config)
+    job_id = await put(queue, 3, failed=range(3), output=output_in(tmp_path))
+    await lose(store, ("DEL", "outputs"), ("DEL", "outputs:folders"))
+    assert await store.call("HGETALL", f"{keys.ROOT}:outputs:folders")
+    async with running(OutputWriter(queue, store, config).run()):
+
+        async def ended() -> bool:
+            return bool((await queue.get(job_id)).expire)
+
+        await until(ended)
+
+
+async def test_a_lost_run_shows_beside_a_chunk_that_is_nearly_done(store: Store, queue: Queue) -> None:
+    job_id = await put(queue, 6)
+    lease = await claim(queue)
+    await queue.commit(lease, outcomes(lease, 3))
+    assert await lose(store, ("DEL", f"lane:default:{MODEL}")) == (1, 1)
+    await queue.commit(lease, outcomes(lease))
+    assert len(await finish(queue, job_id)) == 6
+
+
+async def test_the_indices_of_the_blob_store_are_mended(store: Store, config: SchedulerConfig, tmp_path: Path) -> None:
+    blobs = Blobs(store, config)
+    queue = Queue(store, config, blobs)
+    job_id = await put_segment(queue, blobs, data=b"x" * 200)
+    await lose(store, ("DEL", "blobs:due"), ("DEL", "blobs:held"))
+    archive = Archive(queue, blobs, store, config)
+    async with running(archive.run(), archive.clean()):
+
+        async def archived() -> bool:
+            return not await store.call("XLEN", f"{keys.job(job_id)}:results")
+
+        await until(archived)
+        await until(lambda: store.call("EXISTS", keys.BLOB_SWEEP))
+        await asyncio.sleep(2 * config.lease)
+    lease = await claim(queue)
+    assert await queue.read_item(lease.items[0]) == b"x" * 200

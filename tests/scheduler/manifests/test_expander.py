@@ -18,10 +18,11 @@ from typing import Any, TypeVar
 
 import grpc
 import pytest
-from tests.scheduler import conftest
-from tests.scheduler.conftest import MODEL, Cluster, job_of, until
 from tests.support.forked import PYTHON
-from tests.support.scheduler.queue_steps import left_over, stored_bytes
+from tests.support.scheduler.cluster import Client as RawClient
+from tests.support.scheduler.cluster import Cluster, answers, job_of
+from tests.support.scheduler.queue_steps import MODEL, left_over, stored_bytes
+from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, Client, Job, JobState, Manifest
 from zoofleet._local.redis_server import RedisServer
@@ -62,7 +63,7 @@ def listing(names: Iterable[str]) -> list[str]:
     return [json.dumps({"item_id": name, "uri": f"https://example.org/{name}.jpg"}) for name in names]
 
 
-async def create(client: conftest.Client, uri: str, *models: str, request_id: str = "", **fields: Any) -> str:
+async def create(client: RawClient, uri: str, *models: str, request_id: str = "", **fields: Any) -> str:
     job = await client.jobs.CreateJob(
         iter(
             [
@@ -159,19 +160,11 @@ async def test_a_scheduler_that_was_frozen_adds_nothing(cluster: Cluster, tmp_pa
     assert results.keys() == {str(number) for number in range(2000)}
 
 
-async def answers(client: conftest.Client) -> bool:
-    try:
-        await client.jobs.ListJobs(jobs_pb2.ListJobsRequest())
-    except grpc.aio.AioRpcError:
-        return False
-    return True
-
-
-async def committed(client: conftest.Client, name: str, count: int) -> bool:
+async def committed(client: RawClient, name: str, count: int) -> bool:
     return (await client.get(name)).committed_count >= count
 
 
-async def counted(client: conftest.Client, name: str) -> bool:
+async def counted(client: RawClient, name: str) -> bool:
     return bool((await client.get(name)).item_count)
 
 
@@ -244,7 +237,7 @@ async def test_the_results_of_a_manifest_are_written_to_an_output(cluster: Clust
     async def is_written() -> bool:
         return (await cluster.client.get(name)).output.HasField("end_time")
 
-    await until(is_written, 60)
+    await until(is_written)
     lines = [line for part in (tmp_path / "out").rglob("*.jsonl") for line in part.read_text().splitlines()]
     assert len(lines) == len(set(lines)) == 700
 

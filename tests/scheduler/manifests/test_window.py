@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 import pytest
-from tests.scheduler.queue.test_queue_lanes import commands
+from tests.support.scheduler.background import running
 from tests.support.scheduler.queue_steps import (
     LIMITS,
     MODEL,
     OTHER_MODEL,
     claim,
+    commands,
     left_over,
     outcomes,
     put,
@@ -22,50 +25,28 @@ from tests.support.scheduler.queue_steps import (
     stored_bytes,
     try_claim,
 )
+from tests.support.scheduler.window_steps import WINDOW, begin, extend, items, run
+from tests.support.waiting import until
 
 from zoofleet._wire.kinds import resolve
-from zoofleet._wire.status import from_status, to_status
+from zoofleet._wire.status import from_status
 from zoofleet.errors import AbortedError, CancelledError, DataLossError, InvalidMediaError, JobNotFoundError
-from zoofleet.scheduler.manifests.window import Extension, Window
+from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.jobs.controls import Controls
+from zoofleet.scheduler.manifests import expander
+from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.queue import Queue
-from zoofleet.scheduler.queue.records import Cause, Lease, NewJob, StagedItem
+from zoofleet.scheduler.queue.records import Cause, NewJob, StagedItem
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
-
-WINDOW = 8
-BAD = to_status(InvalidMediaError("line 3")).SerializeToString()
 
 
 @pytest.fixture
 def window(store: Store) -> Window:
     return Window(store, LIMITS)
-
-
-def items(first: int, last: int, bad: Sequence[int] = ()) -> list[StagedItem]:
-    return [
-        StagedItem(f"item-{i}", b"", BAD) if i in bad else StagedItem(f"item-{i}", b"data") for i in range(first, last)
-    ]
-
-
-async def begin(queue: Queue, *models: str, tenant: str = "default", request_id: str = "", ttl: float = 60) -> str:
-    """Publish a job from a manifest; returns its id."""
-    tasks = [resolve(vision_pb2.Task(model=model))[0] for model in models or (MODEL,)]
-    spec = spec_of(*tasks, tenant=tenant, ttl=ttl, manifest_uri="file:///list.txt")
-    return (await queue.publish(NewJob(uuid.uuid4().hex, spec, request_id, "digest", None, 0))).job_id
-
-
-async def extend(
-    queue: Queue, window: Window, job_id: str, given: Sequence[StagedItem], *, first: int, last: bool = False
-) -> Extension:
-    return await window.extend(await queue.get(job_id), first, given, window=WINDOW, complete=last)
-
-
-async def run(queue: Queue, count: int, items: int = 4) -> list[Lease]:
-    leases = [await claim(queue, items) for _ in range(count)]
-    for lease in leases:
-        await queue.commit(lease, outcomes(lease))
-    return leases
 
 
 async def held(store: Store, job_id: str) -> tuple[int, int]:
@@ -270,3 +251,72 @@ async def test_a_job_that_nobody_knows_to_expand_is_found_again(queue: Queue, st
         pass
     assert await window.share("a", 60, ()) == {job_id}
     assert [item.item_id for item in (await claim(queue, 8)).items] == [f"item-{index}" for index in range(4, 8)]
+
+
+async def test_a_manifest_is_not_read_anew_for_each_attempt_at_a_full_redis(
+    store: Store, config: SchedulerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    readers = []
+
+    class Reader(ManifestReader):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments)
+            readers.append(self)
+
+    monkeypatch.setattr(expander, "ManifestReader", Reader)
+    config = replace(config, manifest_window=4, uri_prefixes=(tmp_path.as_uri(),))
+    (tmp_path / "list.txt").write_text("".join(f"{tmp_path.as_uri()}/{index}.png\n" for index in range(20)))
+    queue = Queue(store, config)
+    spec = spec_of(resolve(vision_pb2.Task(model=MODEL))[0], manifest_uri=f"{tmp_path.as_uri()}/list.txt")
+    job_id = (await queue.publish(NewJob(uuid.uuid4().hex, spec, "", "", None, 0))).job_id
+
+    async def has_items(count: int) -> bool:
+        return (await queue.get(job_id)).items == count
+
+    async with running(expander.Expander(queue, Fleet(store, config), store, config).run(), store.listen()):
+        await until(lambda: has_items(4))
+        lease = await claim(queue)
+        await queue.commit(lease, outcomes(lease))
+        await store.call("CONFIG", "SET", "maxmemory", 1)
+        try:
+            await asyncio.sleep(0.5)  # several attempts
+        finally:
+            await store.call("CONFIG", "SET", "maxmemory", 0)
+        await until(lambda: has_items(8))
+    assert len(readers) == 1
+
+
+async def test_finished_jobs_make_room_for_the_items_of_a_manifest(store: Store) -> None:
+    config = replace(LIMITS, evict_finished="own")
+    queue = Queue(store, config)
+    old = await put(queue, 2)
+    lease = await claim(queue)
+    await queue.commit(lease, outcomes(lease, text="x" * 4750))  # less than the limit, and more than a window may fill
+    job_id = await begin(queue)
+    state = await extend(queue, Window(store, config), job_id, items(0, 4), first=0)
+    assert state.full is None
+    with pytest.raises(JobNotFoundError):
+        await queue.get(old)
+    state = await extend(queue, Window(store, config), job_id, items(state.items, 4), first=state.items, last=True)
+    await run(queue, 1)
+    assert (await queue.get(job_id)).finished
+
+
+async def test_two_manifests_do_not_wait_for_each_others_room_for_ever(store: Store) -> None:
+    queue, window = Queue(store, LIMITS), Window(store, LIMITS)
+    jobs = [await begin(queue), await begin(queue)]
+    large = [StagedItem("item-2", b"x" * 500)]
+    for job_id in jobs:
+        await extend(queue, window, job_id, items(0, 2), first=0)
+        lease = await claim(queue, 2)
+        await queue.commit(lease, outcomes(lease, text="x" * 2300))
+    other = await put(queue, 1)
+    assert not (await extend(queue, window, jobs[0], large, first=2)).alone, "another job may end"
+    await Controls(store).pause(other)
+    assert not (await extend(queue, window, jobs[0], large, first=2)).alone, "it may go on"
+    await queue.cancel(other)
+    await queue.delete(other)
+    state = await extend(queue, window, jobs[0], large, first=2)
+    assert state.full is not None and state.alone
+    await queue.fail(jobs[0], state.full)
+    assert not (await extend(queue, window, jobs[1], large, first=2)).alone, "the other one will expire"

@@ -24,7 +24,9 @@ import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from PIL import Image
-from tests.scheduler.conftest import Cluster, free_port, until
+from tests.support.ports import free_port
+from tests.support.scheduler.cluster import Cluster
+from tests.support.waiting import until
 
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler import SchedulerConfig

@@ -18,9 +18,10 @@ import pytest
 from PIL import Image
 from pycocotools import mask as coco_mask
 from pycocotools.coco import COCO
-from tests.scheduler.conftest import Cluster, until
 from tests.support.forked import PYTHON
 from tests.support.scheduler import queue_steps
+from tests.support.scheduler.cluster import Cluster
+from tests.support.waiting import until
 
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.scheduler.conftest import MODEL, OTHER_MODEL, Client, Cluster, job_of, messages, until
-from tests.serving.storage.test_object_files import s3
 from tests.support.forked import PYTHON
+from tests.support.s3 import s3
+from tests.support.scheduler.cluster import Client, Cluster, job_of, messages
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.waiting import until
 
 import zoofleet
 from zoofleet import AsyncClient, Task, errors
@@ -67,7 +69,7 @@ async def ended(client: Client, name: str) -> jobs_pb2.Job:
         job = await client.get(name)
         return job if job.output.HasField("end_time") else None
 
-    job: jobs_pb2.Job = await until(end, 60)
+    job: jobs_pb2.Job = await until(end)
     return job
 
 

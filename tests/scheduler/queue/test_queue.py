@@ -6,8 +6,9 @@ import asyncio
 import uuid
 
 import pytest
-from tests.scheduler.conftest import MODEL, OTHER_MODEL
 from tests.support.scheduler.queue_steps import (
+    MODEL,
+    OTHER_MODEL,
     claim,
     dead_letters,
     left_over,

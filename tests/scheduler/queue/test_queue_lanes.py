@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL, claim, outcomes, put, read, register, try_claim
+from tests.support.scheduler.queue_steps import (
+    MODEL,
+    OTHER_MODEL,
+    claim,
+    commands,
+    outcomes,
+    put,
+    read,
+    register,
+    try_claim,
+)
 
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.queue.queue import Queue
@@ -30,12 +40,6 @@ class CountingStore(Store):
     async def run(self, name: str, *arguments: Any) -> Any:
         self.trips += 1
         return await super().run(name, *arguments)
-
-
-async def commands(store: Store) -> int:
-    """Commands that Redis has run since `CONFIG RESETSTAT`, those of scripts among them."""
-    stats = await store.call("INFO", "commandstats")
-    return sum(int(values["calls"]) for values in stats.values())
 
 
 async def cost_of_claim(queue: Queue, store: Store, items: int = 4) -> int:

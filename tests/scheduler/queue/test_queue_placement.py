@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from collections import Counter
 
-from tests.scheduler.conftest import Cluster
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import (
     BUILDERS,

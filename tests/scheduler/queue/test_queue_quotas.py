@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from tests.support.scheduler.queue_steps import (
+    LIMITS,
     MODEL,
     OTHER_MODEL,
     claim,
@@ -162,3 +164,20 @@ async def test_results_have_room_made_for_them(store: Store) -> None:
     assert await there(queue, job_id)
     await queue.fail(job_id, InvalidMediaError("over"))
     assert await stored_bytes(store) > 0
+
+
+async def test_counts_that_an_earlier_version_has_left_keep_nobody_out(store: Store) -> None:
+    """Its scripts end jobs and take leases back without counting their items down."""
+    queue = Queue(store, replace(LIMITS, max_tenant_items=10, max_tenant_running=4))
+    await put(queue, 5)
+    await claim(queue, 1)
+    await store.call("HINCRBY", keys.QUEUED, "default", 5)
+    await store.call("HINCRBY", f"{keys.ROOT}:running", "default", 3)
+    await queue.check_tenant("default")
+    await store.call("HINCRBY", keys.QUEUED, "default", 4)
+    await put(queue, 5)
+    with pytest.raises(ResourceExhaustedError, match="10 items in its unfinished jobs"):
+        await queue.check_tenant("default")
+    assert await try_claim(queue) is None
+    await queue.reap()
+    assert len((await claim(queue)).items) == 3

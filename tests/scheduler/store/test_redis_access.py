@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from tests.scheduler.conftest import Cluster, until
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.redis_servers import Node, node
+from tests.support.waiting import until
 
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.store import keys

@@ -9,9 +9,10 @@ from typing import Any, cast
 
 import pytest
 from redis.crc import key_slot
-from tests.scheduler.conftest import Cluster, until
-from tests.scheduler.store.test_redis_failover import create, finished
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.redis_servers import SLOT, ClusterNodes, Node, clustered
+from tests.support.scheduler.retrying import create, finished
+from tests.support.waiting import until
 
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.store import keys

@@ -11,9 +11,10 @@ from typing import Any, cast
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from redis.exceptions import RedisError
-from tests.scheduler.conftest import Cluster, until
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.queue_steps import LIMITS
-from tests.support.scheduler.redis_servers import Node, eventually, node
+from tests.support.scheduler.redis_servers import Node, node
+from tests.support.waiting import until
 
 from zoofleet.errors import InternalError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.queue.queue import Queue
@@ -51,7 +52,7 @@ async def recovers(store: Store) -> None:
             return store.trouble is None
         return False
 
-    await eventually(works)
+    await until(works)
     await store.run("drain", "nobody")
 
 
@@ -80,7 +81,7 @@ async def lose_disk(server: Node) -> None:
     async def failed() -> bool:
         return bool(await server.field("persistence", "rdb_last_bgsave_status") == "err")
 
-    await eventually(failed)
+    await until(failed)
     await set_config(server, save="3600 1")
 
 
@@ -153,7 +154,7 @@ async def test_a_script_that_does_not_end_is_named(server: Node) -> None:
                 await store.check()
             return "(BUSY)" in str(store.trouble)
 
-        await eventually(busy)
+        await until(busy)
         assert "SCRIPT KILL" in str(await error_of(store.run("workers")))
         async with connected(server.url) as operator:
             await operator.call("SCRIPT", "KILL")

@@ -11,18 +11,12 @@ from typing import Any, cast
 
 import grpc
 import pytest
-from tests.scheduler.conftest import Cluster, until
+from tests.support.scheduler.cluster import Cluster
 from tests.support.scheduler.redis_servers import Replicated, node, replicated
+from tests.support.scheduler.retrying import create, finished
+from tests.support.waiting import until
 
 from zoofleet.v1 import jobs_pb2
-
-AGAIN = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED}
-"""What a client answers by sending the same again."""
-
-
-def may_try_again(error: grpc.aio.AioRpcError) -> bool:
-    # grpc.aio says the latter where the server ended the call while the client was still sending.
-    return error.code() in AGAIN or "Internal error from Core" in str(error.details())
 
 
 @pytest.fixture
@@ -36,36 +30,6 @@ async def cluster(servers: Replicated, tmp_path: Path) -> AsyncIterator[Cluster]
     cluster = Cluster(cast("Any", servers), tmp_path)
     yield cluster
     await cluster.close()
-
-
-async def create(cluster: Cluster, items: list[bytes], request_id: str = "") -> str:
-    """Create a job as a client does that sends it again until it is acknowledged."""
-    request_id = request_id or str(uuid.uuid4())
-    while True:
-        try:
-            return await cluster.client.create(items, request_id=request_id)
-        except grpc.aio.AioRpcError as error:
-            if not may_try_again(error):
-                raise
-            await asyncio.sleep(0.1)
-
-
-async def finished(cluster: Cluster, name: str) -> list[str]:
-    """The ids of a job's results once it has ended, however often Redis was away meanwhile."""
-
-    async def ended() -> Any:
-        try:
-            job = await cluster.client.get(name)
-            return job.state == jobs_pb2.Job.STATE_SUCCEEDED and [
-                result.item_id for result, _ in await cluster.client.read(name)
-            ]
-        except grpc.aio.AioRpcError as error:
-            if not may_try_again(error):
-                raise
-            return None
-
-    ids: list[str] = await until(ended, 40)
-    return ids
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])

@@ -148,3 +148,9 @@ async def dead_letters(store: Store) -> list[tuple[str, str]]:
     names = await store.call("ZREVRANGE", keys.LETTERS, 0, -1)
     rows = await store.call_many([("HMGET", keys.letter(name.decode()), "job", "item_id") for name in names])
     return [(job_id.decode(), item_id.decode()) for job_id, item_id in rows]
+
+
+async def commands(store: Store) -> int:
+    """Commands that Redis has run since `CONFIG RESETSTAT`, those of scripts among them."""
+    stats = await store.call("INFO", "commandstats")
+    return sum(int(values["calls"]) for values in stats.values())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import signal
 import socket
@@ -17,6 +16,8 @@ from redis.asyncio import Redis
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 from zoofleet._local import child
 from zoofleet._local.redis_server import find_redis_server
@@ -24,19 +25,6 @@ from zoofleet._local.redis_server import find_redis_server
 PRIMARY = "main"
 SLOT = 14966
 """The slot of the hash tag {zoofleet}; `test_redis_cluster.py` checks it."""
-
-
-def free_port() -> int:
-    """A free port, and low enough that a cluster's bus has its own 10,000 above it."""
-    while True:
-        with socket.socket() as listener:
-            listener.bind(("127.0.0.1", 0))
-            port: int = listener.getsockname()[1]
-        if port <= 55_000:
-            return port
-        with contextlib.suppress(OSError), socket.socket() as listener:
-            listener.bind(("127.0.0.1", port - 20_000))
-            return port - 20_000
 
 
 class Node:
@@ -85,14 +73,6 @@ class Node:
             return None
 
 
-async def eventually(condition: Any, timeout: float = 30.0) -> Any:
-    async with asyncio.timeout(timeout):
-        while True:
-            if value := await condition():
-                return value
-            await asyncio.sleep(0.05)
-
-
 @asynccontextmanager
 async def node(directory: Path, **options: str) -> AsyncIterator[Node]:
     """One server with these options."""
@@ -123,7 +103,7 @@ class Replicated:
         for other in others:
             other.options["replicaof"] = f"127.0.0.1 {first.port}"
             other.start()
-        await eventually(lambda: self._has_replicas(first, 2))
+        await until(lambda: self._has_replicas(first, 2))
         for sentinel in self.sentinels:
             config = sentinel.directory / "sentinel.conf"
             config.write_text(
@@ -134,7 +114,7 @@ class Replicated:
             )
             sentinel.options = {}
             sentinel.start(str(config), "--sentinel")
-        await eventually(self._is_watched)
+        await until(self._is_watched)
 
     async def primary(self) -> Node:
         """The node that the Sentinels call the primary, once it is one."""
@@ -147,7 +127,7 @@ class Replicated:
                     return chosen if await chosen.field("replication", "role") == "master" else None
             return None
 
-        chosen: Node = await eventually(found)
+        chosen: Node = await until(found)
         return chosen
 
     async def close(self) -> None:
@@ -208,10 +188,10 @@ class ClusterNodes:
             states = [await node.client.execute_command("CLUSTER INFO") for node in self.nodes]
             return all(state["cluster_state"] == "ok" and state["cluster_known_nodes"] == "4" for state in states)
 
-        await eventually(all_know)
+        await until(all_know)
         replica = self.nodes[3]
         await replica.client.execute_command("CLUSTER REPLICATE", ids[2])
-        await eventually(lambda: self._follows(replica))
+        await until(lambda: self._follows(replica))
 
     @staticmethod
     async def _follows(replica: Node) -> bool:

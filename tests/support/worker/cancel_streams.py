@@ -17,7 +17,8 @@ from typing import Any, Final
 
 import grpc.aio
 from tests.support.forked import PYTHON
-from tests.support.worker.calls import item, png, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item, png
 from tests.support.worker.fleet import Fleet, serving_fleet
 
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc

@@ -15,7 +15,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from benchmarks.harness.machine import Machine
-from tests.scheduler.conftest import Cluster, until
+from tests.support.scheduler.cluster import Cluster
+from tests.support.waiting import until
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler import SchedulerConfig
@@ -38,7 +39,7 @@ async def begun(cluster: Cluster, count: int) -> None:
     async def has() -> bool:
         return len(cluster.executions()) >= count
 
-    await until(has, timeout=60)
+    await until(has)
 
 
 async def seconds_after_kill(victim: str) -> float:

@@ -25,9 +25,10 @@ import duckdb
 import numpy as np
 import pandas as pd
 from pycocotools.coco import COCO
-from tests.scheduler.conftest import Cluster, until
 from tests.support import forked
 from tests.support.scheduler import queue_steps
+from tests.support.scheduler.cluster import Cluster
+from tests.support.waiting import until
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._values.results import Detections

@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from tests.cluster.conftest import free_port
+from tests.support.ports import free_port
 
 from zoofleet import Client, WorkerState
 from zoofleet._local.child import command as child_command

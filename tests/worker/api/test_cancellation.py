@@ -11,8 +11,9 @@ from typing import Any
 import grpc
 import grpc.aio
 import torch
+from tests.support.waiting import until
 from tests.support.worker import cancel_streams
-from tests.support.worker.calls import item, png, run, until
+from tests.support.worker.calls import item, png, run
 from tests.support.worker.fake_runner import never
 
 from zoofleet._catalog import ModelName

@@ -10,7 +10,8 @@ from typing import Any
 import grpc.aio
 import pytest
 import torch
-from tests.support.worker.calls import item, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item
 from tests.support.worker.fake_runner import never
 
 from zoofleet import AsyncClient, Task

@@ -13,7 +13,8 @@ from typing import Any
 import grpc.aio
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
-from tests.support.worker.calls import item, png, run, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item, png, run
 
 from zoofleet import AsyncClient, Classify, Item, Task, errors
 from zoofleet._local.redis_server import RedisServer

@@ -18,7 +18,8 @@ import numpy as np
 import pytest
 from PIL import Image
 from tests.support.odd_media import clip_with_latin1_tags
-from tests.support.worker.calls import item, png, responses_of, run, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item, png, responses_of, run
 
 from zoofleet._values.results import Classification, Flow
 from zoofleet._wire import kinds

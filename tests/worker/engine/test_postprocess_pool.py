@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 
-from tests.support.worker.calls import until
+from tests.support.waiting import until
 
 from zoofleet.worker.engine.postprocess_pool import Encoders
 

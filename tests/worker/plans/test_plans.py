@@ -15,7 +15,8 @@ import psutil
 import pytest
 import torch
 from tests.support.forked import PYTHON
-from tests.support.worker.calls import item, png, run, until
+from tests.support.waiting import until
+from tests.support.worker.calls import item, png, run
 from torch import Tensor
 
 from zoofleet._catalog import ModelName

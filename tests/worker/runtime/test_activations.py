@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from tests.support.worker.calls import until
-from tests.worker.runtime.test_model_cache import SMALL, SMALLER, TINY
+from tests.support.waiting import until
+from tests.support.worker.small_models import SMALL, SMALLER, TINY
 
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.runtime.activations import Activations

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.worker.runtime.test_model_cache import SMALL, SMALLER, TINY
+from tests.support.worker.small_models import SMALL, SMALLER, TINY
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import InternalError

@@ -7,17 +7,14 @@ import asyncio
 import psutil
 import pytest
 import torch
-from tests.support.worker.calls import until
+from tests.support.waiting import until
+from tests.support.worker.small_models import SMALL, SMALLER, TINY
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError
 from zoofleet.models import get_model
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.runtime.model_cache import Residency
-
-SMALL = ModelName.parse("mobilenet_v3_large@random")  # 22 MB
-SMALLER = ModelName.parse("mobilenet_v2@random")  # 14 MB
-TINY = ModelName.parse("raft_small@random")  # 4 MB
 
 
 def residency(budget: int) -> Residency:

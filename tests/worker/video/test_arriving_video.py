@@ -16,6 +16,7 @@ import pytest
 import torch
 from tests.support.video_files import KINDS, video
 from tests.support.worker.calls import analyze
+from tests.support.worker.videos import decoded, messages
 
 from zoofleet import AsyncClient, Classify, Uri
 from zoofleet._media.containers import recognise
@@ -28,40 +29,11 @@ from zoofleet.errors import (
     NotFoundError,
     PermissionDeniedError,
     UnavailableError,
-    ZoofleetError,
 )
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.video.frames import TakenFrame, VideoFrames
 
 TASK = vision_pb2.Task(model="squeezenet1_1@random")
-
-
-async def messages(data: bytes, size: int) -> AsyncIterator[vision_pb2.AnalyzeVideoRequest]:
-    for start in range(0, len(data), size):
-        yield vision_pb2.AnalyzeVideoRequest(data=data[start : start + size])
-        await asyncio.sleep(0)
-
-
-async def decoded(data: bytes, size: int = 1000, device: str = "cpu") -> tuple[list[TakenFrame], ZoofleetError | None]:
-    """All frames of a video that comes in messages of so many bytes, and the error after them."""
-    frames = VideoFrames(WorkerConfig(device=device), [vision_pb2.VideoTaskOptions()])
-
-    async def fill() -> None:
-        await frames.fill(messages(data, size))
-        await frames.end()
-
-    filling = asyncio.create_task(fill())
-    found, error = [], None
-    try:
-        async for frame in frames:
-            found.append(frame)
-            frames.finish()
-    except ZoofleetError as raised:
-        error = raised
-    await frames.close()
-    await filling
-    return found, error
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a device")

@@ -15,8 +15,9 @@ from typing import Any
 import grpc.aio
 import pytest
 from tests.support.video_files import KINDS, video
-from tests.support.worker.calls import analyze, until
-from tests.worker.video.test_decoder_process import decoders
+from tests.support.waiting import until
+from tests.support.worker.calls import analyze
+from tests.support.worker.videos import decoders
 
 from zoofleet import Classify
 from zoofleet._client.video_segments import video_tasks

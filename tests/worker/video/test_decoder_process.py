@@ -10,14 +10,13 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import grpc.aio
 import psutil
 import pytest
 from tests.support.video_files import video
-from tests.support.worker.calls import until
-from tests.worker.video.test_arriving_video import decoded
+from tests.support.waiting import until
+from tests.support.worker.videos import decoded, decoders
 
 from zoofleet._wire.status import from_status
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, ResourceExhaustedError, ZoofleetError
@@ -26,19 +25,6 @@ from zoofleet.worker import Worker
 from zoofleet.worker.video import decoder_client as decoder_process
 
 TASK = vision_pb2.Task(model="squeezenet1_1@random")
-
-
-def decoders() -> list[int]:
-    """The ids of the processes that decode for this one, which its child has forked."""
-
-    def children(process: int) -> list[int]:
-        return [
-            int(child)
-            for path in Path(f"/proc/{process}/task").glob("*/children")
-            for child in path.read_text().split()
-        ]
-
-    return [decoder for server in children(os.getpid()) for decoder in children(server)]
 
 
 @functools.cache

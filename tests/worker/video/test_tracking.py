@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import io
 from collections import Counter
-from fractions import Fraction
 
-import av
 import numpy as np
 import numpy.typing as npt
 import pytest
 from demo import world
-from demo.recipes import HELD_OUT
 from tests.support.worker.calls import analyze
+from tests.support.worker.videos import FRAMES, drawn_video
 
 from zoofleet._values.results import Detections
 from zoofleet._values.tracking import Tracker
@@ -70,23 +67,7 @@ def test_what_is_seen_once_is_no_track_and_categories_do_not_mix() -> None:
     assert tracker.update(np.zeros((0, 4)), np.zeros(0), np.zeros(0, np.int64), 0.2) == []
 
 
-FRAMES = 36
 TASK = vision_pb2.Task(model="ssdlite320_mobilenet_v3_large@SHAPES_V1")
-
-
-def drawn_video(seed: int) -> tuple[bytes, list[tuple[world.Instance, ...]]]:
-    """Four moving shapes of the drawn world, and where each is in each frame."""
-    scene = world.scene(HELD_OUT, seed, count=(4, 4), speed=4.0, frames=FRAMES)
-    frames = [scene.frame(time) for time in range(FRAMES)]
-    buffer = io.BytesIO()
-    with av.open(buffer, "w", format="matroska") as writer:
-        stream = writer.add_stream("libx264", rate=25, options={"crf": "12", "preset": "ultrafast"})
-        stream.width, stream.height = scene.width, scene.height
-        stream.pix_fmt, stream.codec_context.time_base = "yuv420p", Fraction(1, 25)
-        for frame in frames:
-            writer.mux(stream.encode(av.VideoFrame.from_ndarray(frame.image, format="rgb24")))
-        writer.mux(stream.encode(None))
-    return buffer.getvalue(), [frame.instances for frame in frames]
 
 
 def overlap(box: npt.NDArray[np.float32], other: tuple[int, int, int, int]) -> float:

@@ -11,7 +11,7 @@ from typing import Any, cast
 import grpc.aio
 import pytest
 from tests.support.video_files import KINDS, video
-from tests.support.worker.calls import until
+from tests.support.waiting import until
 
 from zoofleet import Classify, Videos
 from zoofleet._client.video_segments import SegmentItems, video_tasks

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from tests.support.video_files import KINDS, video
 from tests.support.worker.calls import analyze, responses_of
-from tests.worker.video.test_tracking import drawn_video
+from tests.support.worker.videos import assert_same, drawn_video
 
 from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FrameResults, Segment, Videos, VideoTask
 from zoofleet._client.video_segments import SegmentItems, video_tasks
@@ -185,24 +185,6 @@ async def run_segments(
         async for response in responses_of(getattr(vision_pb2_grpc.VisionStub(channel), kind.method)(requests())):
             results += [result for _, result in joiner.take(response) if isinstance(result, vision_pb2.Result)]
     return sorted(results, key=lambda result: -int(result.item_id.rpartition("-")[2]))
-
-
-def assert_same(found: FrameResults, whole: FrameResults) -> None:
-    """The same frame with the same result; batches of another size round differently."""
-    assert (found.frame_index, found.pts, found.ticks, found.key_frame) == (
-        whole.frame_index,
-        whole.pts,
-        whole.ticks,
-        whole.key_frame,
-    )
-    assert len(found.results) == len(whole.results)
-    for one, other in zip(found.results, whole.results, strict=True):
-        assert (one.item_id, one.model) == (other.item_id, other.model)
-        assert type(one.outcome) is type(other.outcome)
-        for name in ("boxes", "scores", "labels", "track_ids", "label_map", "flow"):
-            if getattr(one.outcome, name, None) is not None:
-                values, expected = getattr(one.outcome, name), getattr(other.outcome, name)
-                np.testing.assert_allclose(values, expected, rtol=1e-3, atol=1e-3, err_msg=name)
 
 
 @pytest.mark.parametrize(

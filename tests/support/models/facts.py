@@ -19,9 +19,9 @@ from zoofleet import _catalog
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
-    from tests.models.reference import Built
+    from tests.support.models.reference import Built
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def missing_rows(name: str) -> list[str]:
@@ -96,7 +96,7 @@ def write(name: str) -> list[str]:
 
         lacking = missing_names(name)
         if name in models.list_models():
-            from tests.models import own_facts
+            from tests.support.models import own_facts
 
             lacking += missing_numbers(own_facts.write(name))
     if name not in (ROOT / "CHANGELOG.md").read_text():

@@ -10,7 +10,7 @@ import zlib
 from typing import Any
 
 import torch
-from tests.models import reference
+from tests.support.models import reference
 from torch import Tensor
 
 from zoofleet.models import WeightsEnum, get_model

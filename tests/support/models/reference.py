@@ -1,6 +1,6 @@
 """The facts in `tests/data/zoo` and how a model is held against them.
 
-Most facts are the reference's, torchvision's; `tests/models/facts.py` writes those of builders that it lacks. A summary
+Most facts are the reference's, torchvision's; `facts.py` writes those of builders that it lacks. A summary
 of an output tensor has its shape, mean, population std and k = min(n, 64) samples of the flattened tensor, at
 `i * (n - 1) // (k - 1)`. Detectors with random weights give many scores within 1e-4 of each other, so their rows are
 matched one to one first, by all that the summary knows of a row, and only then compared.
@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from tests.models import seeded
+from tests.support.models import seeded
 from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet.models import get_model, get_model_builder, list_models
 from zoofleet.models._loading import _Undrawn
 
-ZOO = Path(__file__).parents[1] / "data" / "zoo"
+ZOO = Path(__file__).parents[2] / "data" / "zoo"
 
 Summary = Mapping[str, Any]
 

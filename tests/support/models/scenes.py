@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from tests.models import reference, seeded
+from tests.support.models import reference, seeded
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 

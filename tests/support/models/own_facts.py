@@ -10,9 +10,8 @@ import json
 from typing import Any
 
 import torch
-from tests.models import reference
-from tests.models.detection import scenes
-from tests.models.reference import Built
+from tests.support.models import reference, scenes
+from tests.support.models.reference import Built
 
 from zoofleet import _catalog
 from zoofleet.errors import AlreadyExistsError

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any, Final
 
-from redis.asyncio import BlockingConnectionPool, RedisCluster, Sentinel
+from redis.asyncio import ConnectionPool, Redis, RedisCluster, Sentinel
 from redis.asyncio.cluster import ClusterNode
 from redis.asyncio.connection import SSLConnection, parse_url
 from redis.asyncio.retry import Retry
@@ -14,7 +14,6 @@ from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.backoff import NoBackoff
 from redis.credentials import CredentialProvider
 
-from zoofleet.scheduler.store.light_client import LightRedis, lighten
 from zoofleet.scheduler.store.url import RedisUrl, Setup
 
 MAX_CONNECTIONS: Final = 32
@@ -93,10 +92,7 @@ def connect(url: RedisUrl, timeout: float, password: str | None = None, password
         **_login(*url.login, password, password_file),
     }
     if url.setup is Setup.SINGLE:
-        most = 2 * MAX_CONNECTIONS  # those that run scripts are not used for other commands
-        pool = BlockingConnectionPool(max_connections=most, timeout=timeout, **(common | options))
-        lighten(pool)
-        return LightRedis.from_pool(pool)
+        return Redis.from_pool(ConnectionPool(**(common | options)))
     secure = options.pop("connection_class", None) is SSLConnection
     for name in ("host", "port"):
         options.pop(name, None)
@@ -138,3 +134,21 @@ def _login(username: str, own_password: str, password: str | None, password_file
     if password_file and not own_password:
         return {"credential_provider": PasswordFile(username, password_file)}
     return {"username": username or None, "password": own_password or password or None}
+
+
+class Cancellable:
+    """A block that raises CancelledError at its end where it has swallowed one.
+
+    redis-py writes within `asyncio.wait_for`, which before Python 3.12 does that where both come at once. A task of
+    ours would then go on for ever, and the process would not end.
+    """
+
+    __slots__ = ("_before", "_task")
+
+    def __enter__(self) -> None:
+        self._task = asyncio.current_task()
+        self._before = self._task.cancelling() if self._task else 0
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        if error is None and self._task and self._task.cancelling() > self._before:
+            raise asyncio.CancelledError

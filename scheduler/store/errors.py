@@ -5,10 +5,17 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from redis.exceptions import MaxConnectionsError, RedisClusterException, ResponseError
+from redis.exceptions import MaxConnectionsError, RedisClusterException, RedisError, ResponseError
 
 from zoofleet._serving.faults import fault
 from zoofleet.errors import ResourceExhaustedError, UnavailableError, ZoofleetError
+
+ERRORS: Final = (RedisError, RedisClusterException, OSError, IndexError, AttributeError)
+"""What redis-py raises where Redis refuses something or cannot be reached.
+
+IndexError stands for a cluster without any slots, AttributeError for a connection that was closed while in use, which
+redis-py does to all of them when a cluster is down.
+"""
 
 _FULL: Final = "OOM"
 _MEMORY_RETRY: Final = 5.0

@@ -1,39 +1,21 @@
-"""The connection to Redis: commands, scripts, events, the meaning of failures, and the length of outages."""
+"""Runs commands and scripts in Redis, and turns their failures into Zoofleet's errors."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import math
-import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeAlias
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
 
-from redis.exceptions import (
-    MovedError,
-    NoScriptError,
-    RedisClusterException,
-    RedisError,
-    ResponseError,
-    TryAgainError,
-)
+from redis.exceptions import MovedError, NoScriptError, RedisClusterException, ResponseError, TryAgainError
 
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.store import keys, scripts
-from zoofleet.scheduler.store.client import MAX_CONNECTIONS, connect, disconnect
-from zoofleet.scheduler.store.errors import code_of, explain
+from zoofleet.scheduler.store.client import MAX_CONNECTIONS, Cancellable, connect, disconnect
+from zoofleet.scheduler.store.errors import ERRORS, explain
+from zoofleet.scheduler.store.events import Events
+from zoofleet.scheduler.store.health import Health, weaknesses
 from zoofleet.scheduler.store.url import Setup, parse_redis_url
-
-_log: Final = logging.getLogger(__name__)
-_RECONNECT: Final = 0.2
-"""Seconds between attempts to subscribe again."""
-
-Listener: TypeAlias = Callable[[str], None]
-
-
-_SAID: Final = 5.0
-"""Seconds for which a lack of replicas is said to keep jobs waiting, unless it is met again."""
 
 _REDIRECTS: Final = 5
 """Most times that a step follows its slot to another node of a cluster."""
@@ -42,13 +24,6 @@ _REPLICATED: Final = frozenset(
     {"publish", "commit", "read", "cancel", "delete", "pause", "resume", "update", "drop_letters"}
 )
 """Scripts that are answered only once enough replicas have what they wrote, or what they read."""
-
-_ERRORS: Final = (RedisError, RedisClusterException, OSError, IndexError, AttributeError)
-"""What redis-py raises where Redis refuses something or cannot be reached.
-
-IndexError stands for a cluster without any slots, AttributeError for a connection that was closed while in use, which
-redis-py does to all of them when a cluster is down.
-"""
 
 
 class Store:
@@ -69,6 +44,9 @@ class Store:
         replicas_timeout: the seconds that these may take; half of `timeout` at most.
         password: the password, where the URL has none.
         password_file: the file with the password, where the URL has none.
+
+    Attributes:
+        listen, listening, deliver: the methods of its `Events`.
 
     Raises:
         InvalidArgumentError: the URL is malformed.
@@ -96,32 +74,19 @@ class Store:
         self._patient = asyncio.Semaphore(MAX_CONNECTIONS // 2)
         self._replicas = replicas
         self._replicas_ms = round(min(replicas_timeout, timeout / 2) * 1000)
-        self._listeners: dict[str, list[Listener]] = {}
-        self._longest_pause = max(2 * pulse, 1.0)
-        self._longest_grace = longest_grace
-        self._last_answer = math.inf
-        self._grace_until = -math.inf
-        self._clock_offset: float | None = None
-        self._process = b""
-        self._last_job = 0
-        self._trouble: ZoofleetError | None = None
-        self._few_replicas: ZoofleetError | None = None
-        self._few_replicas_at = -math.inf
+        self._health = Health(pulse, longest_grace)
+        events = Events(self._open_pubsub, self._health, timeout)
+        self.listen, self.listening, self.deliver = events.listen, events.listening, events.deliver
 
     @property
     def is_settled(self) -> bool:
-        """Whether the silence of workers and replicas may count against them.
-
-        It may not after an outage, for as long as the outage lasted, since nobody could be heard. An outage is a time
-        in which Redis took no writes or gave no answer, or in which this process was paused and did not ask.
-        """
-        return time.monotonic() >= self._grace_until
+        """Whether worker and lease timeouts apply; they are suspended after an outage."""
+        return self._health.is_settled
 
     @property
     def trouble(self) -> ZoofleetError | None:
-        """What keeps Redis from taking writes, or these from counting, and so all jobs from going on; None: nothing."""
-        lately = time.monotonic() - self._few_replicas_at < _SAID
-        return self._trouble or (self._few_replicas if lately else None)
+        """The error that stops all jobs, or None."""
+        return self._health.trouble
 
     @property
     def asks_replicas(self) -> bool:
@@ -131,7 +96,7 @@ class Store:
     @property
     def process(self) -> bytes:
         """The id of the Redis process that answered the last `check`; empty before."""
-        return self._process
+        return self._health.process
 
     async def check(self) -> None:
         """Ask Redis for its time and whether it takes writes, so that an outage is noticed.
@@ -140,60 +105,25 @@ class Store:
         on a suspended machine. A full memory is no outage, since what is there can be read and deleted.
         """
         try:
-            seconds, microseconds, process, is_full, last_job = await self.run("pulse")
+            self._health.note_check(await self.run("pulse"))
         except ZoofleetError as error:
-            self._trouble = error
+            self._health.note_failed_check(error)
             raise
-        self._trouble = explain(ResponseError("OOM command not allowed")) if is_full else None
-        self._note_answer()
-        offset = seconds + microseconds / 1e6 - time.monotonic()
-        if self._process and process != self._process:
-            _log.warning("another Redis process answers, after a failover or a restart")
-            if last_job < self._last_job:
-                _log.error(
-                    "it has lost data: %d jobs or more that were acknowledged, and results; see --min-replicas",
-                    self._last_job - last_job,
-                )
-        elif self._clock_offset is not None and offset - self._clock_offset > self._longest_pause:
-            self._begin_grace(offset - self._clock_offset)
-        self._clock_offset, self._process, self._last_job = offset, process, last_job
 
     async def weaknesses(self) -> list[str]:
         """Return which of its settings let this Redis lose jobs that were acknowledged, each with what to do."""
-        fields = await self.run("durability")
-        found = dict(zip(fields[::2], fields[1::2], strict=True))
-        weaknesses = []
-        if not found:
-            weaknesses.append("this Redis does not tell how it is set up; see to it that it cannot lose jobs")
-        if found.get(b"aof_enabled") == b"0":
-            weaknesses.append(
-                "this Redis has no append-only file: what was acknowledged since its last snapshot is lost when it "
-                "dies; set 'appendonly yes'"
-            )
-        policy = found.get(b"maxmemory_policy", b"noeviction").decode()
-        if policy != "noeviction":
-            weaknesses.append(
-                f"this Redis evicts keys when its memory is full (maxmemory-policy {policy}), and with them parts of "
-                "jobs; set 'maxmemory-policy noeviction'"
-            )
-        replicas = int(found.get(b"connected_slaves", 0))
-        if replicas < self._replicas:
-            weaknesses.append(f"this Redis has {replicas} replicas, fewer than --min-replicas: no job is taken")
-        elif replicas and not self._replicas:
-            weaknesses.append(
-                "this Redis has replicas: a failover loses what was acknowledged and has not reached them; set "
-                "--min-replicas"
-            )
-        return weaknesses
+        return weaknesses(await self.run("durability"), self._replicas)
 
     async def try_events(self) -> None:
         """Subscribe to the events for a moment, to see whether Redis lets us."""
-        async with _Reaching(self):
-            if self._in_cluster:
-                await self._client.initialize()
-            async with self._client.pubsub() as pubsub:
-                await pubsub.subscribe(keys.EVENTS)
-                await pubsub.get_message(timeout=self._timeout)
+        async with _Reaching(self), await self._open_pubsub() as pubsub:
+            await pubsub.subscribe(keys.EVENTS)
+            await pubsub.get_message(timeout=self._timeout)
+
+    async def _open_pubsub(self) -> Any:
+        if self._in_cluster:
+            await self._client.initialize()
+        return self._client.pubsub()
 
     async def call(self, *command: Any) -> Any:
         """Run one command, and return its reply."""
@@ -257,63 +187,11 @@ class Store:
                     raise answer
             if replicas < self._replicas:
                 few = f"{replicas} replicas of the queue's store have what was written, and {self._replicas} must"
-                self._few_replicas, self._few_replicas_at = UnavailableError(few), time.monotonic()
+                self._health.note_replication(UnavailableError(few))
                 raise UnavailableError(f"{few}; send it again, with the same request_id where it has one")
-            self._few_replicas = None
+            self._health.note_replication(None)
             return reply
         raise TryAgainError("the slot moves")
-
-    @contextmanager
-    def listening(self, topic: str, listener: Listener) -> Iterator[None]:
-        """Have a listener called for each event of a topic, and after each gap in the events, until the block ends.
-
-        Args:
-            topic: the events `topic` and `topic {value}`.
-            listener: called with the value, or with "" for an event without one and for a gap.
-        """
-        self._listeners.setdefault(topic, []).append(listener)
-        try:
-            yield
-        finally:
-            self._listeners[topic].remove(listener)
-            if not self._listeners[topic]:
-                del self._listeners[topic]
-
-    async def listen(self) -> None:
-        """Deliver events until cancelled, and connect again whenever the connection breaks or Redis is another one."""
-        while True:
-            process, pubsub, hearing = self._process, None, None
-            try:
-                if self._in_cluster:
-                    await self._client.initialize()
-                pubsub = self._client.pubsub()
-                with _Cancellable():
-                    await pubsub.subscribe(keys.EVENTS)
-                self._deliver_gap()
-                hearing = asyncio.create_task(self._hear(pubsub.connection))
-                while process in (b"", self._process) and not hearing.done():
-                    await asyncio.wait((hearing,), timeout=self._timeout)
-                    process = process or self._process
-                if hearing.done():
-                    hearing.result()
-            except _ERRORS as error:
-                _log.warning("events interrupted: %s", code_of(error) or type(error).__name__)
-                await asyncio.sleep(_RECONNECT)
-            finally:
-                if hearing is not None:
-                    hearing.cancel()
-                if pubsub is not None:
-                    with suppress(*_ERRORS):
-                        await pubsub.aclose()
-
-    async def _hear(self, connection: Any) -> None:
-        """Deliver the events that come over a connection, past what redis-py does for each beside reading it."""
-        while True:
-            kind, *_, data = await connection.read_response(
-                timeout=math.inf, disconnect_on_error=False, push_request=True
-            )
-            if kind == b"message":
-                self.deliver(data.decode())
 
     async def _take_place(self) -> None:
         """Wait until a connection is free."""
@@ -331,38 +209,16 @@ class Store:
         if isinstance(error, RedisClusterException | IndexError):
             # The client may know none but addresses that are no longer used.
             old, self._client = self._client, self._connect()
-            with suppress(*_ERRORS):
+            with suppress(*ERRORS):
                 await disconnect(old)
         found = explain(error)
         if isinstance(error, ResponseError) and not isinstance(found, UnavailableError):
-            self._note_answer()
+            self._health.note_answer()
         return found
-
-    def _note_answer(self) -> None:
-        now = time.monotonic()
-        silence, self._last_answer = now - self._last_answer, now
-        if silence > self._longest_pause:
-            self._begin_grace(silence)
-
-    def _begin_grace(self, outage: float) -> None:
-        grace = min(outage, self._longest_grace)
-        _log.warning("no word of Redis for %.1f s; nobody is given up for the next %.1f s", outage, grace)
-        self._grace_until = max(self._grace_until, time.monotonic() + grace)
 
     async def close(self) -> None:
         """Close all connections."""
         await disconnect(self._client)
-
-    def deliver(self, event: str) -> None:
-        """Call the listeners of an event that Redis has sent, or is about to send."""
-        topic, _, value = event.partition(" ")
-        for listener in [*self._listeners.get(topic, ()), *self._listeners.get(event, ())]:
-            listener(value)
-
-    def _deliver_gap(self) -> None:
-        for listeners in list(self._listeners.values()):
-            for listener in list(listeners):
-                listener("")
 
 
 class _Reaching:
@@ -375,7 +231,7 @@ class _Reaching:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._cancellable = _Cancellable()
+        self._cancellable = Cancellable()
 
     async def __aenter__(self) -> None:
         await self._store._take_place()
@@ -385,27 +241,9 @@ class _Reaching:
         store = self._store
         try:
             self._cancellable.__exit__(kind, error, _)
-            if isinstance(error, _ERRORS):
+            if isinstance(error, ERRORS):
                 raise await store._explain(error) from error
         finally:
             store._room.release()
-        if error is None and store._trouble is None:
-            store._note_answer()
-
-
-class _Cancellable:
-    """A block that raises CancelledError at its end where it has swallowed one.
-
-    redis-py writes within `asyncio.wait_for`, which before Python 3.12 does that where both come at once. A task of
-    ours would then go on for ever, and the process would not end.
-    """
-
-    __slots__ = ("_before", "_task")
-
-    def __enter__(self) -> None:
-        self._task = asyncio.current_task()
-        self._before = self._task.cancelling() if self._task else 0
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        if error is None and self._task and self._task.cancelling() > self._before:
-            raise asyncio.CancelledError
+        if error is None:
+            store._health.note_success()

@@ -30,7 +30,6 @@ _MOVED: Final = {
     "scheduler.job_stream": "scheduler.api.job_stream",
     "scheduler.jobs_service": "scheduler.api.jobs_service",
     "scheduler.keys": "scheduler.store.keys",
-    "scheduler.light_client": "scheduler.store.light_client",
     "scheduler.manifest": "scheduler.manifests.source",
     "scheduler.manifest_reader": "scheduler.manifests.reader",
     "scheduler.manifest_rows": "scheduler.manifests.formats",

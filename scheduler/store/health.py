@@ -1,0 +1,128 @@
+"""Tracks outages and failovers of Redis, and reviews its durability settings."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from redis.exceptions import ResponseError
+
+from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.store.errors import explain
+
+_log: Final = logging.getLogger(__name__)
+
+_SAID: Final = 5.0
+"""Seconds for which a lack of replicas is said to keep jobs waiting, unless it is met again."""
+
+
+class Health:
+    """The state of Redis, derived from its replies.
+
+    Args:
+        pulse: the seconds between health checks.
+        longest_grace: the maximum seconds for which `is_settled` is false after an outage.
+
+    Attributes:
+        process: the id of the Redis process that answered the last health check; empty before.
+    """
+
+    def __init__(self, pulse: float, longest_grace: float) -> None:
+        self._longest_pause = max(2 * pulse, 1.0)
+        self._longest_grace = longest_grace
+        self._last_answer = math.inf
+        self._grace_until = -math.inf
+        self._clock_offset: float | None = None
+        self.process = b""
+        self._last_job = 0
+        self._trouble: ZoofleetError | None = None
+        self._few_replicas: ZoofleetError | None = None
+        self._few_replicas_at = -math.inf
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the silence of workers and replicas may count against them.
+
+        It may not after an outage, for as long as the outage lasted, since nobody could be heard. An outage is a time
+        in which Redis took no writes or gave no answer, or in which this process was paused and did not ask.
+        """
+        return time.monotonic() >= self._grace_until
+
+    @property
+    def trouble(self) -> ZoofleetError | None:
+        """What keeps Redis from taking writes, or these from counting, and so all jobs from going on; None: nothing."""
+        lately = time.monotonic() - self._few_replicas_at < _SAID
+        return self._trouble or (self._few_replicas if lately else None)
+
+    def note_failed_check(self, error: ZoofleetError) -> None:
+        """Record that a health check failed."""
+        self._trouble = error
+
+    def note_check(self, reply: Sequence[Any]) -> None:
+        """Record the reply of the `pulse` script."""
+        seconds, microseconds, process, is_full, last_job = reply
+        self._trouble = explain(ResponseError("OOM command not allowed")) if is_full else None
+        self.note_answer()
+        offset = seconds + microseconds / 1e6 - time.monotonic()
+        if self.process and process != self.process:
+            _log.warning("another Redis process answers, after a failover or a restart")
+            if last_job < self._last_job:
+                _log.error(
+                    "it has lost data: %d jobs or more that were acknowledged, and results; see --min-replicas",
+                    self._last_job - last_job,
+                )
+        elif self._clock_offset is not None and offset - self._clock_offset > self._longest_pause:
+            self._begin_grace(offset - self._clock_offset)
+        self._clock_offset, self.process, self._last_job = offset, process, last_job
+
+    def note_replication(self, error: ZoofleetError | None) -> None:
+        """Record that a write reached too few replicas, or with None that it reached enough."""
+        self._few_replicas, self._few_replicas_at = error, time.monotonic()
+
+    def note_success(self) -> None:
+        """Record a successful command. It does not end an outage in which Redis refuses writes."""
+        if self._trouble is None:
+            self.note_answer()
+
+    def note_answer(self) -> None:
+        """Record that Redis answered; a long silence before it was an outage."""
+        now = time.monotonic()
+        silence, self._last_answer = now - self._last_answer, now
+        if silence > self._longest_pause:
+            self._begin_grace(silence)
+
+    def _begin_grace(self, outage: float) -> None:
+        grace = min(outage, self._longest_grace)
+        _log.warning("Redis was unreachable for %.1f s; suspending worker and lease timeouts for %.1f s", outage, grace)
+        self._grace_until = max(self._grace_until, time.monotonic() + grace)
+
+
+def weaknesses(fields: Sequence[bytes], min_replicas: int) -> list[str]:
+    """Return the settings that let Redis lose acknowledged jobs, given the reply of the `durability` script."""
+    found = dict(zip(fields[::2], fields[1::2], strict=True))
+    weaknesses = []
+    if not found:
+        weaknesses.append("this Redis does not tell how it is set up; see to it that it cannot lose jobs")
+    if found.get(b"aof_enabled") == b"0":
+        weaknesses.append(
+            "this Redis has no append-only file: what was acknowledged since its last snapshot is lost when it "
+            "dies; set 'appendonly yes'"
+        )
+    policy = found.get(b"maxmemory_policy", b"noeviction").decode()
+    if policy != "noeviction":
+        weaknesses.append(
+            f"this Redis evicts keys when its memory is full (maxmemory-policy {policy}), and with them parts of "
+            "jobs; set 'maxmemory-policy noeviction'"
+        )
+    replicas = int(found.get(b"connected_slaves", 0))
+    if replicas < min_replicas:
+        weaknesses.append(f"this Redis has {replicas} replicas, fewer than --min-replicas: no job is taken")
+    elif replicas and not min_replicas:
+        weaknesses.append(
+            "this Redis has replicas: a failover loses what was acknowledged and has not reached them; set "
+            "--min-replicas"
+        )
+    return weaknesses

@@ -173,6 +173,16 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
             yield finished
 
+    async def GetUploadLimits(  # noqa: D102, N802
+        self, _: jobs_pb2.GetUploadLimitsRequest, context: _Context
+    ) -> jobs_pb2.UploadLimits:
+        async with aborting(context):
+            config = self._config
+            return jobs_pb2.UploadLimits(
+                max_item_bytes=config.max_item_bytes,
+                reads_local_files=config.callers == "own-user" and "file:///" in config.uri_prefixes,
+            )
+
     async def GetJob(self, request: jobs_pb2.GetJobRequest, context: _Context) -> jobs_pb2.Job:  # noqa: D102, N802
         async with aborting(context):
             return await self._to_proto(await self._get(parse_job_name(request.name)))

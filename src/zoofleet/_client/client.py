@@ -222,6 +222,7 @@ class Client:
     analyze_video = _blocking(AsyncClient.analyze_video)
 
     create_job = _blocking(AsyncClient.create_job)
+    get_upload_limits = _blocking(AsyncClient.get_upload_limits)
     get_job = _blocking(AsyncClient.get_job)
     list_jobs = _blocking(AsyncClient.list_jobs)
     cancel_job = _blocking(AsyncClient.cancel_job)

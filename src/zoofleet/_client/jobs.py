@@ -18,7 +18,7 @@ from zoofleet._client.retry import Backoff
 from zoofleet._client.short_jobs import ShortJobs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
 from zoofleet._values.frames_in_order import FramesInOrder
-from zoofleet._values.resources import Job, Output
+from zoofleet._values.resources import Job, Output, UploadLimits
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
@@ -215,6 +215,16 @@ class JobsCalls(Connection):
                 answered.cancel()
                 await asyncio.gather(answered, reader.close(), return_exceptions=True)
             return Job.from_proto(await call)
+
+    async def get_upload_limits(self) -> UploadLimits:
+        """Return the scheduler's item size limit, and whether it reads this machine's files.
+
+        Raises:
+            UnimplementedError: the scheduler is too old.
+            UnavailableError: the server cannot be reached.
+        """
+        limits = await self._call(self._jobs.GetUploadLimits, jobs_pb2.GetUploadLimitsRequest())
+        return UploadLimits(limits.max_item_bytes, limits.reads_local_files)
 
     async def get_job(self, name: str) -> Job:
         """Return a job in its present state.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from types import MappingProxyType
@@ -29,6 +29,7 @@ __all__ = [
     "Plan",
     "PlanState",
     "TaskName",
+    "UploadLimits",
     "WeightSet",
     "Worker",
     "WorkerState",
@@ -163,6 +164,8 @@ class Job:
         expanding: whether the manifest has not been read to its end, so that `item_count` and `result_count` grow.
         output: the files that its results are written to. None where there are none.
         of_videos: whether its items are segments of videos, whose results `read_video_results` gives frame by frame.
+        skipped: for a folder or pattern `Manifest`, the number of files so far that are not items, by reason, such as
+            `{"sidecar": 3}`.
     """
 
     name: str
@@ -189,6 +192,7 @@ class Job:
     expanding: bool = False
     output: Output | None = None
     of_videos: bool = False
+    skipped: Mapping[str, int] = field(default_factory=dict, hash=False)
 
     @property
     def finished(self) -> bool:
@@ -231,7 +235,22 @@ class Job:
             expanding=proto.expanding,
             output=Output.from_proto(proto.output) if proto.HasField("output") else None,
             of_videos=any(task.HasField("video") for task in proto.tasks),
+            skipped=dict(sorted(proto.skipped.items())),
         )
+
+
+@dataclass(frozen=True, slots=True)
+class UploadLimits:
+    """What a client needs to know before it uploads files.
+
+    Attributes:
+        max_item_bytes: maximum size of an item.
+        reads_local_files: whether the cluster runs as this user on this machine and may read all files, as under
+            `zoofleet up`. A `Manifest` or `Uri` with `file:` can then replace an upload.
+    """
+
+    max_item_bytes: int
+    reads_local_files: bool
 
 
 @dataclass(frozen=True, slots=True)

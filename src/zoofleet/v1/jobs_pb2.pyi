@@ -65,6 +65,26 @@ class Job(message.Message):
     STATE_CANCELLED: Job.State.ValueType  # 5
     """Ended by `CancelJob`."""
 
+    @typing.final
+    class SkippedEntry(message.Message):
+        DESCRIPTOR: descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: builtins.int
     TASKS_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
@@ -88,6 +108,8 @@ class Job(message.Message):
     MANIFEST_URI_FIELD_NUMBER: builtins.int
     EXPANDING_FIELD_NUMBER: builtins.int
     OUTPUT_FIELD_NUMBER: builtins.int
+    SKIPPED_FIELD_NUMBER: builtins.int
+    RESULT_FOLDERS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
@@ -158,6 +180,19 @@ class Job(message.Message):
     def output(self) -> Output:
         """Where the scheduler writes the results to, beside keeping them for `ReadResults`. Nowhere where unset."""
 
+    @builtins.property
+    def skipped(self) -> containers.ScalarMap[builtins.str, builtins.int]:
+        """Output only. For a folder or pattern manifest, the number of files so far that are not items, by reason: `sidecar`,
+        `hidden`, `output`, `raw`, `archive`, `unsupported`, `unpaired`, `linked_folder`, and `image` or `video` if the tasks
+        take the other kind. More reasons may be added.
+        """
+
+    @builtins.property
+    def result_folders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Up to 16 URIs of folders that the client writes results to. A folder or pattern manifest skips their files, and those
+        of `output`.
+        """
+
     def __init__(
         self,
         *,
@@ -184,10 +219,12 @@ class Job(message.Message):
         manifest_uri: builtins.str = ...,
         expanding: builtins.bool = ...,
         output: Output | None = ...,
+        skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
+        result_folders: abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "priority", b"priority", "result_count", b"result_count", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015
@@ -453,6 +490,47 @@ class RunJobsResponse(message.Message):
     _WhichOneofReturnType_message: _TypeAlias = typing.Literal["job", "error", "batch"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class GetUploadLimitsRequest(message.Message):
+    """Asks for the upload limits."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class UploadLimits(message.Message):
+    """What a client needs to know before it uploads files."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MAX_ITEM_BYTES_FIELD_NUMBER: builtins.int
+    READS_LOCAL_FILES_FIELD_NUMBER: builtins.int
+    max_item_bytes: builtins.int
+    """Maximum bytes of a serialized item."""
+    reads_local_files: builtins.bool
+    """Whether the cluster runs as the caller's user on the caller's machine and may read all of its files, as under
+    `zoofleet up`. `file:` URIs can then replace uploads.
+    """
+    def __init__(
+        self,
+        *,
+        max_item_bytes: builtins.int = ...,
+        reads_local_files: builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["max_item_bytes", b"max_item_bytes", "reads_local_files", b"reads_local_files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class GetJobRequest(message.Message):

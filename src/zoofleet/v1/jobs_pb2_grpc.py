@@ -97,6 +97,11 @@ class JobsStub(object):
                 request_serializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsResponse.FromString,
                 _registered_method=True)
+        self.GetUploadLimits = channel.unary_unary(
+                '/zoofleet.v1.Jobs/GetUploadLimits',
+                request_serializer=zoofleet_dot_v1_dot_jobs__pb2.GetUploadLimitsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_jobs__pb2.UploadLimits.FromString,
+                _registered_method=True)
 
 
 class JobsServicer(object):
@@ -256,6 +261,17 @@ class JobsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetUploadLimits(self, request, context):
+        """Returns what a client needs to know before it uploads files.
+
+        Status codes:
+        UNIMPLEMENTED        the scheduler is too old
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_JobsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -313,6 +329,11 @@ def add_JobsServicer_to_server(servicer, server):
                     servicer.ReadResults,
                     request_deserializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_jobs__pb2.ReadResultsResponse.SerializeToString,
+            ),
+            'GetUploadLimits': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetUploadLimits,
+                    request_deserializer=zoofleet_dot_v1_dot_jobs__pb2.GetUploadLimitsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_jobs__pb2.UploadLimits.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -619,6 +640,33 @@ class Jobs(object):
             '/zoofleet.v1.Jobs/ReadResults',
             zoofleet_dot_v1_dot_jobs__pb2.ReadResultsRequest.SerializeToString,
             zoofleet_dot_v1_dot_jobs__pb2.ReadResultsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetUploadLimits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Jobs/GetUploadLimits',
+            zoofleet_dot_v1_dot_jobs__pb2.GetUploadLimitsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_jobs__pb2.UploadLimits.FromString,
             options,
             channel_credentials,
             insecure,

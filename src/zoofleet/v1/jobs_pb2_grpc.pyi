@@ -144,6 +144,13 @@ class JobsStub:
       INVALID_ARGUMENT     a malformed name or cursor
       NOT_FOUND            no such job, or it was deleted meanwhile
     """
+    GetUploadLimits: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.GetUploadLimitsRequest, _jobs_pb2.UploadLimits]
+    """Returns what a client needs to know before it uploads files.
+
+    Status codes:
+      UNIMPLEMENTED        the scheduler is too old
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
 
 @_typing.type_check_only
 class JobsAsyncStub(JobsStub):
@@ -259,6 +266,13 @@ class JobsAsyncStub(JobsStub):
     Status codes:
       INVALID_ARGUMENT     a malformed name or cursor
       NOT_FOUND            no such job, or it was deleted meanwhile
+    """
+    GetUploadLimits: _aio.UnaryUnaryMultiCallable[_jobs_pb2.GetUploadLimitsRequest, _jobs_pb2.UploadLimits]  # type: ignore[assignment]
+    """Returns what a client needs to know before it uploads files.
+
+    Status codes:
+      UNIMPLEMENTED        the scheduler is too old
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
 
 class JobsServicer(metaclass=_abc_1.ABCMeta):
@@ -438,6 +452,19 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           INVALID_ARGUMENT     a malformed name or cursor
           NOT_FOUND            no such job, or it was deleted meanwhile
+        """
+
+    @_abc_1.abstractmethod
+    def GetUploadLimits(
+        self,
+        request: _jobs_pb2.GetUploadLimitsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_jobs_pb2.UploadLimits, _abc.Awaitable[_jobs_pb2.UploadLimits]]:
+        """Returns what a client needs to know before it uploads files.
+
+        Status codes:
+          UNIMPLEMENTED        the scheduler is too old
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
 
 def add_JobsServicer_to_server(servicer: JobsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -40,6 +40,7 @@ _ROLES: Final = {
     "zoofleet.v1.Jobs": {
         "CreateJob": _SUBMIT,
         "RunJobs": _SUBMIT,
+        "GetUploadLimits": _SUBMIT,
         "GetJob": _READ,
         "ListJobs": _READ,
         "CancelJob": _SUBMIT,

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from tests.support.ports import free_port
 from tests.support.scheduler import queue_steps
-from tests.support.scheduler.cluster import Client, Cluster, job_of, messages
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Client, Cluster, job_of, messages
 from tests.support.scheduler.queue_steps import LIMITS, MODEL, OTHER_MODEL
+from tests.support.scheduler.timed_store import TimedStore
 from tests.support.waiting import until
 
 from zoofleet._local.redis_server import RedisServer
@@ -30,12 +31,28 @@ async def cluster(redis_server: RedisServer, tmp_path: Path) -> AsyncIterator[Cl
 
 
 @pytest.fixture
-async def store(redis_server: RedisServer) -> AsyncIterator[Store]:
+def short_timeouts(cluster: Cluster) -> None:
+    """Let leases, heartbeats and Redis commands time out after about a second."""
+    cluster.config = replace(cluster.config, **SHORT_TIMEOUTS)
+
+
+@pytest.fixture
+async def store(redis_server: RedisServer, request: pytest.FixtureRequest) -> AsyncIterator[Store]:
     """An empty Redis, with the worker `w` registered."""
-    store = Store(redis_server.url, 5.0)
+    if "clock" in request.fixturenames:
+        store = TimedStore(redis_server.url)
+        await store.reset()
+    else:
+        store = Store(redis_server.url, 30.0)
     await queue_steps.register(store)
     yield store
     await store.close()
+
+
+@pytest.fixture
+def clock(store: TimedStore) -> TimedStore:
+    """Stop the time that the queue's scripts see; `await clock.advance(milliseconds)` moves it."""
+    return store
 
 
 @pytest.fixture

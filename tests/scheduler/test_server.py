@@ -6,7 +6,6 @@ import asyncio
 import logging
 import subprocess
 import sys
-import time
 
 import grpc
 import grpc.aio
@@ -46,7 +45,7 @@ def test_it_loads_nothing_heavy() -> None:
 
 
 async def test_an_idle_scheduler_is_small_and_ends_on_sigterm(cluster: Cluster) -> None:
-    process, address = await cluster.start_process(python=sys.executable)
+    process, address = await cluster.start_process(python=sys.executable, shutdown_grace=3600.0)
     client = cluster.connect(address)
     await until(lambda: serving(client))
     name = await client.create([b"x"])
@@ -55,10 +54,8 @@ async def test_an_idle_scheduler_is_small_and_ends_on_sigterm(cluster: Cluster) 
     # Streams that wait for changes do not hold it up.
     watch = client.jobs.WatchJob(jobs_pb2.WatchJobRequest(name=name))
     await watch.read()
-    begun = time.monotonic()
     process.terminate()
-    assert await asyncio.to_thread(process.wait) == 0
-    assert time.monotonic() - begun < cluster.config.shutdown_grace
+    assert await asyncio.to_thread(process.wait, 60) == 0
     assert await watch.code() is grpc.StatusCode.UNAVAILABLE
 
 
@@ -84,6 +81,7 @@ async def test_it_is_ready_once_redis_answers(cluster: Cluster) -> None:
     cluster.redis.start()
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_it_stops_while_redis_is_away(cluster: Cluster) -> None:
     scheduler = await cluster.start(shutdown_grace=0.3)
     worker = await cluster.start_worker("a")

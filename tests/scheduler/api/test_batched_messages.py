@@ -71,6 +71,7 @@ async def test_items_in_batches_of_a_worker_that_dies_are_answered_by_others(clu
     assert await streaming == Counter(map(str, range(1000)))
 
 
+@pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("options", [[], ["--batches"]])
 async def test_a_job_is_answered_once_by_old_and_new_workers_though_an_item_kills_them(
     cluster: Cluster, options: list[str]

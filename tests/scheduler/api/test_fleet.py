@@ -37,7 +37,7 @@ async def test_a_worker_comes_beats_and_goes(cluster: Cluster) -> None:
     request.worker.state = fleet_pb2.Worker.STATE_DRAINING  # output only
     response = await fleet.RegisterWorker(request)
     assert response.heartbeat_interval.ToMilliseconds() == 200
-    assert response.heartbeat_timeout.ToMilliseconds() == 1200
+    assert response.heartbeat_timeout.ToMilliseconds() == 8000
     found = await fleet.GetWorker(fleet_pb2.GetWorkerRequest(name="workers/a"))
     assert (found.state, found.device) == (fleet_pb2.Worker.STATE_READY, "cpu")
     status = fleet_pb2.WorkerStatus(item_count=5)
@@ -54,6 +54,7 @@ async def test_a_worker_comes_beats_and_goes(cluster: Cluster) -> None:
     assert type(await failure(fleet.HeartbeatWorker(beat))) is errors.WorkerNotFoundError
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_silent_worker_is_given_up(cluster: Cluster) -> None:
     await cluster.start()
     fleet = cluster.client.fleet
@@ -179,6 +180,7 @@ async def test_models_are_moved_on_the_right_worker(cluster: Cluster) -> None:
     assert type(await failure(unload)) is errors.NotFoundError
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_dead_worker_leaves_the_view_while_others_beat(cluster: Cluster) -> None:
     scheduler = await cluster.start()
     await cluster.start_worker("a")

@@ -159,6 +159,8 @@ async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster)
     manifest = (Path(__file__).parents[3] / "deploy" / "base" / "worker.yaml").read_text()
     (pod,) = (each["spec"]["template"]["spec"] for each in yaml.safe_load_all(manifest) if each["kind"] == "Deployment")
     (grace,) = (float(each["value"]) for each in pod["containers"][0]["env"] if each["name"] == "ZOOFLEET_GRACE")
+    margin = pod["terminationGracePeriodSeconds"] - grace
+    grace /= 3  # the margin for exiting stays whole
     item_seconds = grace / 3.5
     await cluster.start()
     settings = {"schedulers": [cluster.address], "address": f"127.0.0.1:{free_port()}", "grace": grace}
@@ -180,7 +182,7 @@ async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster)
         await until(works)
         worker.terminate()
         await cluster.start_worker("other")
-        await asyncio.wait_for(worker.wait(), pod["terminationGracePeriodSeconds"])  # then Kubernetes kills it
+        await asyncio.wait_for(worker.wait(), grace + margin)  # then Kubernetes kills it
     finally:
         if worker.returncode is None:
             worker.kill()

@@ -216,6 +216,7 @@ async def test_draining_workers_get_no_streams(cluster: Cluster) -> None:
     await until(refused)
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_streams_outlive_an_outage_in_which_registrations_expire(cluster: Cluster) -> None:
     await cluster.start()
     worker = await cluster.start_worker("a")

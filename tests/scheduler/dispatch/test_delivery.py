@@ -84,14 +84,15 @@ async def test_what_a_dead_worker_has_answered_does_not_run_again(cluster: Clust
 
 
 async def test_a_chunk_slower_than_its_lease_runs_once(cluster: Cluster) -> None:
-    await cluster.start(lease=0.6, redis_timeout=0.5)
+    await cluster.start(lease=2.0, redis_timeout=1.5)
     await cluster.start_worker("a")
     await cluster.start_worker("b")
-    results = await cluster.client.results(await cluster.client.create([b"sleep 1.5"]))
+    results = await cluster.client.results(await cluster.client.create([b"sleep 4.5"]))
     assert [result.HasField("error") for result in results.values()] == [False]
-    assert cluster.executions() == ["sleep 1.5"]
+    assert cluster.executions() == ["sleep 4.5"]
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_hung_worker_loses_its_work(cluster: Cluster) -> None:
     await cluster.start()
     worker = await cluster.start_worker("a")
@@ -134,6 +135,7 @@ async def test_an_operator_drains_a_worker(cluster: Cluster) -> None:
     assert {result.classification.categories[0] for result in results.values()} == {"workers/b"}
 
 
+@pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("poison", ["poison", "freeze"])
 async def test_a_poison_item_ends_alone(cluster: Cluster, poison: str) -> None:
     await cluster.start()
@@ -153,6 +155,7 @@ async def test_a_poison_item_ends_alone(cluster: Cluster, poison: str) -> None:
     assert len(await cluster.client.results(await cluster.client.create([b"x"] * 10))) == 10
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_killed_scheduler_is_replaced(cluster: Cluster) -> None:
     process, address = await cluster.start_process()
     cluster.address, cluster.client = address, cluster.connect(address)
@@ -181,6 +184,7 @@ async def test_a_killed_scheduler_is_replaced(cluster: Cluster) -> None:
     assert (await cluster.client.get(name)).error_count == 0
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_one_of_two_schedulers_may_die(cluster: Cluster) -> None:
     await cluster.start()
     process, other = await cluster.start_process()
@@ -225,6 +229,7 @@ async def test_an_orderly_stop_hands_back_at_once(cluster: Cluster) -> None:
     assert (lease.attempts, lease.job_id) == (0, name.removeprefix("jobs/"))
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_frozen_redis_only_delays(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start()  # either could take the other's leases for expired

@@ -26,6 +26,7 @@ def executions_of(cluster: Cluster, items: list[bytes]) -> list[int]:
     return [begun[item.decode()] for item in items]
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_paused_job_stays_so_while_its_scheduler_dies(cluster: Cluster) -> None:
     first, address = await cluster.start_process()
     _, other_address = await cluster.start_process()
@@ -56,6 +57,7 @@ async def test_a_paused_job_stays_so_while_its_scheduler_dies(cluster: Cluster) 
     assert [results[f"item-{index}"].classification.labels[0] for index in range(40)] == [label(item) for item in items]
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_items_that_wait_for_a_retry_outlive_worker_and_scheduler(cluster: Cluster) -> None:
     changes = {"retry_backoff": 2.0}
     scheduler, address = await cluster.start_process(**changes)

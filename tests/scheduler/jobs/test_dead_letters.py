@@ -275,6 +275,7 @@ async def test_the_list_of_an_earlier_version_expires(queue: Queue, store: Store
     assert 0 < await store.call("TTL", f"{keys.ROOT}:dead_letters") <= 7 * 24 * 3600
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_an_item_that_kills_workers_can_be_looked_at_and_run_again(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start()
     for number in range(4):
@@ -305,6 +306,7 @@ async def test_an_item_that_kills_workers_can_be_looked_at_and_run_again(cluster
             await client.read_dead_letter_item(letter.name)
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_dead_letter_keeps_its_file_in_the_blob_store(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     await cluster.start(blob_uri=str(blobs), blob_item_bytes=1000)

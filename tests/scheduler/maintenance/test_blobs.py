@@ -107,6 +107,7 @@ async def test_replicas_with_different_stores_do_not_run_side_by_side(cluster: C
     assert process.poll() is None
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_replica_killed_between_segment_and_note_loses_and_doubles_nothing(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -167,6 +168,7 @@ async def test_results_stay_in_redis_while_the_store_is_away(
     assert len(await cluster.client.results(name)) == 2100
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_chunk_waits_for_a_store_that_is_away(cluster: Cluster, tmp_path: Path) -> None:
     blobs, away = tmp_path / "blobs", tmp_path / "away"
     await cluster.start(blob_uri=str(blobs))
@@ -249,6 +251,7 @@ async def test_of_two_replicas_with_different_stores_that_begin_at_once_one_is_r
         blobs.close()
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     await cluster.start(blob_uri=str(blobs), upload_timeout=1.0)
@@ -266,6 +269,7 @@ async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluste
     assert not (await cluster.client.results(kept))["item-0"].HasField("error")
 
 
+@pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("end", ["cancel", "expire", "abandon"])
 async def test_files_go_with_their_job(cluster: Cluster, tmp_path: Path, end: str) -> None:
     blobs = tmp_path / "blobs"

@@ -43,8 +43,6 @@ from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.v1 import jobs_pb2
 
 T = TypeVar("T")
-PATIENT: dict[str, Any] = {"redis_timeout": 5.0, "lease": 6.0, "heartbeat_timeout": 5.0}
-"""Times that a busy machine keeps to, since thousands of items go through."""
 SUCCEEDED, FAILED = jobs_pb2.Job.STATE_SUCCEEDED, jobs_pb2.Job.STATE_FAILED
 
 
@@ -77,7 +75,7 @@ async def create(client: RawClient, uri: str, *models: str, request_id: str = ""
 
 
 async def start(cluster: Cluster, folder: Path, **changes: Any) -> Scheduler:
-    return await cluster.start(**{**PATIENT, "uri_prefixes": (folder.as_uri(),), "manifest_window": 64, **changes})
+    return await cluster.start(**{"uri_prefixes": (folder.as_uri(),), "manifest_window": 64, **changes})
 
 
 async def collect(source: AsyncIterator[T]) -> list[T]:
@@ -127,7 +125,7 @@ async def test_errors_in_the_middle_are_results(cluster: Cluster, tmp_path: Path
 
 @pytest.mark.parametrize("killed", [False, True])
 async def test_two_schedulers_expand_each_item_once(cluster: Cluster, tmp_path: Path, killed: bool) -> None:
-    first, address = await cluster.start_process(**PATIENT, uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
+    first, address = await cluster.start_process(uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
     client = cluster.connect(address)
     await until(lambda: answers(client))
     name = await create(client, write(tmp_path / "list.jsonl", listing(map(str, range(1500)))))
@@ -146,7 +144,7 @@ async def test_two_schedulers_expand_each_item_once(cluster: Cluster, tmp_path: 
 
 
 async def test_a_scheduler_that_was_frozen_adds_nothing(cluster: Cluster, tmp_path: Path) -> None:
-    first, address = await cluster.start_process(**PATIENT, uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
+    first, address = await cluster.start_process(uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
     client = cluster.connect(address)
     await until(lambda: answers(client))
     name = await create(client, write(tmp_path / "list.jsonl", listing(map(str, range(2000)))))
@@ -308,7 +306,7 @@ async def test_a_repeated_request_makes_one_job(cluster: Cluster, tmp_path: Path
 
 
 async def test_a_manifest_that_has_changed_fails_the_job(cluster: Cluster, tmp_path: Path) -> None:
-    scheduler = await cluster.start(**PATIENT, uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
+    scheduler = await cluster.start(uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
     uri = write(tmp_path / "list.jsonl", listing(map(str, range(1000))))
     name = await create(cluster.client, uri)
     await until(lambda: counted(cluster.client, name))

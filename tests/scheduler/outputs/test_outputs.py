@@ -190,6 +190,7 @@ async def test_what_a_cancelled_job_lacks_stands_in_its_output_as_errors(cluster
     assert failed == ["CancelledError"] * job.error_count
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_scheduler_killed_at_any_moment_leaves_each_result_once(cluster: Cluster, tmp_path: Path) -> None:
     choice = random.Random(7)
     process, address = await cluster.start_process(output_prefixes=[tmp_path.as_uri()], output_part_bytes=1500)
@@ -244,6 +245,7 @@ async def test_two_schedulers_write_each_part_once(cluster: Cluster, tmp_path: P
         await check(cluster.client, name, tmp_path / str(number))
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_writer_that_was_only_slow_moves_nothing_on(cluster: Cluster, tmp_path: Path) -> None:
     scheduler = await cluster.start(output_prefixes=(tmp_path.as_uri(),))
     name = await cluster.client.create([b"x"], output=Output(uri=f"{tmp_path.as_uri()}/out"))
@@ -354,6 +356,7 @@ async def test_nothing_is_allowed_by_default(cluster: Cluster, tmp_path: Path) -
     assert isinstance(await failure(cluster.client, Output(uri=tmp_path.as_uri())), errors.PermissionDeniedError)
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_parts_that_redis_has_lost_do_not_stay(cluster: Cluster, tmp_path: Path) -> None:
     scheduler = await cluster.start(output_prefixes=(tmp_path.as_uri(),))
     name = await cluster.client.create([b"x"], output=Output(uri=f"{tmp_path.as_uri()}/out"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import uuid
 
 import pytest
@@ -19,6 +18,7 @@ from tests.support.scheduler.queue_steps import (
     stored_bytes,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import (
@@ -96,12 +96,12 @@ async def test_a_commit_outside_its_lease_changes_nothing(queue: Queue) -> None:
     assert (await queue.get(job_id)).committed == 0
 
 
-async def test_an_expired_lease_moves_and_its_old_token_is_worthless(queue: Queue) -> None:
+async def test_an_expired_lease_moves_and_its_old_token_is_worthless(queue: Queue, clock: TimedStore) -> None:
     job_id = await put(queue, 4)
     old = await claim(queue)
     await queue.commit(old, outcomes(old, 1, "old"))
     assert await queue.reap() == Reaped(0, 0, 0, 0, more=False)
-    await asyncio.sleep(0.25)
+    await clock.advance(250)
     assert await queue.reap() == Reaped(1, 0, 0, 0, more=False)
     assert await queue.renew([(old, True)]) == {old.token}
     renewed = await claim(queue)
@@ -119,11 +119,11 @@ async def test_an_expired_lease_moves_and_its_old_token_is_worthless(queue: Queu
     ]
 
 
-async def test_a_renewed_lease_lasts(queue: Queue) -> None:
+async def test_a_renewed_lease_lasts(queue: Queue, clock: TimedStore) -> None:
     await put(queue, 4)
     lease = await claim(queue)
     for _ in range(4):
-        await asyncio.sleep(0.1)
+        await clock.advance(100)
         assert await queue.renew([(lease, True)]) == frozenset()
     assert await queue.reap() == Reaped(0, 0, 0, 0, more=False)
     await queue.commit(lease, outcomes(lease))
@@ -270,24 +270,24 @@ async def test_only_a_finished_job_is_deleted_and_nothing_stays(queue: Queue, st
     assert await stored_bytes(store) == 0
 
 
-async def test_a_finished_job_expires_with_all_its_keys(queue: Queue, store: Store) -> None:
+async def test_a_finished_job_expires_with_all_its_keys(queue: Queue, store: Store, clock: TimedStore) -> None:
     job_id = await put(queue, 4, ttl=0.1, request_id=str(uuid.uuid4()))
     lease = await claim(queue)
     await queue.commit(lease, outcomes(lease))
     for key in await store.call("KEYS", f"*{job_id}*"):
         assert 0 < await store.call("PTTL", key) <= 3_600_100
-    await asyncio.sleep(0.15)
+    await clock.advance(150)
     assert await queue.reap() == Reaped(0, 0, 0, 1, more=False)
     assert await left_over(store) == {"bytes", "sequence", "token"}
     assert await stored_bytes(store) == 0
 
 
-async def test_an_abandoned_upload_vanishes(store: Store) -> None:
+async def test_an_abandoned_upload_vanishes(store: Store, clock: TimedStore) -> None:
     queue = Queue(store, SchedulerConfig(upload_timeout=0.1))
     await queue.stage("upload", 0, 1, [StagedItem("a", b"data")])
     for key in await store.call("KEYS", "*job:upload:*"):
         assert 0 < await store.call("PTTL", key) <= 3_600_100
-    await asyncio.sleep(0.15)
+    await clock.advance(150)
     assert await queue.reap() == Reaped(0, 0, 1, 0, more=False)
     with pytest.raises(AbortedError):
         await queue.stage("upload", 1, 1, [StagedItem("b", b"data")])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import time
 
@@ -18,6 +17,7 @@ from tests.support.scheduler.queue_steps import (
     register,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet.errors import LeaseLostError
 from zoofleet.scheduler.queue.queue import Queue
@@ -71,21 +71,23 @@ async def test_tokens_never_go_back(queue: Queue, store: Store) -> None:
     assert [(await claim(queue)).token for _ in range(2)] == [2**52 + 1, 2**52 + 2]
 
 
-async def test_an_attempt_does_not_count_where_the_worker_lives(queue: Queue, store: Store) -> None:
+async def test_an_attempt_does_not_count_where_the_worker_lives(queue: Queue, store: Store, clock: TimedStore) -> None:
     await put(queue, 2)
     await queue.release(await claim(queue), Cause.DIED)
     assert await try_claim(queue) is None  # nothing more for a worker that may be dead
     await beat(store)  # may have been under way when it died
     again = await claim(queue)
     assert (again.attempts, len(again.items)) == (1, 1)
-    await asyncio.sleep(0.6)
+    await clock.advance(600)
     await beat(store)
     assert [(await claim(queue)).attempts] == [0]
     await queue.release(again, Cause.INNOCENT)
     assert (await claim(queue)).attempts == 0
 
 
-async def test_no_last_attempt_is_final_before_the_worker_is_dead(queue: Queue, store: Store) -> None:
+async def test_no_last_attempt_is_final_before_the_worker_is_dead(
+    queue: Queue, store: Store, clock: TimedStore
+) -> None:
     job_id = await put(queue, 1)
     for _ in range(3):
         await die(queue, store, await claim_by(queue, store, "w"))
@@ -94,13 +96,13 @@ async def test_no_last_attempt_is_final_before_the_worker_is_dead(queue: Queue, 
     instance = (await store.call("HGET", keys.worker("w"), "instance")).decode()
     await beat(store, "w", instance)
     assert await claim_by(queue, store, "w", ok=False) is None
-    await asyncio.sleep(0.6)
+    await clock.advance(600)
     await beat(store, "w", instance)  # it was only cut off
     last = await claim_by(queue, store, "w")
     assert last.attempts == 3
     await queue.release(last, Cause.DIED)
     assert (await queue.reap()).given_up == 0
-    await asyncio.sleep(0.35)  # LIMITS: its heartbeats' timeout and two intervals
+    await clock.advance(350)  # LIMITS: its heartbeats' timeout and two intervals
     assert (await queue.reap()).given_up == 1
     job = await queue.get(job_id)
     assert (job.state, job.errors) == (jobs_pb2.Job.STATE_SUCCEEDED, 1)
@@ -113,7 +115,7 @@ async def test_no_last_attempt_is_final_before_the_worker_is_dead(queue: Queue, 
     [(True, "lives", 0), (False, "dies", 0), (True, "leaves", 0), (True, "dies", 1), (True, "is replaced", 1)],
 )
 async def test_an_expired_lease_counts_only_where_the_worker_died(
-    queue: Queue, store: Store, sent: bool, ending: str, attempts: int
+    queue: Queue, store: Store, sent: bool, ending: str, attempts: int, clock: TimedStore
 ) -> None:
     await put(queue, 1)
     lease = await claim(queue)
@@ -124,7 +126,7 @@ async def test_an_expired_lease_counts_only_where_the_worker_died(
         await store.run("unregister", "w", "w")
     elif ending == "is replaced":
         await register(store, "w", "another process")
-    await asyncio.sleep(0.25)
+    await clock.advance(250)
     assert (await queue.reap()).leases == 1
     await register(store, "x")
     assert (await claim(queue, worker="x")).attempts == attempts

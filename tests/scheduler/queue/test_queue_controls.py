@@ -20,6 +20,7 @@ from tests.support.scheduler.queue_steps import (
     register,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet._wire.status import from_status
 from zoofleet.errors import (
@@ -107,7 +108,7 @@ async def test_a_pause_of_one_job_leaves_the_others(queue: Queue, controls: Cont
 
 @pytest.mark.parametrize("end", ["cancel", "fail", "deadline", "results"])
 async def test_a_job_that_ends_while_it_is_paused_leaves_nothing(
-    store: Store, queue: Queue, controls: Controls, end: str
+    store: Store, queue: Queue, controls: Controls, end: str, clock: TimedStore
 ) -> None:
     job_id = await put(queue, 4 if end == "results" else 8, ttl=0.05)
     lease = await claim(queue)
@@ -124,7 +125,7 @@ async def test_a_job_that_ends_while_it_is_paused_leaves_nothing(
     assert job.finished and not job.paused
     with pytest.raises(FailedPreconditionError, match="has finished"):
         await controls.resume(job_id)
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     await queue.reap()
     assert await left_over(store) == EMPTY
 

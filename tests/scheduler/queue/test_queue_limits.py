@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import uuid
 from typing import Any
 
@@ -18,6 +17,7 @@ from tests.support.scheduler.queue_steps import (
     stored_bytes,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.status import from_status
@@ -36,10 +36,10 @@ def job_of(job_id: str, count: int, data_count: int) -> NewJob:
     return NewJob(job_id, spec_of(resolve(vision_pb2.Task(model=MODEL))[0]), "", "", count, data_count)
 
 
-async def test_an_upload_past_its_expiry_is_never_acknowledged(store: Store) -> None:
+async def test_an_upload_past_its_expiry_is_never_acknowledged(store: Store, clock: TimedStore) -> None:
     queue = Queue(store, SchedulerConfig(upload_timeout=0.1))
     await queue.stage("late", 0, 1, ITEMS)
-    await asyncio.sleep(0.15)  # and no sweep
+    await clock.advance(150)  # and no sweep
     with pytest.raises(AbortedError):
         await queue.stage("late", 50, 1, [StagedItem("one more", b"data")])
     with pytest.raises(AbortedError):
@@ -213,24 +213,24 @@ async def test_results_count_and_a_job_ends_where_they_are_too_many(queue: Queue
     await put(queue, 20, data=bytes(100))
 
 
-async def test_bytes_come_back_when_a_job_expires(queue: Queue, store: Store) -> None:
+async def test_bytes_come_back_when_a_job_expires(queue: Queue, store: Store, clock: TimedStore) -> None:
     job_id = await put(queue, 4, ttl=0.05, request_id=str(uuid.uuid4()), failed=[1])
     lease = await claim(queue)
     await queue.commit(lease, [ReadyResult(item.index, False, b"result") for item in lease.items])
     assert (await queue.get(job_id)).finished
     assert await stored_bytes(store) > 0
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     await queue.reap()
     assert await stored_bytes(store) == 0
     assert await left_over(store) == {"bytes", "sequence", "token"}
 
 
-async def test_a_full_sweep_says_that_there_is_more(queue: Queue) -> None:
+async def test_a_full_sweep_says_that_there_is_more(queue: Queue, clock: TimedStore) -> None:
     store_queue = queue
     for _ in range(11):
         for tenant in range(10):
             await put(store_queue, 1, tenant=f"tenant-{tenant}", ttl=0.001, failed=[0])
-    await asyncio.sleep(0.05)
+    await clock.advance(50)
     first, second = await queue.reap(), await queue.reap()
     assert (first.jobs, first.more) == (100, True)
     assert (second.jobs, second.more) == (10, False)

@@ -19,6 +19,7 @@ from tests.support.scheduler.queue_steps import (
     spec_of,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet._wire.kinds import resolve
 from zoofleet.scheduler import SchedulerConfig
@@ -100,29 +101,31 @@ async def test_a_full_worker_leaves_other_models_to_others_for_longer(store: Sto
     assert passed == {1 << 40: 8, 1 << 20: 64}
 
 
-async def fail(queue: Queue, worker: str, times: int) -> float:
+async def fail(queue: Queue, clock: TimedStore, worker: str, times: int) -> float:
     pause = 0.0
     for _ in range(times):
         pause = await queue.note_fault(worker)
-        await asyncio.sleep(0.03)
+        await clock.advance(30)
     return pause
 
 
-async def test_a_worker_that_keeps_failing_is_set_aside_for_all_replicas_and_probed(store: Store) -> None:
+async def test_a_worker_that_keeps_failing_is_set_aside_for_all_replicas_and_probed(
+    store: Store, clock: TimedStore
+) -> None:
     config = SchedulerConfig(sweep_interval=0.02, refusal_backoff=0.3)
     queue, replica = Queue(store, config), Queue(store, config)
     await register(store, "v")
     await put(queue, 40)
-    assert await fail(queue, "w", 2) == 0
+    assert await fail(queue, clock, "w", 2) == 0
     assert await claim_at(replica, {}, items=2) is not None
-    assert await fail(queue, "w", 1) == 0.3
+    assert await fail(queue, clock, "w", 1) == 0.3
     assert await claim_at(replica, {}, items=2) is None
     assert await claim_at(replica, {}, "v", items=2) is not None  # others go on
     # What it had comes back, and then one chunk shows whether it is well.
     for token in await store.call("HKEYS", "{zoofleet}:held:w"):
         job, task, start = await store.call("HMGET", f"{{zoofleet}}:lease:{int(token)}", "job", "task", "start")
         await store.run("release", token, job, task, start, "INNOCENT", 4, b"", 100)
-    await asyncio.sleep(0.35)
+    await clock.advance(350)
     probe = await claim_at(replica, {}, items=2)
     assert probe is not None
     assert await claim_at(queue, {}, items=2) is None
@@ -130,9 +133,9 @@ async def test_a_worker_that_keeps_failing_is_set_aside_for_all_replicas_and_pro
     assert [await claim_at(queue, {}, items=2) is not None for _ in range(3)] == [True] * 3
 
 
-async def test_pauses_double_and_faults_of_one_moment_are_one(store: Store) -> None:
+async def test_pauses_double_and_faults_of_one_moment_are_one(store: Store, clock: TimedStore) -> None:
     queue = Queue(store, SchedulerConfig(sweep_interval=0.02, refusal_backoff=0.3))
-    assert await fail(queue, "w", 4) == 0.6
+    assert await fail(queue, clock, "w", 4) == 0.6
     slow = Queue(store, SchedulerConfig(sweep_interval=5.0))
     assert [await slow.note_fault("v") for _ in range(9)] == [0.0] * 9
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 
 import pytest
@@ -18,6 +17,7 @@ from tests.support.scheduler.queue_steps import (
     stored_bytes,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet.errors import InvalidMediaError, JobNotFoundError, ResourceExhaustedError
 from zoofleet.scheduler import SchedulerConfig
@@ -50,25 +50,26 @@ async def test_a_tenant_has_no_more_items_leased_than_it_may(store: Store) -> No
     assert len((await claim(queue)).items) == 4
 
 
-async def test_all_of_it_runs_under_a_limit_and_nothing_is_left(store: Store) -> None:
+async def test_all_of_it_runs_under_a_limit_and_nothing_is_left(store: Store, clock: TimedStore) -> None:
     queue = Queue(store, SchedulerConfig(max_tenant_running=3, retry_backoff=0.01))
     jobs = [await put(queue, 10, MODEL, OTHER_MODEL, max_item_retries=1, ttl=2) for _ in range(2)]
     while not all([(await queue.get(job_id)).finished for job_id in jobs]):
         lease = await try_claim(queue)
         await queue.reap()
         if lease is None:
-            await asyncio.sleep(0.01)
+            await clock.advance(10)
             continue
         assert len(lease.items) <= 3
         waits = ReadyResult(lease.items[0].index, True, b"", retry_after=0.0)
         final = await queue.retry(lease, [waits, *outcomes(lease)[1:]])
         if final:
             await queue.commit(lease, final)
-    await asyncio.sleep(2.1)
+    await clock.advance(2100)
     await queue.reap()
     assert await left_over(store) == EMPTY
 
 
+@pytest.mark.usefixtures("clock")
 async def test_a_count_of_leases_that_were_lost_is_put_right(store: Store) -> None:
     queue = Queue(store, SchedulerConfig(max_tenant_running=4))
     await put(queue, 12)
@@ -166,6 +167,7 @@ async def test_results_have_room_made_for_them(store: Store) -> None:
     assert await stored_bytes(store) > 0
 
 
+@pytest.mark.usefixtures("clock")
 async def test_counts_that_an_earlier_version_has_left_keep_nobody_out(store: Store) -> None:
     """Its scripts end jobs and take leases back without counting their items down."""
     queue = Queue(store, replace(LIMITS, max_tenant_items=10, max_tenant_running=4))

@@ -17,6 +17,7 @@ from tests.support.scheduler.queue_steps import (
     read,
     try_claim,
 )
+from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet import errors
 from zoofleet._wire.status import error_result, from_status
@@ -50,11 +51,11 @@ async def answer(queue: Queue, lease: Lease, error: ZoofleetError | None, count:
         await queue.commit(lease, final)
 
 
-async def sweep_until_claimed(queue: Queue, items: int = 4) -> Lease:
+async def sweep_until_claimed(queue: Queue, items: int = 4, clock: TimedStore | None = None) -> Lease:
     for _ in range(500):
         if lease := await try_claim(queue, items):
             return lease
-        await asyncio.sleep(0.01)
+        await (clock.advance(10) if clock else asyncio.sleep(0.01))
         await queue.reap()
     raise AssertionError("there is nothing to claim")
 
@@ -79,7 +80,7 @@ async def test_a_job_whose_deadline_has_passed_ends_at_once(queue: Queue) -> Non
     assert (job.state, job.errors) == (jobs_pb2.Job.STATE_FAILED, 4)
 
 
-async def test_a_job_with_more_errors_than_its_share_ends(queue: Queue, store: Store) -> None:
+async def test_a_job_with_more_errors_than_its_share_ends(queue: Queue, store: Store, clock: TimedStore) -> None:
     job_id = await put(queue, 10, MODEL, OTHER_MODEL, max_error_share=0.2, ttl=0.05)
     first, running = await claim(queue), await claim(queue)
     await answer(queue, first, errors.InvalidMediaError("no picture"))
@@ -93,7 +94,7 @@ async def test_a_job_with_more_errors_than_its_share_ends(queue: Queue, store: S
     assert (job.committed, job.errors, len(await read(queue, job))) == (20, 20, 5)
     with pytest.raises(LeaseLostError):
         await queue.commit(running, outcomes(running))
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     await queue.reap()
     assert await left_over(store) == EMPTY
 
@@ -139,7 +140,9 @@ async def test_a_few_early_errors_do_not_end_a_job_whose_items_are_being_listed(
     assert (await queue.get(job_id)).state == jobs_pb2.Job.STATE_FAILED
 
 
-async def test_an_item_whose_error_may_pass_runs_again_and_blocks_nobody(queue: Queue, store: Store) -> None:
+async def test_an_item_whose_error_may_pass_runs_again_and_blocks_nobody(
+    queue: Queue, store: Store, clock: TimedStore
+) -> None:
     job_id = await put(queue, 8, max_item_retries=2, ttl=0.05)
     lease = await claim(queue)
     await answer(queue, lease, AWAY, 1)
@@ -152,12 +155,12 @@ async def test_an_item_whose_error_may_pass_runs_again_and_blocks_nobody(queue: 
     assert await try_claim(queue) is None
     with pytest.raises(LeaseLostError):  # it ended with the last item that it had
         await queue.commit(lease, outcomes(lease))
-    again = await sweep_until_claimed(queue)
+    again = await sweep_until_claimed(queue, clock=clock)
     assert [item.index for item in again.items] == [4, 5, 6, 7]  # as neighbours, in one chunk
     await answer(queue, again, None)
     job = await queue.get(job_id)
     assert (job.state, job.committed, job.errors) == (jobs_pb2.Job.STATE_SUCCEEDED, 8, 0)
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     await queue.reap()
     assert await left_over(store) == EMPTY
 
@@ -208,24 +211,24 @@ async def test_an_item_that_runs_again_elsewhere_is_not_the_first_chunks_any_mor
 
 
 async def test_what_waits_for_its_retry_stays_where_the_job_is_paused_and_goes_with_it(
-    queue: Queue, store: Store
+    queue: Queue, store: Store, clock: TimedStore
 ) -> None:
     controls = Controls(store)
     job_id = await put(queue, 4, max_item_retries=5, ttl=0.05)
     await answer(queue, await claim(queue), AWAY)
     await controls.pause(job_id)
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     await queue.reap()
     assert await try_claim(queue) is None
     await controls.resume(job_id)
     await answer(queue, await claim(queue), AWAY)
     await queue.cancel(job_id)
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     await queue.reap()
     assert await left_over(store) == EMPTY
 
 
-async def test_items_that_wait_come_back_a_thousand_at_a_time(queue: Queue, store: Store) -> None:
+async def test_items_that_wait_come_back_a_thousand_at_a_time(queue: Queue, store: Store, clock: TimedStore) -> None:
     job_id = await put(queue, 2400, max_item_retries=1)
     while (lease := await try_claim(queue, 256)) is not None:
         odd = [item for item in lease.items if item.index % 2]
@@ -233,12 +236,12 @@ async def test_items_that_wait_come_back_a_thousand_at_a_time(queue: Queue, stor
         for item in lease.items:
             chunk.settle(item, error_result("", MODEL, AWAY) if item in odd else vision_pb2.Result())
         await queue.commit(lease, await queue.retry(lease, chunk.ready))
-    await asyncio.sleep(0.1)
+    await clock.advance(100)
     assert (await queue.reap()).more
     assert not (await queue.reap()).more  # the job has as many entries as it may
     assert await store.call("SCARD", f"{keys.job(job_id)}:entries") == 1000
     while not (await queue.get(job_id)).finished:
-        await answer(queue, await sweep_until_claimed(queue, 256), None)
+        await answer(queue, await sweep_until_claimed(queue, 256, clock=clock), None)
     assert (await queue.get(job_id)).errors == 0
 
 

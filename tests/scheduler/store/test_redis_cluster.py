@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 from redis.crc import key_slot
-from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Cluster
 from tests.support.scheduler.redis_servers import SLOT, ClusterNodes, Node, clustered
 from tests.support.scheduler.retrying import create, finished
 from tests.support.waiting import until
@@ -29,7 +29,7 @@ async def servers(redis_installed: None, tmp_path: Path) -> AsyncIterator[Cluste
 
 @pytest.fixture
 async def cluster(servers: ClusterNodes, tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(cast("Any", servers), tmp_path)
+    cluster = Cluster(cast("Any", servers), tmp_path, **SHORT_TIMEOUTS)
     yield cluster
     await cluster.close()
 

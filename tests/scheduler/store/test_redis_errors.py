@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from redis.exceptions import RedisError
-from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Cluster
 from tests.support.scheduler.queue_steps import LIMITS
 from tests.support.scheduler.redis_servers import Node, node
 from tests.support.waiting import until
@@ -211,7 +211,7 @@ async def test_no_server_at_all_is_waited_for(server: Node) -> None:
 
 @pytest.fixture
 async def cluster(server: Node, tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(cast("Any", server), tmp_path)
+    cluster = Cluster(cast("Any", server), tmp_path, **SHORT_TIMEOUTS)
     yield cluster
     await cluster.close()
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import grpc
 import pytest
-from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Cluster
 from tests.support.scheduler.redis_servers import Replicated, node, replicated
 from tests.support.scheduler.retrying import create, finished
 from tests.support.waiting import until
@@ -27,7 +27,7 @@ async def servers(redis_installed: None, tmp_path: Path) -> AsyncIterator[Replic
 
 @pytest.fixture
 async def cluster(servers: Replicated, tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(cast("Any", servers), tmp_path)
+    cluster = Cluster(cast("Any", servers), tmp_path, **SHORT_TIMEOUTS)
     yield cluster
     await cluster.close()
 
@@ -113,7 +113,7 @@ async def test_a_failover_that_loses_jobs_says_so_and_keeps_the_others(
 
 async def test_a_restored_backup_goes_on_from_where_it_was(redis_installed: None, tmp_path: Path) -> None:
     async with node(tmp_path / "redis") as server:
-        cluster = Cluster(cast("Any", server), tmp_path)
+        cluster = Cluster(cast("Any", server), tmp_path, **SHORT_TIMEOUTS)
         try:
             scheduler = await cluster.start()
             await cluster.start_worker("w")

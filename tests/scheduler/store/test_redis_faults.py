@@ -46,6 +46,7 @@ async def test_a_redis_that_was_emptied_mixes_no_jobs(cluster: Cluster) -> None:
             await cluster.client.get(lost)
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_failing_command_now_and_then_switches_nothing_off(cluster: Cluster) -> None:
     scheduler = await cluster.start()
     process, other = await second_scheduler(cluster)
@@ -77,6 +78,7 @@ async def test_a_failing_command_now_and_then_switches_nothing_off(cluster: Clus
     failing.cancel()
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_redis_that_is_full_says_so_and_nothing_is_lost(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a")
@@ -92,6 +94,7 @@ async def test_a_redis_that_is_full_says_so_and_nothing_is_lost(cluster: Cluster
     assert_right(sent, await cluster.client.results(name))
 
 
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_script_that_fails_is_not_tried_for_ever(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a")

@@ -25,6 +25,8 @@ from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc, jobs_pb2, jobs_pb2_grpc, models_pb2_grpc, vision_pb2
 
+SHORT_TIMEOUTS = {"redis_timeout": 1.0, "heartbeat_timeout": 1.2, "lease": 1.5}
+"""Only for tests that wait for one of these to expire: on a busy machine they can expire by themselves."""
 FAKE_WORKER = Path(__file__).with_name("fake_worker.py")
 _SERVE = """
 import asyncio, json, logging, os, signal, sys
@@ -115,24 +117,22 @@ class Client:
 class Cluster:
     """Everything around one redis-server; stops all it has started."""
 
-    def __init__(self, redis: RedisServer, directory: Path) -> None:
+    def __init__(self, redis: RedisServer, directory: Path, **settings: Any) -> None:
         self.redis = redis
         self.log = directory / "worker.log"
         self.log.touch()
         self.config = SchedulerConfig(
             address="127.0.0.1:0",
             redis_url=redis.url,
-            redis_timeout=1.0,
             heartbeat_interval=0.2,
-            heartbeat_timeout=1.2,
-            lease=1.5,
             sweep_interval=0.1,
             refusal_backoff=0.05,
             shutdown_grace=3.0,
+            **settings,
         )
         self.address = ""
         self.client: Client
-        self.store = Store(redis.url, 5.0)
+        self.store = Store(redis.url, 30.0)
         self.queue = Queue(self.store, self.config)
         self._schedulers: list[Scheduler] = []
         self._clients: list[Client] = []

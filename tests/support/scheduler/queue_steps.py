@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from google.rpc import status_pb2
+from tests.support.scheduler.timed_store import CLOCK
 
 from zoofleet._wire.kinds import resolve
 from zoofleet.scheduler import SchedulerConfig
@@ -140,7 +141,7 @@ async def stored_bytes(store: Store, tenant: str = "*") -> int:
 async def left_over(store: Store) -> set[str]:
     """Names of all keys but those of the worker that the tests register, without the hash tag."""
     names = {key.decode().removeprefix(f"{keys.ROOT}:") for key in await store.call("KEYS", "*")}
-    return names - {"workers", "worker:w"}
+    return names - {"workers", "worker:w", CLOCK}
 
 
 async def dead_letters(store: Store) -> list[tuple[str, str]]:

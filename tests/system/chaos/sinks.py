@@ -27,7 +27,7 @@ import pandas as pd
 from pycocotools.coco import COCO
 from tests.support import forked
 from tests.support.scheduler import queue_steps
-from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Cluster
 from tests.support.waiting import until
 
 from zoofleet._local.redis_server import RedisServer
@@ -130,7 +130,7 @@ def _spoil(directory: Path, *, double: bool) -> None:
 async def run(directory: Path, kills: int, results: Sequence[vision_pb2.Result], rng: random.Random) -> None:
     """Have three outputs written by a scheduler that is killed so often."""
     with RedisServer(directory / "redis") as redis:
-        cluster = Cluster(redis, directory)
+        cluster = Cluster(redis, directory, **SHORT_TIMEOUTS)
         try:
             for name, output_format in _FORMATS.items():
                 output = jobs_pb2.Output(uri=(directory / name).as_uri(), format=output_format)

@@ -4,7 +4,8 @@
 install:
 	scripts/install
 
-demo: install
+demo:
+	scripts/install --demo
 	scripts/demo
 
 test: install

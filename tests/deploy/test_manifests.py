@@ -47,7 +47,7 @@ Document: TypeAlias = dict[str, Any]
 
 
 def tool(name: str) -> str:
-    """The path of a program that a wheel brings along; skips where there is none, and fails in CI."""
+    """The path of a program that scripts/install provides; skips where there is none, and fails in CI."""
     found = shutil.which(name, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     if found is None:
         message = f"no {name}: run scripts/install"
@@ -230,8 +230,3 @@ def test_the_autoscaler_asks_for_the_metric_that_the_adapter_makes() -> None:
     autoscaler = yaml.safe_load((DEPLOY / "components" / "hpa" / "autoscaler.yaml").read_text())
     (metric,) = autoscaler["spec"]["metrics"]
     assert [metric["external"]["metric"]["name"]] == [rule["name"]["as"] for rule in adapter["rules"]["external"]]
-
-
-def test_the_dockerfile_is_clean() -> None:
-    done = subprocess.run([tool("hadolint"), str(DEPLOY / "Dockerfile")], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import shutil
 import struct
 import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +19,7 @@ from tests.support.scheduler.queue_steps import MODEL
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify
+from zoofleet._local.conda_forge import program
 
 HOSTS = ("127.0.0.1", "127.0.0.2")
 """One port at both, as pods have it."""
@@ -45,49 +43,41 @@ class NameServer(asyncio.DatagramProtocol):
         self.transport.sendto(header + data[12:end] + b"".join(answers), sender)
 
 
-def envoy_config(listens: int, schedulers: int) -> dict[str, Any]:
-    """What a proxy needs for us: HTTP/2 on both sides, and no end to calls that last."""
-    extension = "type.googleapis.com/envoy.extensions"
-    route = {"match": {"prefix": "/"}, "route": {"cluster": "schedulers", "timeout": "0s", "idle_timeout": "0s"}}
-    manager = {
-        "@type": f"{extension}.filters.network.http_connection_manager.v3.HttpConnectionManager",
-        "stat_prefix": "grpc",
-        "codec_type": "HTTP2",
-        "stream_idle_timeout": "0s",
-        "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
-        "http_filters": [
-            {"name": "router", "typed_config": {"@type": f"{extension}.filters.http.router.v3.Router"}},
-        ],
-    }
-
-    def address(host: str, port: int) -> dict[str, Any]:
-        return {"address": {"socket_address": {"address": host, "port_value": port}}}
-
-    listener = address(HOSTS[0], listens) | {
-        "name": "grpc",
-        "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}],
-    }
-    cluster = {
-        "name": "schedulers",
-        "type": "STATIC",
-        "connect_timeout": "1s",
-        "typed_extension_protocol_options": {
-            "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
-                "@type": f"{extension}.upstreams.http.v3.HttpProtocolOptions",
-                "explicit_http_config": {"http2_protocol_options": {}},
-            }
-        },
-        "load_assignment": {
-            "cluster_name": "schedulers",
-            "endpoints": [{"lb_endpoints": [{"endpoint": address(host, schedulers)} for host in HOSTS]}],
-        },
-    }
-    return {"static_resources": {"listeners": [listener], "clusters": [cluster]}}
+NGINX_CONFIG = """
+daemon off;
+master_process off;
+pid {folder}/nginx.pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path {folder};
+    proxy_temp_path {folder};
+    fastcgi_temp_path {folder};
+    scgi_temp_path {folder};
+    uwsgi_temp_path {folder};
+    upstream schedulers {{
+        server {hosts[0]}:{schedulers} max_fails=0;
+        server {hosts[1]}:{schedulers} max_fails=0;
+        keepalive 8;
+    }}
+    server {{
+        listen {hosts[0]}:{port};
+        http2 on;
+        client_max_body_size 0;
+        location / {{
+            grpc_pass grpc://schedulers;
+            grpc_read_timeout 24h;
+            grpc_send_timeout 24h;
+        }}
+    }}
+}}
+"""
+"""What a proxy needs: HTTP/2 on both sides, and no limit on a call's duration or size."""
 
 
 @dataclass(frozen=True)
 class Proxy:
-    """A running Envoy.
+    """A running nginx.
 
     Attributes:
         pid: of its process.
@@ -102,14 +92,12 @@ class Proxy:
 
 @pytest.fixture
 def proxy(tmp_path: Path) -> Iterator[Proxy]:
-    """An Envoy before two schedulers that are still to start."""
+    """An nginx in front of two schedulers that are still to start."""
     port, schedulers = free_port(), free_port()
-    config = tmp_path / "envoy.json"
-    config.write_text(json.dumps(envoy_config(port, schedulers)))
-    envoy = shutil.which("envoy", path=str(Path(sys.executable).parent))
-    assert envoy, "no envoy: run scripts/install"
-    options = ["--concurrency", "1", "--use-dynamic-base-id", "--log-level", "error"]
-    with subprocess.Popen([envoy, "--config-path", str(config), *options]) as process:
+    config = tmp_path / "nginx.conf"
+    config.write_text(NGINX_CONFIG.format(folder=tmp_path, hosts=HOSTS, port=port, schedulers=schedulers))
+    user = ["-g", "user root;"] if os.geteuid() == 0 else []  # the default needs a group that Debian lacks
+    with subprocess.Popen([program("nginx", "nginx=1"), "-c", config, "-e", "stderr", *user]) as process:
         yield Proxy(process.pid, port, schedulers)
         process.terminate()
 

@@ -68,8 +68,8 @@ def test_what_libtiff_says_of_a_damaged_image_reaches_no_log(capfd: pytest.Captu
     assert capfd.readouterr().err == ""
 
 
-def test_formats_beside_the_six_are_refused(media: Path) -> None:
-    with pytest.raises(InvalidMediaError, match="JPEG, PNG, WEBP, BMP, GIF, TIFF"):
+def test_formats_that_are_not_listed_are_refused(media: Path) -> None:
+    with pytest.raises(InvalidMediaError, match="JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF, HEIC"):
         decode_image(encoded(Image.open(media / "chelsea.png"), "PPM"), LIMIT)
 
 
@@ -77,7 +77,7 @@ def test_formats_beside_the_six_are_refused(media: Path) -> None:
 def test_an_image_over_the_limit_is_refused_by_its_header(size: tuple[int, int]) -> None:
     with (
         warnings.catch_warnings(action="error"),
-        pytest.raises(ItemTooLargeError, match=rf"{size[0]} x {size[1]} pixels; accepted: at most {LIMIT}"),
+        pytest.raises(ItemTooLargeError, match=rf"{size[0]} x {size[1]} pixels, which exceeds the limit of {LIMIT}"),
     ):
         decode_image(png(*size), LIMIT)
 
@@ -100,22 +100,22 @@ def test_pixels_of_other_modes_become_rgb() -> None:
     np.testing.assert_array_equal(np.asarray(grey), np.repeat((ramp >> 8).astype(np.uint8)[..., None], 3, axis=2))
 
     red = Image.new("RGBA", (4, 4), (255, 0, 0, 10))
-    assert decode_image(encoded(red, "PNG"), LIMIT).getpixel((0, 0)) == (255, 0, 0)
+    assert decode_image(encoded(red, "PNG"), LIMIT, drop_alpha=True).getpixel((0, 0)) == (255, 0, 0)
 
     palette = Image.new("P", (4, 4), 1)
     palette.putpalette([0, 0, 0, 10, 20, 30])
     with warnings.catch_warnings(action="error"):
-        decoded = decode_image(encoded(palette, "PNG", transparency=b"\x00\x80"), LIMIT)
+        decoded = decode_image(encoded(palette, "PNG", transparency=b"\x00\x80"), LIMIT, drop_alpha=True)
     assert decoded.getpixel((0, 0)) == (10, 20, 30)
 
     assert decode_image(encoded(Image.new("CMYK", (4, 4), (0, 255, 255, 0)), "TIFF"), LIMIT).mode == "RGB"
     with pytest.raises(InvalidMediaError, match="32-bit"):
-        decode_image(encoded(Image.new("F", (4, 4)), "TIFF"), LIMIT)
+        decode_image(encoded(Image.new("F", (4, 4), 7.5), "TIFF"), LIMIT)
 
 
 def test_damaged_files_raise_nothing_but_our_errors(media: Path) -> None:
     rng = np.random.default_rng(0)
-    for file_format in ("PNG", "TIFF", "GIF", "WEBP", "JPEG", "BMP"):
+    for file_format in ("PNG", "TIFF", "GIF", "WEBP", "JPEG", "BMP", "AVIF"):
         whole = np.frombuffer(encoded(Image.open(media / "chelsea.png").resize((64, 48)), file_format), np.uint8)
         for _ in range(60):
             damaged = whole.copy()

@@ -98,7 +98,7 @@ def test_cmyk_is_left_to_pillow(media: Path) -> None:
 def test_the_limit_is_checked_before_anything_is_decoded(media: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = jpeg(photograph(media, 60, 40))
     monkeypatch.delattr(simplejpeg, "decode_jpeg")
-    with pytest.raises(ItemTooLargeError, match="60 x 40 pixels; accepted: at most 2399"):
+    with pytest.raises(ItemTooLargeError, match="60 x 40 pixels, which exceeds the limit of 2399"):
         decode_image(data, 2399)
 
 

@@ -15,11 +15,11 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from zoofleet._media.png import encode_png
+from zoofleet._client.pil_images import encode_image
 from zoofleet._media.sources import read_error
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
-from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["Item", "ItemSource", "Manifest", "MediaSource", "Uri"]
@@ -56,7 +56,7 @@ class Manifest:
 
 MediaSource: TypeAlias = str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[np.uint8] | Uri
 """One image or clip: the path of a file, its encoded bytes, or a `Uri`. An image may also be a PIL image or a uint8
-array, (H, W, 3) RGB, (H, W, 4) RGBA or (H, W) grey; these travel as PNG."""
+array, (H, W, 3) RGB, (H, W, 4) RGBA or (H, W) grayscale. The EXIF orientation of a PIL image is applied."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -129,14 +129,13 @@ def _encoded(media: str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[n
     elif isinstance(media, str | os.PathLike):
         data = _read(Path(media))
     elif isinstance(media, Image.Image):
-        data = _png(media)
+        data = encode_image(media)
     elif isinstance(media, np.ndarray):
         if media.dtype != np.uint8 or not (media.ndim == 2 or (media.ndim == 3 and media.shape[2] in (3, 4))):
             raise InvalidArgumentError(
-                f"an array of shape {media.shape} and type {media.dtype}; "
-                "accepted: uint8 (H, W, 3), (H, W, 4) or (H, W)"
+                f"an image array must be uint8 (H, W, 3), (H, W, 4) or (H, W), got {media.dtype} {media.shape}"
             )
-        data = _png(Image.fromarray(media))
+        data = encode_image(Image.fromarray(media))
     else:
         raise InvalidArgumentError(
             f"media of type {type(media).__name__}; accepted: a path, bytes, a PIL image, a uint8 array or a Uri"
@@ -154,13 +153,6 @@ def _read(path: Path) -> bytes:
     except (OSError, ValueError) as error:
         raise read_error(path, error) from None
     raise ItemTooLargeError(f"{path} has {size} bytes; accepted: at most {_MAX_MEDIA_BYTES}")
-
-
-def _png(image: Image.Image) -> bytes:
-    try:
-        return encode_png(image)
-    except (OSError, ValueError) as error:
-        raise InvalidMediaError(f"a PIL image of mode {image.mode} does not save as PNG: {error}") from None
 
 
 class ItemReader:

@@ -3,81 +3,178 @@
 from __future__ import annotations
 
 import io
+import math
+from contextlib import suppress
+from functools import cache
 from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
 import simplejpeg
-from PIL import ExifTags, Image, UnidentifiedImageError
+from PIL import ExifTags, Image, ImageFile, UnidentifiedImageError
 
+from zoofleet._media import tiffs
+from zoofleet._media.jpegs import END_MARKER, lacks_only_end_marker
+from zoofleet._media.pixels import from_samples, orientation_of, to_rgb, upright
 from zoofleet._media.quiet import quiet_pillow
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
-__all__ = ["decode_image", "describe"]
+__all__ = ["decode_image", "describe", "original_size"]
 
 _FORMATS: Final = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
+_CONTAINER_FORMATS: Final = ("AVIF", "HEIF")
+"""The formats that share the container of MP4."""
+
+_RAW_SIGNATURES: Final = {
+    "CR3": (4, b"ftypcrx "),
+    "CRW": (6, b"HEAPCCDR"),
+    "MRW": (0, b"\0MRM"),
+    "ORF": (0, (b"IIRO", b"IIRS", b"MMOR")),
+    "RAF": (0, b"FUJIFILMCCD-RAW"),
+    "RW2": (0, b"IIU\0"),
+    "X3F": (0, b"FOVb"),
+}
+"""Offsets and signatures of the camera raw formats that are not TIFF files."""
+
+_MAX_PIXEL_BYTES: Final = 8
+"""Decoded bytes that count as one pixel towards the limit: four 16-bit samples."""
+
+_GRAY_STEPS: Final[dict[object, int]] = {"L;2": 85, "L;4": 17}
+"""The factors by which Pillow scales the pixels of 2-bit and 4-bit grayscale PNGs, but not their color key."""
+
+_ORIGINAL_SIZE: Final = ("zoofleet", "original_size")
+"""A key of `Image.info`. It is not a string, because a file can choose any string as a key."""
 
 # Pillow warns of large images, and refuses larger ones without saying how large. `decode_image` checks the size itself.
 Image.MAX_IMAGE_PIXELS = None
 quiet_pillow()
 
-_UPRIGHT: Final = {
-    2: Image.Transpose.FLIP_LEFT_RIGHT,
-    3: Image.Transpose.ROTATE_180,
-    4: Image.Transpose.FLIP_TOP_BOTTOM,
-    5: Image.Transpose.TRANSPOSE,
-    6: Image.Transpose.ROTATE_270,
-    7: Image.Transpose.TRANSVERSE,
-    8: Image.Transpose.ROTATE_90,
-}
-"""The transpositions that make an image upright, by its EXIF orientation. 1 is upright (Exif 2.32, tag 0x0112)."""
 
+def decode_image(
+    data: bytes, max_pixels: int, *, drop_alpha: bool = False, reduce_to: int | None = None
+) -> Image.Image:
+    """Decode an image to upright RGB, as an image viewer shows it.
 
-def decode_image(data: bytes, max_pixels: int) -> Image.Image:
-    """Decode an image to mode RGB.
-
-    The EXIF orientation is applied, so that all results are in coordinates of the upright image. An animation gives its
-    first frame. Of 16 bits a channel, the upper 8 are kept. An alpha channel is dropped, as in the training of the
-    zoo's models. CMYK and palettes are converted.
+    The orientation is applied, so that all results are in coordinates of the upright image. An animation or a file with
+    several pages gives its first image. `zoofleet._media.pixels` converts other depths and color spaces.
 
     Args:
-        data: a JPEG, PNG, WebP, BMP, GIF or TIFF file.
-        max_pixels: number of pixels that an image may have at most.
+        data: a JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF or HEIC file.
+        max_pixels: maximum number of pixels.
+        drop_alpha: whether to ignore transparency, as torchvision does, instead of compositing on white.
+        reduce_to: shrink a larger image by a whole factor to about this many pixels or fewer; see `original_size`.
 
     Raises:
-        ItemTooLargeError: the header announces more than `max_pixels` pixels. Nothing was decoded.
-        InvalidMediaError: the data are no image of a known format, truncated, or broken.
+        ItemTooLargeError: the header declares more than `max_pixels` pixels. Nothing was decoded.
+        InvalidMediaError: the format is not supported, the file is truncated or damaged, or the range of its samples is
+            ambiguous.
     """
+    for name, (offset, signature) in _RAW_SIGNATURES.items():
+        if data.startswith(signature, offset):
+            raise tiffs.raw_error(name)
     try:
-        with Image.open(io.BytesIO(data), formats=_FORMATS) as image:
-            width, height = image.size
-            if width * height > max_pixels:
-                raise ItemTooLargeError(
-                    f"a {image.format} of {width} x {height} pixels; accepted: at most {max_pixels} pixels"
-                )
-            transpose = _UPRIGHT.get(_orientation(image))
-            rgb: Image.Image | None = _plain_jpeg(image, data)
-            if rgb is None:
-                image.load()
-                rgb = _to_rgb(image)
-            return rgb.transpose(transpose) if transpose is not None else rgb
+        if data.startswith(tiffs.SIGNATURES):
+            image, orientation = _load_tiff(data, max_pixels)
+        else:
+            image, orientation = _load(data, max_pixels, reduce_to)
+        image = to_rgb(image, drop_alpha=drop_alpha)
     except UnidentifiedImageError:
-        raise InvalidMediaError(
-            f"{describe(data)} cannot be read as an image; accepted: {', '.join(_FORMATS)}"
-        ) from None
+        formats = "JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF, HEIC"
+        raise InvalidMediaError(f"{describe(data)} cannot be read as an image; supported formats: {formats}") from None
     except (ItemTooLargeError, InvalidMediaError, MemoryError):
         raise
-    except Exception as error:  # noqa: BLE001 - Pillow's plugins raise nearly anything at broken files
+    except Exception as error:  # noqa: BLE001 - the decoders raise nearly anything at broken files
         raise InvalidMediaError(f"{describe(data)} cannot be decoded: {error}") from None
+    width, height = image.size
+    if reduce_to is not None and width * height > reduce_to:
+        image = image.reduce(math.ceil(math.sqrt(width * height / reduce_to)))
+        image.info[_ORIGINAL_SIZE] = (width, height) if 5 <= orientation <= 8 else (height, width)
+    return upright(image, orientation)
 
 
-def _orientation(image: Image.Image) -> int:
-    """Return the EXIF orientation, 1 to 8. Broken EXIF data count as 1, upright, since the image itself can be read."""
+def original_size(image: Image.Image) -> tuple[int, int]:
+    """Return the (H, W) that an upright image had before `decode_image` reduced it, or else its own size."""
+    size: tuple[int, int] = image.info.get(_ORIGINAL_SIZE, (image.height, image.width))
+    return size
+
+
+def _load(data: bytes, max_pixels: int, reduce_to: int | None = None) -> tuple[Image.Image, int]:
+    """Return a file's pixels in any mode, and the orientation that remains to be applied."""
+    with _open(data) as image:
+        _check_size(f"the {image.format} image", *image.size, max_pixels)
+        # Pillow reduces only its own images, so an array would be copied at full size.
+        if reduce_to is None and (plain := _plain_jpeg(image, data)) is not None:
+            return plain, orientation_of(image)
+        layout = image.tile[0].args if image.format == "PNG" and image.tile else None
+        try:
+            image.load()
+        except OSError:
+            is_open_ended = image.format in ("JPEG", "MPO") and not data.endswith(END_MARKER)
+            if is_open_ended and lacks_only_end_marker(data, cmyk=image.mode == "CMYK"):
+                image.close()
+                return _load(data + END_MARKER, max_pixels, reduce_to)
+            raise
+        if layout in ("RGB;16B", "RGBA;16B"):
+            return _deep_png(image, data), orientation_of(image)
+        if layout in _GRAY_STEPS and image.info.get("transparency", 255) * _GRAY_STEPS[layout] <= 255:
+            image.info["transparency"] *= _GRAY_STEPS[layout]
+        return image, orientation_of(image)
+
+
+def _open(data: bytes) -> ImageFile.ImageFile:
+    if not data.startswith(b"ftyp", 4):
+        return Image.open(io.BytesIO(data), formats=_FORMATS)
+    _register_heif()
+    return Image.open(io.BytesIO(data), formats=_CONTAINER_FORMATS)
+
+
+@cache
+def _register_heif() -> None:
+    import pi_heif  # on first use: it loads libheif
+
+    pi_heif.register_heif_opener(thumbnails=False, depth_images=False, aux_images=False)
+
+
+def _check_size(what: str, width: int, height: int, max_pixels: int) -> None:
+    if width * height > max_pixels:
+        raise ItemTooLargeError(f"{what} has {width} x {height} pixels, which exceeds the limit of {max_pixels} pixels")
+
+
+def _load_tiff(data: bytes, max_pixels: int) -> tuple[Image.Image, int]:
+    """Like `_load`, with tifffile for the files that Pillow misreads or does not know."""
+    page = tiffs.main_page(io.BytesIO(data))
+    if page is None:
+        return _load(data, max_pixels)
+    if not tiffs.needs_tifffile(page):
+        with suppress(UnidentifiedImageError):
+            return _load(data, max_pixels)
+    kind = tiffs.describe_page(page)
+    _check_size("the TIFF image", page.imagewidth, page.imagelength, max_pixels)
+    samples = max(page.size, math.prod(page.chunks))  # a tile may be larger than the image
+    if samples * (page.dtype.itemsize if page.dtype else 1) > _MAX_PIXEL_BYTES * max_pixels:
+        raise ItemTooLargeError(
+            f"{kind} of {page.imagewidth} x {page.imagelength} pixels needs more memory than the limit of {max_pixels} "
+            "pixels allows"
+        )
     try:
-        value = image.getexif().get(ExifTags.Base.Orientation)
-    except Exception:  # noqa: BLE001 - Pillow raises nearly anything at broken EXIF data
-        return 1
-    return value if isinstance(value, int) else 1
+        return tiffs.decode_page(page), int(page.tags.valueof(ExifTags.Base.Orientation, 1))
+    except (InvalidMediaError, MemoryError):
+        raise
+    except Exception as error:  # noqa: BLE001 - the codecs raise nearly anything at broken files
+        raise InvalidMediaError(f"{kind} cannot be decoded: {error}") from None
+
+
+def _deep_png(image: Image.Image, data: bytes) -> Image.Image:
+    """Add the low bytes, which Pillow drops, to a 16-bit color PNG if its range or its color key depends on them."""
+    color_key = image.info.get("transparency")
+    if color_key is None and any(image.getchannel(band).point(lambda high: high >> 6).getbbox() for band in "RGB"):
+        return image  # it has samples above 14 bits
+    samples = np.asarray(image).astype(np.uint16)
+    samples <<= 8
+    with _open(data) as low:
+        low.tile = [tile._replace(args=f"{image.mode};16L") for tile in low.tile]  # the other byte of each sample
+        samples |= np.asarray(low)
+    return from_samples(samples, image.mode, color_key=color_key)
 
 
 class _Picture(Image.Image):
@@ -122,7 +219,7 @@ class _Picture(Image.Image):
 
 def _plain_jpeg(image: Image.Image, data: bytes) -> _Picture | None:
     """Return the pixels of a JPEG of three or one 8-bit channels; None where Pillow has to read it."""
-    if image.format != "JPEG" or image.mode not in ("RGB", "L"):
+    if image.format not in ("JPEG", "MPO") or image.mode not in ("RGB", "L"):
         return None
     try:
         return _Picture(simplejpeg.decode_jpeg(data))
@@ -130,22 +227,10 @@ def _plain_jpeg(image: Image.Image, data: bytes) -> _Picture | None:
         return None
 
 
-def _to_rgb(image: Image.Image) -> Image.Image:
-    if image.mode == "RGB":
-        return image
-    if image.mode.startswith("I;16"):
-        return Image.fromarray((np.asarray(image) >> 8).astype(np.uint8)).convert("RGB")
-    if image.mode in ("I", "F"):
-        raise InvalidMediaError(f"a {image.format} of 32-bit pixels, whose range is unknown; accepted: 8 or 16 bits")
-    if "transparency" in image.info:
-        image = image.convert("RGBA")  # in one step to RGB, Pillow warns of some palettes
-    return image.convert("RGB")
-
-
 def describe(data: bytes) -> str:
     """Return what bytes look like, such as `a PDF (1234 bytes)`, for messages about media that cannot be read."""
     if not data:
-        return "an item of 0 bytes"
+        return "an empty file (0 bytes)"
     head = data[:16]
     known = {
         b"\xff\xd8\xff": "a JPEG",

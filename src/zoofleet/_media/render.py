@@ -36,6 +36,7 @@ from zoofleet._media.drawing import (
 )
 from zoofleet._media.flows import UNKNOWN
 from zoofleet._media.palette import voc_palette
+from zoofleet._media.pixels import to_rgb
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["draw_classification", "draw_detections", "draw_label_map", "flow_to_image", "side_by_side"]
@@ -74,7 +75,7 @@ def draw_detections(
     colors = colors_by_name(labels, known_colors)
     style = Style.of(image.size)
 
-    canvas = image.convert("RGB")
+    canvas = to_rgb(image).copy()
     if masks is not None:
         for i in reversed(best_first):
             paint_mask(canvas, masks[i], colors[labels[i]], outline=style.line)
@@ -108,11 +109,11 @@ def draw_label_map(image: Image.Image, label_map: UInt8, categories: Sequence[st
     """
     if label_map.shape != (image.height, image.width):
         raise InvalidArgumentError(
-            f"a label map of shape {label_map.shape} for an image of {image.width}x{image.height} pixels; it must be "
+            f"the label map has shape {label_map.shape}, but an image of {image.width}x{image.height} pixels needs "
             f"{(image.height, image.width)}"
         )
     style = Style.of(image.size)
-    pixels = np.asarray(image.convert("RGB")).copy()
+    pixels = np.asarray(to_rgb(image)).copy()
     palette = voc_palette()
     painted = label_map != 0
     pixels[painted] = (0.4 * pixels[painted] + 0.6 * palette[label_map[painted]]).astype(np.uint8)
@@ -145,7 +146,7 @@ def draw_classification(image: Image.Image, labels: Sequence[str], scores: Float
     style = Style.of(image.size)
     pad, row = style.pad, style.row
     canvas = Image.new("RGB", (image.width, image.height + len(labels) * row + 2 * pad), DARK)
-    canvas.paste(image.convert("RGB"))
+    canvas.paste(to_rgb(image))
     draw = ImageDraw.Draw(canvas)
     percent_width = round(draw.textlength("100.0%", font=style.font))
     name_width = max(1, round(0.55 * image.width) - 2 * pad)
@@ -186,9 +187,9 @@ def flow_to_image(flow: Float32, max_norm: float | None = None) -> Image.Image:
         InvalidArgumentError: the flow has another shape, or `max_norm` is not positive.
     """
     if flow.ndim != 3 or flow.shape[0] != 2:
-        raise InvalidArgumentError(f"a flow of shape {flow.shape}; it must be (2, H, W)")
+        raise InvalidArgumentError(f"flow must have shape (2, H, W), got {flow.shape}")
     if max_norm is not None and not max_norm > 0:
-        raise InvalidArgumentError(f"max_norm is {max_norm}; it must be positive")
+        raise InvalidArgumentError(f"max_norm must be positive, got {max_norm}")
     known = (np.abs(flow[0]) <= UNKNOWN) & (np.abs(flow[1]) <= UNKNOWN)  # false for NaN
     u, v = np.where(known, flow, 0).astype(np.float32)
     norm = np.hypot(u, v)
@@ -256,9 +257,9 @@ def _check_detections(
 
 def _to_height(image: Image.Image, height: int) -> Image.Image:
     if image.height == height:
-        return image.convert("RGB")
+        return to_rgb(image)
     width = max(1, round(image.width * height / image.height))
-    return image.convert("RGB").resize((width, height), Image.Resampling.LANCZOS)
+    return to_rgb(image).resize((width, height), Image.Resampling.LANCZOS)
 
 
 def _rgb(color: UInt8) -> Color:

@@ -1,0 +1,61 @@
+"""Encoding of PIL images, so that a worker sees the same pixels as for the file that they came from."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from PIL import Image, ImageFile
+
+from zoofleet._media.pixels import orientation_of, to_eight_bits, upright
+from zoofleet._media.png import encode_png
+from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
+from zoofleet.errors import InvalidMediaError
+
+__all__ = ["encode_image"]
+
+_SENT_AS_FILES: Final = ("JPEG", "MPO", "PNG", "TIFF")
+"""The formats in which a worker reads files that Pillow alone misreads or refuses."""
+
+
+def encode_image(image: Image.Image) -> bytes:
+    """Return the file of an image that was opened but not yet loaded, or else an upright 8-bit PNG.
+
+    Transparency is kept, because the worker's settings decide what happens to it.
+
+    Raises:
+        InvalidMediaError: the image cannot be loaded, is the thumbnail of a camera raw file, or has samples whose range
+            is ambiguous.
+    """
+    try:
+        if (data := _unloaded_file(image)) is not None:
+            return data
+        image.load()
+        return encode_png(upright(to_eight_bits(image), orientation_of(image)))
+    except InvalidMediaError:
+        raise
+    except (OSError, ValueError, SyntaxError, RuntimeError, EOFError) as error:
+        raise InvalidMediaError(f"cannot encode a PIL image of mode {image.mode}: {error}") from None
+
+
+def _unloaded_file(image: Image.Image) -> bytes | None:
+    """Return the file that an image was opened from, provided that the caller cannot have changed the pixels."""
+    if not isinstance(image, ImageFile.ImageFile) or image.format not in _SENT_AS_FILES:
+        return None
+    file = image.fp
+    if file is None or not image.tile or image.tell() != 0 or image.decoderconfig:  # the last is set by `draft`
+        return None
+    position = file.tell()
+    try:
+        if image.format == "TIFF":
+            from zoofleet._media.tiffs import main_page  # tifffile is slow to import
+
+            page = main_page(file)  # refuses camera raw files
+            if page is not None and page is page.parent.pages.first and page.parent.pages.is_multipage:
+                return None  # one page of many
+        if file.seek(0, os.SEEK_END) > DEFAULT_MAX_ITEM_BYTES:
+            return None  # it may fit once it is compressed
+        file.seek(0)
+        return file.read()
+    finally:
+        file.seek(position)

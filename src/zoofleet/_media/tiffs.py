@@ -1,0 +1,131 @@
+"""What Pillow does not get right in TIFF files: deep, signed, float and planar samples, thumbnails and camera raw.
+
+Most camera raw formats are TIFF files that begin with a thumbnail, which Pillow would return as the image.
+"""
+
+from __future__ import annotations
+
+import logging
+from itertools import islice
+from typing import IO, Final
+
+import numpy as np
+import tifffile
+from PIL import ExifTags, Image, ImageChops
+from tifffile import EXTRASAMPLE, PHOTOMETRIC, TiffPage
+
+from zoofleet._media.pixels import from_samples
+from zoofleet.errors import InvalidMediaError
+
+__all__ = ["SIGNATURES", "decode_page", "describe_page", "main_page", "needs_tifffile", "raw_error"]
+
+SIGNATURES: Final = (b"II*\0", b"MM\0*", b"II+\0", b"MM\0+")
+"""The first bytes of TIFF and BigTIFF files."""
+
+_MODES: Final[dict[int, str]] = {
+    PHOTOMETRIC.MINISWHITE: "L",
+    PHOTOMETRIC.MINISBLACK: "L",
+    PHOTOMETRIC.RGB: "RGB",
+    PHOTOMETRIC.SEPARATED: "CMYK",
+}
+
+_RAW_COMPRESSIONS: Final = frozenset({32767, 32769, 32770, 32772, 34713, 65000, 65535})
+"""Proprietary compressions of sensor data: Sony, Epson, Samsung (two), Nikon, Kodak and Pentax."""
+
+_MAX_PAGES: Final = 8
+"""Pages, and sub-images of the first page, that are searched for the main image."""
+
+
+def raw_error(kind: str) -> InvalidMediaError:
+    """Return the error for a camera raw file. `kind` is the format or the camera's manufacturer."""
+    return InvalidMediaError(f"camera raw files ({kind}) are not supported; export the photo as JPEG, PNG or TIFF")
+
+
+def main_page(file: IO[bytes]) -> TiffPage | None:
+    """Return the first page, or the full-size image if that page is a thumbnail. None if the header is unreadable.
+
+    Raises:
+        InvalidMediaError: the file is a camera raw file.
+    """
+    logging.getLogger("tifffile").setLevel(logging.CRITICAL)  # it logs every odd tag
+    file.seek(0)
+    head = file.read(12)
+    file.seek(0)
+    if head[8:11] == b"CR\x02":
+        raise raw_error("CR2")
+    if head[8:12] in (b"IIII", b"MMMM"):
+        raise raw_error("IIQ")
+    try:
+        # Without the microscopy extensions, some of which read every page of the file.
+        tiff = tifffile.TiffFile(file, is_lsm=False, is_ndpi=False, is_scanimage=False)
+        first = tiff.pages.first
+    except Exception:  # noqa: BLE001 - tifffile raises nearly anything at broken files
+        return None
+    if ExifTags.Base.DNGVersion in first.tags:
+        raise raw_error("DNG")
+    pages = [first, *_pages_of(first), *_pages_of(tiff)]
+    make = first.tags.valueof(ExifTags.Base.Make)
+    largest = max(pages, key=lambda page: page.imagewidth * page.imagelength)
+    has_sensor_data = any(
+        page.photometric in (PHOTOMETRIC.CFA, PHOTOMETRIC.LINEAR_RAW) or page.compression in _RAW_COMPRESSIONS
+        for page in pages
+    )
+    # Some cameras keep the sensor data outside of any page: the thumbnail is then a small part of the file.
+    is_only_thumbnail = make and first.is_reduced and largest is first and tiff.filehandle.size > 8 * first.nbytes
+    if has_sensor_data or is_only_thumbnail:
+        raise raw_error(repr(make[:40]) if isinstance(make, str) else "TIFF/EP")
+    return largest if first.is_reduced else first
+
+
+def _pages_of(parent: tifffile.TiffFile | TiffPage) -> list[TiffPage]:
+    """Return the first pages of a file, or sub-images of a page. A broken one does not spoil the main image."""
+    try:
+        return [page.aspage() for page in islice(parent.pages or (), _MAX_PAGES)]
+    except Exception:  # noqa: BLE001 - tifffile raises nearly anything at broken files
+        return []
+
+
+def needs_tifffile(page: TiffPage) -> bool:
+    """Return whether Pillow would misread the page, lose its low bits, or read another page."""
+    if page.offset != page.parent.pages.first.offset:
+        return True
+    is_planar = page.planarconfig == tifffile.PLANARCONFIG.SEPARATE and page.samplesperpixel > 1
+    is_unusual = page.dtype not in (np.uint8, np.bool_) or is_planar
+    # imagecodecs is optional in the client, where Pillow reads what it can of the other compressions.
+    return is_unusual and page.photometric in _MODES and page.compression in tifffile.TIFF.DECOMPRESSORS
+
+
+def decode_page(page: TiffPage) -> Image.Image:
+    """Decode a page to 8 bits per sample. The orientation is not applied.
+
+    Raises:
+        InvalidMediaError: the channels have no defined color, or the range of the samples is ambiguous.
+    """
+    is_jpeg = page.photometric == PHOTOMETRIC.YCBCR and page.compression == tifffile.COMPRESSION.JPEG
+    mode = "RGB" if is_jpeg else _MODES.get(page.photometric, "")
+    extra = page.extrasamples[0] if page.extrasamples else None
+    if mode in ("L", "RGB") and page.samplesperpixel > len(mode) and extra != EXTRASAMPLE.UNSPECIFIED:
+        mode += "a" if extra == EXTRASAMPLE.ASSOCALPHA else "A"
+    is_multiband = mode.startswith("L") and page.samplesperpixel > 2
+    if not mode or is_multiband or page.imagedepth > 1 or page.dtype is None or page.dtype.kind == "c":
+        raise InvalidMediaError(f"{describe_page(page)} is not supported; convert it to RGB or grayscale")
+    planes = page.asarray(squeeze=False, maxworkers=1)[:, 0]  # (planes, H, W, samples), one of which is 1
+    samples = (planes[0] if len(planes) == 1 else np.moveaxis(planes[..., 0], 0, 2))[..., : len(mode)]
+    # Only 16 bits and more may hold a smaller range. An 8-bit or packed 12-bit file states its own.
+    bits = page.bitspersample - (page.dtype.kind == "i") if page.bitspersample < 16 else None
+    image = from_samples(samples, mode, bits=bits if samples.min() >= 0 else None)
+    if page.photometric == PHOTOMETRIC.MINISWHITE:
+        gray, *alpha = image.split()
+        image = Image.merge(mode, [ImageChops.invert(gray), *alpha])
+    image.info["icc_profile"] = page.iccprofile
+    return image
+
+
+def describe_page(page: TiffPage) -> str:
+    """Return the kind of a TIFF for messages, such as `a TIFF with 3 x 32-bit float samples (RGB, LZW)`."""
+    number = {2: "signed integer", 3: "float", 5: "complex", 6: "complex"}.get(page.sampleformat, "integer")
+    color, compression = (getattr(value, "name", value) for value in (page.photometric, page.compression))
+    return (
+        f"a TIFF with {page.samplesperpixel} x {page.bitspersample}-bit {number} samples "
+        f"(color space {color}, compression {compression})"
+    )

@@ -148,7 +148,7 @@ def test_parquet_is_read_by_row_groups(shelf: Shelf) -> None:
     last = items[-2].item
     assert isinstance(last, vision_pb2.Item) and last.media[0].uri == f"file://{shelf.folder}/{count - 2}.jpg"
     assert last.deadline.ToDatetime() == datetime(2026, 1, 1) + timedelta(seconds=count - 2)
-    assert "uri is None" in str(items[-1].item)
+    assert "uri is missing" in str(items[-1].item)
 
 
 def test_a_bad_line_ends_nothing(shelf: Shelf) -> None:
@@ -176,7 +176,7 @@ def test_a_bad_line_ends_nothing(shelf: Shelf) -> None:
     for number, value in {
         2: "cannot be read",
         3: "uri is 5",
-        4: "uri is None",
+        4: "uri is missing",
         5: "3 URIs",
         6: "character 13",
         7: "'tomorrow'",
@@ -186,7 +186,7 @@ def test_a_bad_line_ends_nothing(shelf: Shelf) -> None:
         11: "UTF-8",
         12: "recursion",
         13: "more than 1048576 characters",
-        14: "None",
+        14: "uri is missing",
         15: "cannot be read",
         16: "item_id is []",
     }.items():
@@ -196,7 +196,7 @@ def test_a_bad_line_ends_nothing(shelf: Shelf) -> None:
 
 
 def test_bytes_that_are_no_text_spoil_their_line_alone(shelf: Shelf) -> None:
-    read = shelf.read("m.txt", b"a.jpg\ncaf\xe9.jpg\n\xff\n#b.jpg\n")
+    read = shelf.read("m.txt", b"a.jpg\n\xf4\xee\xf2\xee.jpg\n\x81\n#b.jpg\n")
     assert list(read) == ["a.jpg", "line 2", "line 3", "#b.jpg"]
     assert "UTF-8" in str(read["line 2"])
 
@@ -289,9 +289,9 @@ def test_paths_in_a_bucket_are_relative_to_it() -> None:
 @pytest.mark.parametrize(
     ("name", "data", "said"),
     [
-        ("m.csv", b"path,label\na,b\n", "line 1 is 'path,label'; accepted: a header with a column 'uri'"),
-        ("m.parquet", b"PAR1 not at all", "no Parquet"),
-        ("m.parquet", b"", "no Parquet"),
+        ("m.csv", b"name,label\na,b\n", "line 1 is 'name,label'; accepted: a header with a column 'uri'"),
+        ("m.parquet", b"PAR1 not at all", "not a valid Parquet"),
+        ("m.parquet", b"", "not a valid Parquet"),
         ("m.txt.gz", gzip.compress(b"a\n" * 1000, mtime=0)[:-9], "ended before"),
     ],
 )

@@ -1,0 +1,85 @@
+"""Manifest formats. Each parser yields numbered entries; an invalid entry becomes a row with an error."""
+
+from __future__ import annotations
+
+import gzip
+import posixpath
+import re
+import zlib
+from collections.abc import Iterator
+from itertools import chain
+from typing import BinaryIO, Final, cast
+
+from zoofleet._media.sources import VIDEO_SUFFIXES
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import redacted, shown
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.scheduler.manifests.formats.json_files import looks_like_json, read_json
+from zoofleet.scheduler.manifests.formats.parquet import read_parquet
+from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, Row, shortened, to_row
+from zoofleet.scheduler.manifests.formats.tables import looks_like_table, read_table
+from zoofleet.scheduler.manifests.formats.text import decode, parse_lines
+
+__all__ = ["Row", "is_listing", "read_rows", "shortened"]
+
+_JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
+_TABLE_SUFFIXES: Final = (".csv", ".tsv")
+
+
+def is_listing(uri: str) -> bool:
+    """Return whether a manifest is a folder or a pattern, whose files are the items, rather than a file."""
+    return _path(uri).endswith("/") or (not uri.startswith("http") and re.search(r"[*?[]", uri) is not None)
+
+
+def _path(uri: str) -> str:
+    return uri if uri.startswith("file:") else uri.partition("?")[0]
+
+
+def read_rows(storage: Storage, uri: str, start: int = 0, after: str = "") -> Iterator[Row]:
+    """Read the rows of a manifest, or make them of the files in a folder or of a pattern, or of a single video.
+
+    Args:
+        storage: reads the manifest.
+        uri: the manifest.
+        start: of a folder or pattern, the number of rows before `after` and with it.
+        after: of a folder or pattern, the last file to leave out, which need not exist any more; empty for none.
+
+    Raises:
+        ZoofleetError: as `read_manifest`.
+    """
+    if is_listing(uri):
+        yield from (to_row(line, file, "") for line, file in enumerate(storage.list(uri, after), start + 1))
+        return
+    folder, _, name = _path(uri).rpartition("/")
+    suffix = posixpath.splitext(name.lower().removesuffix(".gz"))[1]
+    if suffix in VIDEO_SUFFIXES:
+        yield to_row(1, uri, "")
+        return
+    with storage.open(uri) as file:
+        try:
+            yield from (to_row(line, value, f"{folder}/") for line, value in _entries(file, suffix))
+        except (EOFError, OSError, zlib.error, FormatError) as error:
+            raise InvalidArgumentError(f"manifest {shown(uri)}: {redacted(str(error))}") from None
+
+
+def _entries(file: BinaryIO, suffix: str) -> Entries:
+    """Choose the parser by the file's suffix, or by its content if the suffix names no format."""
+    magic = file.read(5)
+    file.seek(0)
+    # Detected by content, since some web servers decompress what they send.
+    if magic.startswith(b"\x1f\x8b"):
+        file = cast(BinaryIO, gzip.GzipFile(fileobj=file))
+    if suffix == ".parquet" or magic == b"PAR1\x15":
+        return read_parquet(file)
+    head, rest = decode(file, suffix)
+    blocks = chain([head], rest)
+    if suffix in _JSON_SUFFIXES or looks_like_json(head):
+        return read_json(head, blocks, prefer_lines=suffix in _JSON_SUFFIXES[1:])
+    if suffix in _TABLE_SUFFIXES or looks_like_table(head):
+        return read_table(blocks, prefer_tabs=suffix == ".tsv")
+    return parse_lines(blocks, _unquoted)
+
+
+def _unquoted(line: str) -> str:
+    """Remove the quotes that spreadsheets and file managers put around a path."""
+    return line[1:-1] if line[0] == line[-1] == '"' and line.count('"') == 2 else line

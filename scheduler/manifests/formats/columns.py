@@ -1,0 +1,46 @@
+"""Matches column names and JSON keys to the fields of an item."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from types import MappingProxyType
+from typing import Final
+
+EXPECTED: Final = "a column 'uri' (or 'url', 'path', 'file_name'), and optionally 'uri2', 'item_id' and 'deadline'"
+
+_NAMES: Final = {
+    "uri": (
+        *("uri", "uris", "url", "uri1", "url1", "imageuri", "imageurl", "videouri", "videourl", "sourceref"),
+        *("path", "filepath", "imagepath", "videopath", "filename", "file", "image", "video"),
+    ),
+    "uri2": ("uri2", "url2"),
+    "item_id": ("itemid",),
+    "deadline": ("deadline",),
+}
+"""The names of each field, most specific first. `id` is absent on purpose: it is often not unique per item."""
+
+_FIELDS: Final = MappingProxyType(
+    {name: (field, rank) for field, names in _NAMES.items() for rank, name in enumerate(names, 1)}
+)
+_PUNCTUATION: Final = re.compile(r"[\s_.:#*\u200b-]+")
+
+
+def match_columns(names: Sequence[str]) -> dict[str, tuple[int, int]]:
+    """Return the rank and position of the best column for each field. Lower ranks are better matches.
+
+    Case, spaces and punctuation are ignored. Of equally good columns, the last is used.
+    """
+    best: dict[str, tuple[int, int]] = {}
+    for position, name in enumerate(names):
+        if found := _FIELDS.get(_PUNCTUATION.sub("", name).lower()):
+            field, rank = found
+            rank = 0 if name.strip().lower() == field else rank
+            if field not in best or rank <= best[field][0]:
+                best[field] = (rank, position)
+    return best
+
+
+def positions(names: Sequence[str]) -> dict[str, int]:
+    """Return the position of each field's column."""
+    return {field: position for field, (_, position) in match_columns(names).items()}

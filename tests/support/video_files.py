@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import os
+import struct
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from fractions import Fraction
@@ -38,6 +40,9 @@ def video(
     pixels: str = "yuv420p",
     times: Callable[[int], int] = lambda index: 40 * index,
     rotation: int = 0,
+    hflip: bool = False,
+    transfer: int = 2,
+    start: int = 0,
     count: int = FRAMES,
     size: tuple[int, int] = (WIDTH, HEIGHT),
 ) -> bytes:
@@ -50,11 +55,13 @@ def video(
             stream: Any = writer.add_stream(codec, rate=25, options=dict(options or {}))
             stream.width, stream.height, stream.pix_fmt = *size, pixels
             stream.codec_context.time_base = step = Fraction(1, 25 if times(1) == 40 else 1000)
-            if rotation:
-                stream.set_display_rotation(rotation)
+            stream.codec_context.color_trc = transfer
+            if rotation or hflip:
+                stream.set_display_rotation(rotation, hflip=hflip)
             for index, picture in enumerate(pictures(count, size)):
                 frame = av.VideoFrame.from_ndarray(picture, format="rgb24").reformat(format=pixels)
-                frame.pts, frame.time_base = round(Fraction(times(index), 1000) / step), step
+                frame.color_trc = transfer
+                frame.pts, frame.time_base = round((start + Fraction(times(index), 1000)) / step), step
                 writer.mux(stream.encode(frame))
             writer.mux(stream.encode(None))
         # Under root, SVT-AV1 makes its caller a real-time thread. All later tests would starve each other's processes.
@@ -98,3 +105,66 @@ KINDS: Mapping[str, Callable[[], bytes]] = {
     "gif": partial(video, "gif", "gif", pixels="rgb8"),
 }
 """What makes a video of each kind, by its name."""
+
+
+def joined(container, codec, *starts):
+    """Recordings of 20 frames, concatenated as by `cat`. Each starts at the given second."""
+    return b"".join(
+        video(container, codec, options=_H264 if codec == "libx264" else {"bf": "2"}, count=20, start=start)
+        for start in starts
+    )
+
+
+def edited(*edits):
+    """An MP4 whose edit list shows the given runs of frames, each as (first, count)."""
+    data = bytearray(video("mp4", "libx264", options=_H264 | {"bf": "0"}))
+    start = data.index(b"elst") - 4
+    (size,) = struct.unpack_from(">I", data, start)
+    box = struct.pack(">I4sII", 16 + 12 * len(edits), b"elst", 0, len(edits))
+    box += b"".join(struct.pack(">III", 40 * count, 512 * first, 1 << 16) for first, count in edits)
+    for parent in (b"moov", b"trak", b"edts"):
+        at = data.rindex(parent, 0, start) - 4
+        struct.pack_into(">I", data, at, struct.unpack_from(">I", data, at)[0] + len(box) - size)
+    return bytes(data[:start] + box + data[start + size :])
+
+
+def remuxed_without_pts():
+    """An MP4 with B-frames whose timestamps are in decoding order, as copying a raw stream leaves them."""
+    buffer = io.BytesIO()
+    with av.open(io.BytesIO(KINDS["mp4, index first"]())) as source, av.open(buffer, "w", format="mp4") as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for index, packet in enumerate(packet for packet in source.demux() if packet.size):
+            packet.pts = packet.dts = 512 * index
+            packet.stream = stream
+            target.mux(packet)
+    return buffer.getvalue()
+
+
+def paletted():
+    """An uncompressed AVI whose colors are in the container's palette."""
+    buffer = io.BytesIO()
+    palette = np.random.default_rng(0).integers(0, 256, (256, 4), np.uint8)
+    with av.open(buffer, "w", format="avi") as writer:
+        stream = writer.add_stream("rawvideo", rate=25)
+        stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, "pal8"
+        for picture in pictures():
+            writer.mux(stream.encode(av.VideoFrame.from_ndarray((picture[..., 0].copy(), palette), format="pal8")))
+    return buffer.getvalue()
+
+
+UNUSUAL_KINDS = {
+    "ts, joined": partial(joined, "mpegts", "libx264", 1, 1),
+    "ts, joined an hour later": partial(joined, "mpegts", "libx264", 1, 3600),
+    "mpeg program stream, joined": partial(joined, "mpeg", "mpeg2video", 1, 1),
+    "avi, mpeg4 b-frames": partial(video, "avi", "mpeg4", options={"bf": "2"}),
+    "avi, rawvideo": partial(video, "avi", "rawvideo", pixels="bgr24"),
+    "avi, paletted": paletted,
+    "mov, png": partial(video, "mov", "png", pixels="rgb24"),
+    "mp4, no pts": remuxed_without_pts,
+    "mp4, two edits": partial(edited, (3, 20), (15, 20)),
+    "mp4, mirrored": partial(video, "mp4", "libx264", options=_H264, rotation=90, hflip=True),
+    "webm, hlg": partial(video, "webm", "libvpx-vp9", options=_VP9, transfer=18),
+    "raw h264": partial(video, "h264", "libx264", options=_H264),
+    "multipart jpeg": partial(video, "mpjpeg", "mjpeg", pixels="yuvj420p"),
+}
+"""Videos of 40 frames at 25 per second whose times, orientation or colors need more than a plain decoding loop."""

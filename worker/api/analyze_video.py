@@ -163,7 +163,7 @@ class VideoCall:
         self._resume_after = header.resume_after if header.HasField("resume_after") else -1
         self._max_delay = _max_delay(header.live) if header.HasField("live") else None
         if self._max_delay is not None and header.HasField("resume_after"):
-            raise InvalidArgumentError("resume_after is set for a live source, whose earlier frames are gone")
+            raise InvalidArgumentError("resume_after cannot be used with a live source")
         if self._uri and storage.is_live(self._uri) != (self._max_delay is not None):
             what = "a live source; set live" if self._max_delay is None else "a file; accepted for live: rtsp, rtsps"
             raise InvalidArgumentError(f"{shown(self._uri)} names {what}")

@@ -79,7 +79,7 @@ class VideoCutting:
     async def _opened(self, request: vision_pb2.CutVideoRequest) -> AsyncIterator[BinaryIO]:
         media = request.item.media
         if len(media) != 1 or not media[0].uri:
-            raise InvalidArgumentError(f"{len(media)} media for an item of a job of videos; accepted: one, a URI")
+            raise InvalidArgumentError(f"an item of a video job has {len(media)} media; accepted: one URI")
         opening = self._threads.submit(self._storage.of(request.item.tenant).open, media[0].uri)
         try:
             yield await asyncio.wrap_future(opening)
@@ -133,7 +133,7 @@ class _Segments(DecoderThread[vision_pb2.Item]):
             segment = vision_pb2.VideoSegment.FromString(self._process.data(fields))
             start, end = fields["start"], fields["end"]
             if not self._start <= start < end:
-                raise InternalError("a video's decoder has lost its mind")
+                raise InternalError("the video decoder sent an invalid message")
             self._start = end
             self._take(segment_item(self._name, start, end, segment))
 

@@ -110,7 +110,7 @@ class Segments:
             if size > SEGMENT_RESULT_BYTES:
                 raise ItemTooLargeError(
                     f"the results of {len(results.frames)} frames have {size} bytes; accepted: "
-                    f"{SEGMENT_RESULT_BYTES} for a segment. Cut the video into shorter ones"
+                    f"{SEGMENT_RESULT_BYTES} per segment. Lower segment_frames, or analyze fewer frames"
                 )
 
         try:

@@ -74,7 +74,7 @@ class Source:
                 return b""
         data = self._socket.recv(min(size, self._left), socket.MSG_WAITALL) if self._left else b""
         if not data:
-            raise UnavailableError("the video breaks off")
+            raise UnavailableError("the video stream was interrupted")
         self._left -= len(data)
         return data
 
@@ -202,7 +202,7 @@ def run(decoding: Decoding, frame_seconds: float, connection: socket.socket, fil
     except ZoofleetError as raised:
         error = raised
     except MemoryError:
-        error = ItemTooLargeError(f"after {output.decoded_count} frames, decoding takes more memory than it may")
+        error = ItemTooLargeError(f"the decoder exceeded its memory limit after {output.decoded_count} frames")
     output.tell("end", error=error and describe(error), **fields)
 
 
@@ -288,7 +288,8 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
             output.count()
             if place in taken:
                 index, seconds = segment.first_frame + place, segment.frame_seconds[place]
-                output.write(Frame(index, seconds, decoded.pts, decoded.key_frame, decoded, codec.rotation), (0,))
+                frame = Frame(index, seconds, decoded.pts, decoded.key_frame, decoded, codec.rotation, codec.mirrored)
+                output.write(frame, (0,))
     return {"missing_count": expected_count - output.decoded_count}
 
 
@@ -318,6 +319,7 @@ def _encoded(packet: vision_pb2.VideoPacket) -> EncodedPacket:
         packet.data,
         packet.pts if packet.HasField("pts") else None,
         packet.dts if packet.HasField("dts") else None,
+        packet.is_key,
     )
 
 

@@ -58,8 +58,6 @@ class SparseReader(VideoReader):
         self._is_regular = is_predictable(self._container)
         self._key_count = 0
         """Key frames that were found to need no others."""
-        self._start: float | None = None
-        """The time of the first frame in seconds."""
         self._undecided: list[tuple[int, bool]] = []
         """Times of frames, in order, and whether each is a key frame."""
         self._next_index: int | None = None
@@ -90,6 +88,8 @@ class SparseReader(VideoReader):
                 yield from self._due()
                 yield packet
                 continue
+            if not packet.size and self._timeline.may_lack_pts:
+                self._lose_count()
             if packet.size:
                 self._held.append(packet)
                 self._held_bytes += packet.size
@@ -113,6 +113,7 @@ class SparseReader(VideoReader):
             and packet.pts is not None
             and packet.pts > self._last_decided
             and (packet.dts is not None or self._next_index is None)
+            and not self._timeline.has_jumped
             and not packet.is_corrupt
             and not packet.has_sidedata("new_extradata")
         )
@@ -144,14 +145,16 @@ class SparseReader(VideoReader):
         self._last_decided = time
         if is_key:
             self._drop_before(index, time)
-        seconds = float(time) * self.time_base.numerator / self.time_base.denominator - (self._start or 0.0)
-        if self._wanted(Times(index, max(seconds, 0.0), is_key)) and time > self._last_given:
+        if self._wanted(Times(index, self._timeline.seconds(time), is_key)) and time > self._last_given:
             self._awaited = time
 
     def _drop_before(self, index: int, time: int) -> None:
         """Drop the packets that wait before a key frame's: nobody wants their frames."""
         place = next((place for place, packet in enumerate(self._held) if packet.pts == time), 0)
         if not place:
+            return
+        if self._timeline.may_lack_pts:
+            self._lose_count()
             return
         if self._key_count < CHECKED_KEYS:
             codec = Codec.of(self._stream.codec_context)
@@ -179,8 +182,6 @@ class SparseReader(VideoReader):
             if time < first and not source.key_frame:
                 return False  # it needs what comes before the key frame
             self.decoded_count, self._entered = index - self.skipped_count, None
-        if self._start is None:
-            self._start = source.time
         self._last_given = time
         if self._awaited is not None and time >= self._awaited:
             self._awaited = None

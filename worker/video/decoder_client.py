@@ -151,7 +151,7 @@ class DecoderProcess:
             with self._closing:
                 self._connection.close()
         if not has_ended:
-            raise UnavailableError("the video's decoder is gone")
+            raise UnavailableError("the video decoder exited unexpectedly")
 
     def image(self, fields: dict[str, Any]) -> Image.Image:
         """Take a frame's picture out of the fields of its message, so that those are left which `TakenFrame` has."""
@@ -169,7 +169,7 @@ class DecoderProcess:
         """Give the block the first bytes of a place, which is free again after it."""
         place_bytes = len(self._memory) // PLACES
         if not (0 <= place < PLACES and 0 < size <= place_bytes):
-            raise InternalError("a video's decoder has lost its mind")
+            raise InternalError("the video decoder sent an invalid message")
         yield np.frombuffer(self._memory, np.uint8, size, place * place_bytes)
         with contextlib.suppress(OSError):  # it has ended
             self._connection.send(bytes([place]))
@@ -291,11 +291,13 @@ def _death(status: int) -> ZoofleetError:
     if os.WIFSIGNALED(status):
         number = signal.Signals(os.WTERMSIG(status))
         if number == signal.SIGKILL:
-            return ResourceExhaustedError("the video's decoder was killed, as happens where memory is short", 10.0)
+            return ResourceExhaustedError(
+                "the video decoder was killed, probably because the worker is out of memory", 10.0
+            )
         if number == signal.SIGPROF:
-            return InvalidMediaError("the video's decoder did not come to the next frame")
-        return InvalidMediaError(f"the video has crashed its decoder ({number.name})")
-    return InternalError("a fault of the server in decoding a video; its log has the details")
+            return InvalidMediaError("the video decoder timed out before the next frame")
+        return InvalidMediaError(f"the video decoder crashed ({number.name})")
+    return InternalError("internal error while decoding the video; see the worker's log")
 
 
 def _file_of(data: bytes) -> int:

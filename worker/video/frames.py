@@ -41,7 +41,7 @@ _hardware: Final = threading.Semaphore(4)
 
 @functools.cache
 def _say_without_hardware() -> None:
-    _log.warning("the device cannot decode videos; the CPU does")
+    _log.warning("hardware video decoding is unavailable; using the CPU")
 
 
 def lookahead(image: Image.Image) -> int:

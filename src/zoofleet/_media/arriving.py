@@ -51,7 +51,7 @@ class ArrivingVideo:
         data = self._receive(size)
         self._received += len(data)
         if self._received > self._max_bytes and not (self._is_endless and self._container.streams):
-            raise ItemTooLargeError(f"the video has more than {self._max_bytes} bytes, the limit")
+            raise ItemTooLargeError(f"the video has more than {self._max_bytes} bytes, the worker's --max-video-bytes")
         return data
 
     @contextmanager
@@ -81,5 +81,7 @@ class ArrivingVideo:
                     file.write(data)
                 file.seek(0)
             except OSError as error:
-                raise ResourceExhaustedError(f"the video cannot be spooled: {error.strerror}", 10.0) from None
+                raise ResourceExhaustedError(
+                    f"cannot write the video to a temporary file: {error.strerror}", 10.0
+                ) from None
             yield file

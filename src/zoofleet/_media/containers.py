@@ -6,10 +6,11 @@ Sources: ISO/IEC 14496-12 (boxes), RFC 8794 and RFC 9559 (EBML, Matroska), Micro
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Final
 
-__all__ = ["HEAD_BYTES", "Container", "recognise"]
+__all__ = ["HEAD_BYTES", "Container", "is_playlist", "recognise"]
 
 HEAD_BYTES: Final = 1024 * 1024
 """Bytes that `recognise` looks at. Where they do not say, the container is taken for one that needs all its bytes."""
@@ -24,12 +25,18 @@ _STREAMS: Final = (
     b"\x00\x00\x01\xb3",  # MPEG-1 and MPEG-2 video by itself
     b"\x00\x00\x00\x01",  # H.264 and H.265 by themselves
     b"\x30\x26\xb2\x75\x8e\x66\xcf\x11",  # ASF
+    b"nut/multimedia",
+    b"\xff\xd8\xff",  # Motion JPEG
 )
 """What containers begin with that are written to be read from front to back."""
 
 _EBML: Final = b"\x1a\x45\xdf\xa3"
 _SEGMENT: Final = b"\x18\x53\x80\x67"
-_TS_PACKET: Final = 188
+_TS_SYNC: Final = b"\x47\x47"
+_MULTIPART: Final = re.compile(rb"\s*--")
+"""The first boundary of Motion JPEG as web cameras serve it."""
+
+_PLAYLIST: Final = re.compile(rb"(\xef\xbb\xbf)?\s*(#EXTM3U|ffconcat |\[playlist]|(<[?!][^>]*>\s*)*<MPD\b)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +72,23 @@ def recognise(head: bytes, *, complete: bool) -> Container | None:
         size = int.from_bytes(head[4:8], "little")
         # Writers that cannot go back leave 0 there, or all ones.
         found = Container(streams=True, size=size + 8 if 0 < size < 0xFFFFFFFF else None)
-    elif head.startswith(_STREAMS) or (len(head) > _TS_PACKET and head[0] == head[_TS_PACKET] == 0x47):
+    elif head.startswith(_STREAMS) or _MULTIPART.match(head) or _is_transport_stream(head):
         found = Container(streams=True)
     else:
         found = _WHOLE
     if found is None and (complete or len(head) >= HEAD_BYTES):
         return _WHOLE
     return found
+
+
+def is_playlist(head: bytes) -> bool:
+    """Return whether the first bytes of a file are those of a playlist, which only refers to videos."""
+    return _PLAYLIST.match(head) is not None
+
+
+def _is_transport_stream(head: bytes) -> bool:
+    """Packets have 188 bytes and start with a sync byte. Camcorders (MTS, M2TS) put 4 more bytes before each."""
+    return _TS_SYNC in (head[0:189:188], head[4:197:192])
 
 
 def _mp4(head: bytes) -> Container | None:

@@ -18,7 +18,7 @@ from av.container import InputContainer
 from av.packet import Packet
 
 from zoofleet._media.segments import CHECKED_KEYS, Codec, EncodedPacket, Position, is_predictable, stands_alone
-from zoofleet._media.videos import VideoReader, is_cut
+from zoofleet._media.videos import VideoReader
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["Run", "VideoIndex", "cut", "read_index", "runs_of"]
@@ -97,17 +97,21 @@ def read_index(
             reader.close()
         if index is not None:
             index.codec.open(max_pixels)  # raises where that does not go without the container
-            return replace(index, codec=replace(index.codec, rotation=_rotation(file, max_pixels)))
+            return replace(index, codec=_with_first_frame(index.codec, file, max_pixels))
     raise InvalidMediaError("the video has no frame that can be decoded")
 
 
-def _rotation(file: BinaryIO, max_pixels: int) -> int:
-    """Return the degrees by which the container has frames turned, which only decoded ones say."""
+def _with_first_frame(codec: Codec, file: BinaryIO, max_pixels: int) -> Codec:
+    """Add the container's orientation and palette, which PyAV only exposes on decoded frames."""
     file.seek(0)
     reader = VideoReader(file, max_pixels)
     try:
         first = reader.next()
-        return 0 if first is None else int(first.source.rotation)
+        if first is None:
+            return codec
+        rotation, mirrored = first.orientation()
+        palette = bytes(first.source.planes[1]) if first.source.format.has_palette else b""
+        return replace(codec, rotation=rotation, mirrored=mirrored, palette=palette)
     finally:
         reader.close()
 
@@ -171,11 +175,11 @@ def cut(
             while first + len(kept) < run.end_packet:
                 place, packet = next(packets, (0, None))
                 if packet is None:
-                    raise InvalidMediaError("the video has become shorter while it was being read")
+                    raise InvalidMediaError("the video was truncated while it was being read")
                 if place < run.first_packet:
                     first = place + 1
                 else:
-                    kept.append(EncodedPacket(bytes(packet), packet.pts, packet.dts))
+                    kept.append(EncodedPacket(bytes(packet), packet.pts, packet.dts, packet.is_keyframe))
             yield run, [kept[place] for place in range(run.end_packet - run.first_packet)]
     finally:
         reader.close()
@@ -223,7 +227,7 @@ class _Numbered(VideoReader):
                 return None  # it is damaged
             if not packet.size:
                 continue
-            if packet.pts is None or packet.has_sidedata("new_extradata"):
+            if packet.pts is None or self._timeline.has_jumped or packet.has_sidedata("new_extradata"):
                 return None
             if packet.is_keyframe:
                 key_count += 1
@@ -233,7 +237,7 @@ class _Numbered(VideoReader):
                 times.append(packet.pts)
                 places.append(len(self._sizes) - 1)
                 keys.append(packet.is_keyframe)
-        if not times or len(self._sizes) < self.frame_count or is_cut(self._file):
+        if not times or self._timeline.may_lack_pts or self._is_truncated():
             return None
         ticks = np.array(times, np.int64)
         order = np.argsort(ticks, kind="stable")

@@ -46,6 +46,8 @@ _KNOWN: Final = frozenset(
 _EXTENSION_BYTES: Final = 64 * 1024
 """Most bytes of an element that this module does not know. One by itself is an extension; else they are no elements."""
 
+_HEAD_BYTES: Final = 1024
+
 _HEADER_BYTES: Final = 12
 """Most bytes of an element's id and length."""
 
@@ -74,12 +76,16 @@ class FollowedFile:
     Attributes:
         source: the same.
         has_hole: whether in what FFmpeg has read so far something stands where an element should begin.
+        head: the first bytes of the file, once they are read.
+        at_end: whether the last read reached the end of the file.
         is_cut: whether it has come to the end within an element.
     """
 
     def __init__(self, source: BinaryIO | ArrivingVideo) -> None:
         self.source = source
         self.has_hole = False
+        self.head = b""
+        self.at_end = False
         self.is_cut = False
         self.name = getattr(source, "name", "")  # whose end tells FFmpeg what files are that do not say it themselves
         if not isinstance(source, ArrivingVideo):
@@ -100,6 +106,9 @@ class FollowedFile:
         if not isinstance(self.source, ArrivingVideo):
             self._position = self.source.tell()
         data = self.source.read(size)
+        self.at_end = not data
+        if self._position == 0:
+            self.head = data[:_HEAD_BYTES]
         if self._next < math.inf:
             self._follow(self._position, data)
         self._position += len(data)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import av
 from av.container import InputContainer
-from av.packet import Packet
+from av.packet import Packet, PacketSideData, packet_sidedata_type_from_literal
 from av.video.codeccontext import VideoCodecContext
 from av.video.frame import VideoFrame
 
@@ -19,14 +19,15 @@ __all__ = ["CHECKED_KEYS", "Codec", "EncodedPacket", "Position", "decode", "is_p
 
 # FFmpeg has decoders that trust whoever opens them, such as `wrapped_avframe`, which takes packets for pointers.
 _CODECS: Final = frozenset(
-    "av1 dnxhd dvvideo ffv1 ffvhuff flv1 gif h263 h264 hevc huffyuv jpeg2000 mjpeg mpeg1video mpeg2video mpeg4 "  # noqa: SIM905
-    "msmpeg4v1 msmpeg4v2 msmpeg4v3 prores theora utvideo vc1 vp6 vp6f vp8 vp9 wmv1 wmv2 wmv3".split()
+    "av1 cfhd cinepak dnxhd dvvideo ffv1 ffvhuff flashsv flv1 gif h261 h263 h264 hap hevc huffyuv "  # noqa: SIM905
+    "jpeg2000 lagarith magicyuv mjpeg mjpegb mpeg1video mpeg2video mpeg4 msmpeg4v1 msmpeg4v2 msmpeg4v3 msrle msvideo1 "
+    "png prores qtrle rawvideo svq1 svq3 theora tscc utvideo v210 vc1 vp6 vp6f vp8 vp9 vvc wmv1 wmv2 wmv3".split()
 )
 
 _DECODERS: Final = {"av1": "libdav1d"}
 """Decoders that are not named as their codec; FFmpeg's own one of AV1 needs special hardware."""
 
-_PREDICTABLE: Final = frozenset({"av1", "dnxhd", "h264", "hevc", "mjpeg", "prores", "vp9"})
+_PREDICTABLE: Final = frozenset({"av1", "dnxhd", "h264", "hevc", "mjpeg", "prores", "rawvideo", "vp9"})
 """Codecs of which each packet gives one frame, unless the frames are interlaced."""
 
 _PROGRESSIVE: Final = (0, 1)
@@ -37,6 +38,9 @@ _UNTIMED: Final = ("avi", "asf")
 
 CHECKED_KEYS: Final = 8
 """Key frames of a video to ask `stands_alone` about: all are of one kind."""
+
+_UNSPECIFIED: Final = 2
+_PALETTE_BYTES: Final = 1024
 
 _MAX_REORDER_DEPTH: Final = 16
 """Most frames that any decoder can hold back. FFmpeg ends the process where it is told of more."""
@@ -58,6 +62,10 @@ class Codec:
         matrix: the matrix of the colours, by its number in ITU-T H.273.
         color_range: 1 for limited, 2 for full range. 0 where unknown.
         rotation: degrees by which frames are turned to stand upright, counter-clockwise.
+        mirrored: whether frames are flipped top to bottom before that rotation.
+        transfer: the transfer characteristics, by their number in ITU-T H.273. 0 or 2 if unknown.
+        primaries: the color primaries, by their number in ITU-T H.273. 0 or 2 if unknown.
+        palette: 256 colors of 4 bytes each for paletted frames, otherwise empty.
     """
 
     name: str
@@ -71,6 +79,10 @@ class Codec:
     matrix: int
     color_range: int
     rotation: int
+    mirrored: bool
+    transfer: int
+    primaries: int
+    palette: bytes
 
     @classmethod
     def of(cls, context: VideoCodecContext, reorder_depth: int = 0) -> Codec:
@@ -88,6 +100,10 @@ class Codec:
             matrix=int(context.colorspace),
             color_range=int(context.color_range),
             rotation=0,
+            mirrored=False,
+            transfer=int(context.color_trc),
+            primaries=int(context.color_primaries),
+            palette=b"",
         )
 
     def open(self, max_pixels: int) -> VideoCodecContext:
@@ -117,6 +133,7 @@ class Codec:
             context.bits_per_coded_sample = self.bits_per_pixel
             context.reorder_depth = min(self.reorder_depth, _MAX_REORDER_DEPTH)
             context.colorspace, context.color_range = self.matrix, self.color_range
+            context.color_trc, context.color_primaries = self.transfer or _UNSPECIFIED, self.primaries or _UNSPECIFIED
             context.options = {"max_pixels": str(max_pixels)}
             context.thread_count = 1
             context.copy_opaque = True
@@ -134,11 +151,13 @@ class EncodedPacket:
         data: its bytes.
         pts: when its frame is shown, in ticks of the container. None where it does not say.
         dts: when it is decoded, in the same ticks.
+        is_key: whether it is a key frame. The PNG decoder adds any other packet to the frame before it.
     """
 
     data: bytes
     pts: int | None
     dts: int | None
+    is_key: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -168,6 +187,11 @@ def decode(codec: Codec, packets: Iterable[EncodedPacket], max_pixels: int) -> I
         packet = Packet(len(encoded.data))  # which has the room behind it that decoders read into
         packet.update(encoded.data)
         packet.pts, packet.dts, packet.opaque = encoded.pts, encoded.dts, Position(position)
+        packet.is_keyframe = encoded.is_key
+        if position == 0 and len(codec.palette) == _PALETTE_BYTES:
+            palette = PacketSideData(packet_sidedata_type_from_literal("palette"), _PALETTE_BYTES)
+            palette.update(codec.palette)
+            packet.set_sidedata(palette)
         yield from _frames(context, packet)
     yield from _frames(context, None)
 
@@ -196,7 +220,7 @@ def is_predictable(container: InputContainer) -> bool:
 
 def stands_alone(codec: Codec, packet: Packet[Any], max_pixels: int) -> bool:
     """Return whether a key frame is decoded without others: some videos have none, but are refreshed bit by bit."""
-    encoded = EncodedPacket(bytes(packet), packet.pts, packet.dts)
+    encoded = EncodedPacket(bytes(packet), packet.pts, packet.dts, packet.is_keyframe)
     try:
         return any(frame.key_frame for _, frame in decode(codec, [encoded], max_pixels))
     except InvalidMediaError:  # nor is it without the container

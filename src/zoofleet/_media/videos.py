@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import struct
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -17,28 +18,35 @@ from av.codec.hwaccel import HWAccel
 from av.container import InputContainer
 from av.filter import Graph
 from av.packet import Packet
+from av.sidedata.sidedata import SideDataContainer
 from av.stream import Disposition
 from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 from PIL import Image
 
+from zoofleet._media import hdr
 from zoofleet._media.arriving import ArrivingVideo
-from zoofleet._media.containers import HEAD_BYTES, recognise
+from zoofleet._media.containers import HEAD_BYTES, is_playlist, recognise
 from zoofleet._media.elements import FollowedFile
+from zoofleet._media.timeline import Timeline, frame_rate
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
-__all__ = ["FFMPEG_ERRORS", "Frame", "VideoReader", "cuda_decoder", "is_cut", "main_stream", "sampled"]
+__all__ = ["FFMPEG_ERRORS", "Frame", "VideoReader", "cuda_decoder", "main_stream", "sampled"]
 
 # Playlists and the like make FFmpeg open other files and addresses, so only containers are read, without any protocol.
 _OPEN_OPTIONS: Final = {
     "format_whitelist": "mov,matroska,avi,mpegts,mpeg,mpegvideo,h264,hevc,ivf,flv,ogg,asf,gif,m4v,mxf,y4m,yuv4mpegpipe,"
-    "dv,mjpeg",
+    "dv,mjpeg,mpjpeg,nut",
     "protocol_whitelist": "none",
 }
 
 _NOT_LISTED: Final = (
-    "the video cannot be decoded: its container is none of MP4, MOV, Matroska, WebM, AVI, MPEG, MXF, FLV, Ogg, ASF, "
-    "GIF and DV"
+    "the video cannot be decoded: unsupported container; accepted: MP4, MOV, Matroska, WebM, AVI, MPEG-TS, MPEG-PS, "
+    "MXF, FLV, Ogg, ASF, NUT, GIF, DV, Y4M, Motion JPEG, raw H.264 and raw HEVC"
+)
+_PLAYLIST: Final = (
+    "the file is a playlist (HLS, DASH or similar), and playlists are not read; convert it to a video first, for "
+    "example with 'ffmpeg -i PLAYLIST -c copy video.ts'"
 )
 
 # The URL of a live source is one on this machine, behind which stands an address that was found to be allowed. Over
@@ -75,6 +83,7 @@ class Frame:
         is_key: whether the frame can be decoded without others.
         source: the frame as FFmpeg has decoded it.
         rotation: degrees by which it is turned to stand upright, counter-clockwise, where `source` does not say.
+        mirrored: whether it is flipped top to bottom before that rotation.
     """
 
     index: int
@@ -83,20 +92,38 @@ class Frame:
     is_key: bool
     source: VideoFrame
     rotation: int = 0
+    mirrored: bool = False
+
+    def orientation(self) -> tuple[int, bool]:
+        """Return `rotation` and `mirrored`, from the frame's own display matrix if it has one."""
+        try:
+            # `source.side_data` creates a reference cycle, which keeps the pixels until the next garbage collection.
+            matrix = SideDataContainer(self.source).get("DISPLAYMATRIX")
+        except ValueError:  # side data of a type that PyAV does not know
+            return self.source.rotation or self.rotation, self.mirrored
+        if matrix is None:
+            return self.rotation, self.mirrored
+        a, b, _, c, d = struct.unpack_from("5i", bytes(matrix))
+        return self.source.rotation, a * d < b * c
 
     def pixels(self) -> npt.NDArray[np.uint8]:
-        """Return the upright frame in RGB, uint8 (H, W, 3).
+        """Return the upright frame in RGB, uint8 (H, W, 3). HDR is tone-mapped.
 
         Raises:
             InvalidMediaError: the frame's pixel format cannot be converted.
         """
         with _as_media_errors(f"frame {self.index}"):
             source = self.source
-            if source.interlaced_frame or source.format.components[0].bits > _BYTE:
-                source = _in_rgb(source)
-            pixels = source.to_ndarray(format="rgb24")
-            turns = round((self.source.rotation or self.rotation) / _QUARTER_TURN) % 4
-            return np.rot90(pixels, turns)
+            pixels: npt.NDArray[Any]
+            if source.color_trc in hdr.TRANSFERS:
+                pixels = _in_rgb(source, "rgb48le").to_ndarray()
+                pixels = hdr.tone_map(pixels, source.color_trc, source.color_primaries)
+            elif source.interlaced_frame or source.format.components[0].bits > _BYTE:
+                pixels = _in_rgb(source, "rgb24").to_ndarray()
+            else:
+                pixels = source.to_ndarray(format="rgb24")
+            rotation, mirrored = self.orientation()
+            return np.rot90(pixels[::-1] if mirrored else pixels, round(rotation / _QUARTER_TURN) % 4)
 
     def image(self) -> Image.Image:
         """Return the upright frame as an RGB image.
@@ -107,14 +134,14 @@ class Frame:
         return Image.fromarray(np.ascontiguousarray(self.pixels()))
 
 
-def _in_rgb(frame: VideoFrame) -> VideoFrame:
+def _in_rgb(frame: VideoFrame, pixel_format: str) -> VideoFrame:
     """Convert a frame as the program ffmpeg does, with the colours of each field, and each sample's, where they belong.
 
     PyAV's own conversion, which is faster, gives the same for progressive frames of 8 bits.
     """
     graph = Graph()
     source = graph.add_buffer(width=frame.width, height=frame.height, format=frame.format, time_base=Fraction(1, 25))
-    graph.link_nodes(source, graph.add("scale"), graph.add("format", "rgb24"), graph.add("buffersink")).configure()
+    graph.link_nodes(source, graph.add("scale"), graph.add("format", pixel_format), graph.add("buffersink")).configure()
     graph.push(frame)
     return cast(VideoFrame, graph.pull())
 
@@ -128,7 +155,7 @@ def main_stream(container: InputContainer) -> VideoStream:
 class VideoReader:
     """Decodes the frames of one video as they are asked for. May be used from several threads, which then take turns.
 
-    A rotation that the container asks for is applied where it is a multiple of 90 degrees. Damage does not end a video:
+    The display matrix is applied: flips, and rotations by multiples of 90 degrees. Damage does not end a video:
     all frames that can be decoded come, and after them an error that says where it was.
 
     Args:
@@ -165,8 +192,12 @@ class VideoReader:
                     self._container = av.open(
                         self._file, mode="r", options=options, metadata_errors="replace", hwaccel=hardware
                     )
-                except av.ArgumentError:
-                    raise InvalidMediaError(_NOT_LISTED) from None
+                except FFMPEG_ERRORS as error:
+                    if is_playlist(self._file.head):
+                        raise InvalidMediaError(_PLAYLIST) from None
+                    if isinstance(error, av.ArgumentError):
+                        raise InvalidMediaError(_NOT_LISTED) from None
+                    raise
         try:
             self._frames = self._opened(self._container)
         except BaseException:
@@ -184,12 +215,18 @@ class VideoReader:
         # FFmpeg checks it wherever the size may change within the stream.
         context.options = {"max_pixels": str(self._max_pixels)}
         context.thread_count = 1
+        self._timeline = Timeline(self._stream, self.time_base)
         return self._decode(container)
 
     @property
     def frame_rate(self) -> float:
-        """The average number of frames a second, as the container says. 0 where it does not say."""
-        return float(self._stream.average_rate or 0)
+        """The average number of frames a second, as the video says. 0 where it does not say."""
+        return float(frame_rate(self._stream))
+
+    @property
+    def duration(self) -> float:
+        """The length in seconds according to the container. 0 if unknown."""
+        return (self._container.duration or 0) / av.time_base
 
     @property
     def frame_count(self) -> int:
@@ -228,7 +265,6 @@ class VideoReader:
                 self._container.close()
 
     def _decode(self, container: InputContainer) -> Iterator[Frame]:
-        start: float | None = None
         damage: str | None = None
         for source in self._sources(container):
             if isinstance(source, str):
@@ -236,10 +272,8 @@ class VideoReader:
                 continue
             self._check_size(source.width, source.height)
             index = self.decoded_count + self.skipped_count
-            time = source.time if source.pts is not None else index / (self.frame_rate or 25)
-            start = time if start is None else start
             self.decoded_count += 1
-            yield Frame(index, max(time - start, 0.0), source.pts, source.key_frame, source)
+            yield Frame(index, self._timeline.place(source, index), source.pts, source.key_frame, source)
         if damage is not None:
             raise InvalidMediaError(
                 f"the video is truncated or damaged {damage}; {self.decoded_count} could be decoded"
@@ -259,7 +293,7 @@ class VideoReader:
                 self.skipped_count += 1
                 continue
             if packet.is_corrupt and not is_broadcast:
-                yield "a frame is cut short"
+                yield "a frame is incomplete"
                 continue
             try:
                 for frame in packet.decode():
@@ -270,10 +304,19 @@ class VideoReader:
                 faults += 1
                 if faults == _MAX_FAULTS:
                     return
-        if self._packet_count < self.frame_count:
-            yield f"{self.frame_count} frames should be there"
-        elif is_cut(self._file):
-            yield "bytes are missing at its end"
+        if self._is_truncated():
+            yield "the end of the file is missing"
+
+    def _is_truncated(self) -> bool:
+        """Return whether data is missing, once all packets are read.
+
+        The header's frame count proves nothing: it includes dropped frames, and frames that an edit list removes. The
+        sample table of an MP4, to which FFmpeg has applied the edit list, has exactly the packets that must be there.
+        """
+        samples = self._stream.index_entries if "mp4" in self._container.format.name else ()
+        if self._packet_count < len(samples) and self._packet_count < sum(sample.size > 0 for sample in samples):
+            return True
+        return _is_cut(self._file)
 
     def _packets(self, container: InputContainer) -> Iterator[Packet[Any] | str]:
         """Yield the packets of the stream, the last one without data, which has the decoder give what it holds back."""
@@ -283,7 +326,11 @@ class VideoReader:
                 if not is_told and isinstance(self._file, FollowedFile) and self._file.has_hole:
                     is_told = True
                     yield "a part in its middle is missing"
-                self._packet_count += packet.size > 0
+                if packet.size:
+                    self._packet_count += 1
+                    self._timeline.observe(packet)
+                elif packet.dts is not None:
+                    continue  # a repeated frame, which the decoder would take for the end
                 yield packet
         except IndexError:
             # PyAV's, after all packets, where streams have joined that were not there at the beginning.
@@ -291,7 +338,9 @@ class VideoReader:
         except FFMPEG_ERRORS as error:
             if isinstance(error, ZoofleetError):  # of whoever sends the video
                 raise
-            yield _reason(error)
+            # Motion JPEG from a web camera ends with a boundary that no frame follows.
+            if not (container.format.name == "mpjpeg" and isinstance(self._file, FollowedFile) and self._file.at_end):
+                yield _reason(error)
             end = Packet()
             end.stream = self._stream
             yield end
@@ -307,9 +356,9 @@ def _open_live(url: str) -> InputContainer:
     try:
         return av.open(url, mode="r", format="rtsp", options=_LIVE_OPTIONS)
     except av.HTTPClientError as error:  # RTSP has HTTP's status codes
-        raise InvalidMediaError(f"the source refuses: {_reason(error)}") from None
+        raise InvalidMediaError(f"the source refused the request: {_reason(error)}") from None
     except FFMPEG_ERRORS as error:
-        raise UnavailableError(f"the source does not play: {_reason(error)}") from None
+        raise UnavailableError(f"the source is unavailable: {_reason(error)}") from None
 
 
 @contextmanager
@@ -345,7 +394,7 @@ def cuda_decoder(index: int) -> HWAccel | None:
     return hardware
 
 
-def is_cut(file: FollowedFile | str) -> bool:
+def _is_cut(file: FollowedFile | str) -> bool:
     """Return whether a video that was read to its end is shorter than its container says."""
     if isinstance(file, str):
         return False

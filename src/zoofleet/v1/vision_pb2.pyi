@@ -435,6 +435,10 @@ class VideoCodec(message.Message):
     MATRIX_FIELD_NUMBER: builtins.int
     COLOR_RANGE_FIELD_NUMBER: builtins.int
     ROTATION_FIELD_NUMBER: builtins.int
+    MIRRORED_FIELD_NUMBER: builtins.int
+    TRANSFER_FIELD_NUMBER: builtins.int
+    PRIMARIES_FIELD_NUMBER: builtins.int
+    PALETTE_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Such as `h264`."""
     tag: builtins.str
@@ -457,6 +461,14 @@ class VideoCodec(message.Message):
     """1 for limited, 2 for full range. 0 where unknown."""
     rotation: builtins.int
     """Degrees by which frames are turned to stand upright, counter-clockwise."""
+    mirrored: builtins.bool
+    """Whether frames are flipped top to bottom before that rotation."""
+    transfer: builtins.int
+    """The transfer characteristics, by their number in ITU-T H.273. 0 or 2 if unknown. PQ and HLG are tone-mapped."""
+    primaries: builtins.int
+    """The color primaries, by their number in ITU-T H.273. 0 or 2 if unknown."""
+    palette: builtins.bytes
+    """256 colors of 4 bytes each (blue, green, red, alpha) for paletted frames, otherwise empty."""
     def __init__(
         self,
         *,
@@ -471,10 +483,14 @@ class VideoCodec(message.Message):
         matrix: builtins.int = ...,
         color_range: builtins.int = ...,
         rotation: builtins.int = ...,
+        mirrored: builtins.bool = ...,
+        transfer: builtins.int = ...,
+        primaries: builtins.int = ...,
+        palette: builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["bits_per_pixel", b"bits_per_pixel", "color_range", b"color_range", "extradata", b"extradata", "height", b"height", "matrix", b"matrix", "name", b"name", "pixel_format", b"pixel_format", "reorder_depth", b"reorder_depth", "rotation", b"rotation", "tag", b"tag", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["bits_per_pixel", b"bits_per_pixel", "color_range", b"color_range", "extradata", b"extradata", "height", b"height", "matrix", b"matrix", "mirrored", b"mirrored", "name", b"name", "palette", b"palette", "pixel_format", b"pixel_format", "primaries", b"primaries", "reorder_depth", b"reorder_depth", "rotation", b"rotation", "tag", b"tag", "transfer", b"transfer", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

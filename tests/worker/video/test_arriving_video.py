@@ -45,7 +45,7 @@ async def test_a_cpu_decodes_where_the_device_cannot(caplog: pytest.LogCaptureFi
         assert error is None
         for frame, same in zip(found, expected, strict=True):
             np.testing.assert_array_equal(np.asarray(frame.image), np.asarray(same.image))
-    assert [record.message for record in caplog.records] == ["the device cannot decode videos; the CPU does"]
+    assert [record.message for record in caplog.records] == ["hardware video decoding is unavailable; using the CPU"]
 
 
 def scaled(stream: av.VideoStream, frames: list[av.VideoFrame]) -> list[npt.NDArray[Any]]:

@@ -101,7 +101,7 @@ def end_of(items: list[vision_pb2.Item]) -> tuple[int, ZoofleetError | None]:
     ("number", "expected", "message"),
     [
         (signal.SIGKILL, ResourceExhaustedError, "was killed"),
-        (signal.SIGSEGV, InvalidMediaError, "has crashed its decoder"),
+        (signal.SIGSEGV, InvalidMediaError, "decoder crashed"),
     ],
 )
 async def test_a_process_that_dies_ends_its_own_video(

@@ -37,7 +37,7 @@ def large_video() -> bytes:
     ("number", "expected", "message"),
     [
         (signal.SIGKILL, ResourceExhaustedError, "was killed"),
-        (signal.SIGSEGV, InvalidMediaError, "has crashed its decoder"),
+        (signal.SIGSEGV, InvalidMediaError, "decoder crashed"),
     ],
 )
 async def test_a_decoder_that_dies_ends_its_own_stream(

@@ -15,7 +15,7 @@ import av
 import grpc.aio
 import numpy as np
 import pytest
-from tests.support.video_files import KINDS, video
+from tests.support.video_files import KINDS, UNUSUAL_KINDS, video
 from tests.support.worker.calls import analyze, responses_of
 from tests.support.worker.videos import assert_same, drawn_video
 
@@ -63,6 +63,7 @@ def of_two_sizes() -> bytes:
 
 ALL_KINDS: dict[str, Callable[[], bytes]] = {
     **KINDS,
+    **UNUSUAL_KINDS,
     "ts, refreshed bit by bit": partial(
         video, "mpegts", "libx264", options=_H264 | {"bf": "0", "x264-params": "intra-refresh=1"}
     ),
@@ -85,6 +86,7 @@ def test_segments_have_the_frames_of_the_whole(make: Callable[[], bytes]) -> Non
     reader.close()
 
     index = read_index(file)
+    codec = index.codec
     assert index.damage == damage
     found = []
     for run, packets in cut(file, runs_of(index, 9, lambda start: max(start - 3, 0))):
@@ -94,7 +96,7 @@ def test_segments_have_the_frames_of_the_whole(make: Callable[[], bytes]) -> Non
             place = places.get(packet)
             if place is not None and run.start <= place < run.end:
                 seconds = float(index.seconds[place])
-                frame = Frame(place, seconds, source.pts, source.key_frame, source, index.codec.rotation)
+                frame = Frame(place, seconds, source.pts, source.key_frame, source, codec.rotation, codec.mirrored)
                 found.append((frame.index, frame.ticks, frame.pts, frame.is_key, np.asarray(frame.image()).tobytes()))
     assert found == whole
 
@@ -123,7 +125,7 @@ def test_what_few_frames_do_not_need_is_not_decoded(make: Callable[[], bytes], s
     groups = sum(packet.is_key for packet in segment.packets)
     found = []
     for knows_keys in (True, False):
-        if not knows_keys:  # an earlier client does not say which they are
+        if not knows_keys and segment.codec.name != "png":  # earlier clients, which refuse PNG, do not mark keys
             for packet in segment.packets:
                 packet.ClearField("is_key")
         with TemporaryFile() as sent:
@@ -144,7 +146,7 @@ def test_what_few_frames_do_not_need_is_not_decoded(make: Callable[[], bytes], s
     file.seek(0)
     options = [message.video.SerializeToString()]
     reader = SparseReader(file, 10**6, None, Takers(options).of)
-    is_regular = is_predictable(reader._container)
+    is_regular = is_predictable(reader._container) and make not in UNUSUAL_KINDS.values()
     arriving, came, takers = Frames(), 0, Takers(options)
     with suppress(InvalidMediaError):  # one is truncated
         while (frame := reader.next()) is not None:
@@ -246,6 +248,6 @@ async def test_what_is_wrong_with_a_segment_is_its_result(worker: Worker, tmp_pa
     assert "truncated or damaged" in errors["cut.mkv"]
     assert "No such file" in errors["missing.mp4"]
     assert len(next(result for result in results if result.HasField("segment")).segment.frames) == 24
-    assert "accepted: av1, dnxhd" in errors["pointers"]
+    assert "accepted: av1, " in errors["pointers"]
     assert "no 'segment'" in errors["picture"]
     assert "accepted: at most 50000000 pixels" in errors["large"]

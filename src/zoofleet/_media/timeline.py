@@ -1,0 +1,112 @@
+"""Presentation times of video frames, for files whose timestamps are missing, out of order or restart."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from typing import Any, Final
+
+from av.format import Flags
+from av.packet import Packet
+from av.video.frame import PictureType, VideoFrame
+from av.video.stream import VideoStream
+
+__all__ = ["Timeline", "frame_rate"]
+
+_MAX_GAP_SECONDS: Final = 10
+_MAX_OVERLAP_SECONDS: Final = 0.1
+"""Timestamps that jump further forward or back start a new recording. These are the ffmpeg command's thresholds."""
+
+_DEFAULT_RATE: Final = 25
+
+
+def frame_rate(stream: VideoStream) -> Fraction:
+    """Return a stream's average frames per second, or 0 if unknown."""
+    # Raw streams state their rate in the bitstream; FFmpeg's demuxer reports 25 for all of them.
+    if stream.container.format.flags & Flags.no_timestamps.value and stream.codec_context.framerate:
+        return stream.codec_context.framerate
+    return stream.average_rate or Fraction(0)
+
+
+class Timeline:
+    """Assigns each frame a time that starts at 0 and never decreases.
+
+    Call `observe` for every packet in decoding order, and `place` for every decoded frame in display order.
+
+    Args:
+        stream: the video stream.
+        time_base: seconds per timestamp tick.
+
+    Attributes:
+        has_jumped: whether the last observed packet starts a new recording.
+    """
+
+    def __init__(self, stream: VideoStream, time_base: Fraction) -> None:
+        self.has_jumped = False
+        self._context = stream.codec_context
+        self._time_base = time_base
+        self._default_duration = 1 / ((frame_rate(stream) or _DEFAULT_RATE) * time_base)
+        self._max_gap = _MAX_GAP_SECONDS / time_base
+        # Only MPEG streams and the like can be concatenated. In other containers a gap is a real pause.
+        self._closes_gaps = bool(stream.container.format.flags & Flags.ts_discont.value)
+        self._highest_pts: int | None = None
+        self._is_reordered = False
+        self._uses_dts = False
+        self._offset: Fraction | int | None = None
+        """Ticks added to a frame's timestamp. None until a frame has one."""
+        self._start: float | None = None
+        self._index = 0
+        self._position: Fraction | int = 0
+        self._duration: Fraction | int = 0
+        """Index, position in ticks and duration in ticks of the last frame."""
+
+    @property
+    def may_lack_pts(self) -> bool:
+        """Whether the codec may reorder frames although no timestamp so far does, as with B-frames in AVI."""
+        return self._context.has_b_frames and not self._is_reordered
+
+    def observe(self, packet: Packet[Any]) -> None:
+        """Record the timestamp of the next packet."""
+        self.has_jumped = False
+        if packet.pts is None or packet.is_discard:
+            return
+        step = 1 if self._highest_pts is None else packet.pts - self._highest_pts
+        if step <= 0:
+            self.has_jumped = packet.is_keyframe or -step > self._max_gap
+            self._is_reordered |= step < 0 and not self.has_jumped
+        elif self._highest_pts is not None:
+            self.has_jumped = self._closes_gaps and step > self._max_gap
+        if step > 0 or self.has_jumped:
+            self._highest_pts = packet.pts
+
+    def seconds(self, pts: int) -> float:
+        """Return the time of an upcoming frame of the current recording."""
+        return max(self._seconds(pts + (self._offset or 0)) - (self._start or 0.0), 0.0)
+
+    def place(self, frame: VideoFrame, index: int) -> float:
+        """Return the time in seconds of a frame. `index` also counts frames that were not decoded."""
+        if not self._uses_dts and self.may_lack_pts and frame.pict_type == PictureType.B:
+            self._uses_dts, self._offset = True, None  # the pts are in decoding order
+        timestamp = frame.dts if self._uses_dts else frame.pts
+        position = self._position + self._duration * (index - self._index)
+        if timestamp is not None:
+            if self._start is None:
+                self._offset = 0
+            elif self._offset is None or self._is_jump(timestamp + self._offset, index):
+                self._offset = position - timestamp
+            position = timestamp + self._offset
+        if self._start is None:
+            self._start = self._seconds(position)
+        else:
+            position = max(position, self._position)
+        self._index, self._position = index, position
+        self._duration = frame.duration if frame.duration > 0 else self._default_duration
+        return self._seconds(position) - self._start
+
+    def _is_jump(self, position: Fraction | int, index: int) -> bool:
+        step = position - self._position
+        if step < 0:
+            return -self._seconds(step) > _MAX_OVERLAP_SECONDS
+        return self._closes_gaps and index == self._index + 1 and step - self._duration > self._max_gap
+
+    def _seconds(self, ticks: Fraction | int) -> float:
+        return float(ticks) * self._time_base.numerator / self._time_base.denominator

@@ -24,11 +24,11 @@ from zoofleet._cli.options import to_uri
 from zoofleet._cli.output import ResultWriter
 from zoofleet._client.items import item_ids
 from zoofleet._media.rle import encode
-from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES, expand, read_error
+from zoofleet._media.sources import read_error
 from zoofleet._values.records import record_of
 from zoofleet._values.results import Flow, Result, Segmentation
 from zoofleet._wire.status import to_status
-from zoofleet.errors import DeadlineExceededError, InvalidMediaError, MediaNotFoundError, PermissionDeniedError
+from zoofleet.errors import DeadlineExceededError, InvalidMediaError, PermissionDeniedError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 
@@ -39,7 +39,7 @@ def photos(tmp_path: Path, media: Path) -> Path:
     (folder / "sub" / ".hidden").mkdir(parents=True)
     (folder / "a.jpg").write_bytes((media / "rocket.jpg").read_bytes())
     (folder / "sub" / "B.PNG").write_bytes((media / "chelsea.png").read_bytes())
-    for name in ("notes.txt", "clip.mp4", ".hidden.jpg", "sub/.hidden/c.jpg"):
+    for name in ("notes.txt", ".hidden.jpg", "sub/.hidden/c.jpg"):
         (folder / name).write_bytes(b"x")
     return folder
 
@@ -57,28 +57,6 @@ def test_shells_complete_the_names_of_models(monkeypatch: pytest.MonkeyPatch, ty
     environment = {"_ZOOFLEET_COMPLETE": "complete_bash"}
     result = CliRunner().invoke(_commands, [], prog_name="zoofleet", env=environment)
     assert result.output.split() == expected.split()
-
-
-def test_folders_give_their_media_recursively(photos: Path) -> None:
-    assert expand([str(photos)], IMAGE_SUFFIXES) == [photos / "a.jpg", photos / "sub" / "B.PNG"]
-    assert expand([str(photos)], VIDEO_SUFFIXES) == [photos / "clip.mp4"]
-
-
-def test_globs_and_files_are_taken_as_they_are_and_once(photos: Path) -> None:
-    found = expand([str(photos / "notes.txt"), str(photos / "**" / "*.[jP]*"), str(photos)], IMAGE_SUFFIXES)
-    assert found == [photos / "notes.txt", photos / "a.jpg", photos / "sub" / "B.PNG"]
-
-
-@pytest.mark.parametrize("path", ["missing.jpg", "missing/", "\0"])
-def test_paths_that_are_not_there_are_named(tmp_path: Path, path: str) -> None:
-    with pytest.raises(MediaNotFoundError, match="does not exist"):
-        expand([str(tmp_path) + "/" + path], IMAGE_SUFFIXES)
-
-
-@pytest.mark.parametrize("path", ["", "*.nothing"])
-def test_paths_that_hold_nothing_are_named(tmp_path: Path, path: str) -> None:
-    with pytest.raises(InvalidMediaError, match="holds no files"):
-        expand([str(tmp_path) + "/" + path], IMAGE_SUFFIXES)
 
 
 def test_a_file_that_may_not_be_read_is_said_to_be_so() -> None:
@@ -120,7 +98,7 @@ def test_the_writer_writes_every_kind_of_result(tmp_path: Path) -> None:
     writer.write(Result("../../etc/passwd", "m@random", InvalidMediaError("no image")))
     writer.write(Result("flow", "raft@random", Flow(np.ones((2, 4, 6), dtype=np.float32))))
     writer.close()
-    records = [json.loads(line) for line in writer.path.read_text().splitlines()]
+    records = [json.loads(line) for line in writer.file.path.read_text().splitlines()]
     assert len(records) == 7
     assert records[5]["error"] == {"type": "InvalidMediaError", "message": "no image"}
     names = [record["annotated"] for record in records if "annotated" in record]
@@ -240,6 +218,7 @@ def test_a_job_that_ended_early_is_no_success(server: Server, photos: Path, tmp_
 
 
 def test_flow_runs_on_each_picture_and_the_next(server: Server, photos: Path, tmp_path: Path) -> None:
+    (photos / "sub" / "B.PNG").rename(photos / "B.PNG")
     run = zoofleet("submit", photos, "-m", "raft_small@random", "-o", tmp_path / "o", "-d", address=server.address)
     assert run.returncode == 0, run.stderr
     assert run.stdout == "jobs/1\n"
@@ -266,7 +245,7 @@ def test_masks_travel_as_asked_for(server: Server, photos: Path) -> None:
         (["submit", ".", "-m", "resnet50", "--max-detections", "5"], 2, "none of the models detects"),
         (["submit", ".", "-m", "resnet50", "--mask-encoding", "png"], 2, "none of the models detects"),
         (["submit", ".", "-m", "resnet50", "--flow-encoding", "flo"], 2, "none of the models estimates it"),
-        (["submit", ".", "-m", "raft_small", "-m", "resnet50"], 2, "need a job each"),
+        (["submit", ".", "-m", "raft_small", "-m", "resnet50"], 2, "need separate jobs"),
         (["submit", "missing", "-m", "resnet50"], 1, "error: 'missing' does not exist"),
         (["submit", __file__, "-m", "resnet50"], 1, "no Zoofleet server answers at 127.0.0.1:1; start one with"),
         (["jobs", "get", "x"], 1, "no Zoofleet server answers"),
@@ -296,7 +275,7 @@ def test_jobs_and_workers(server: Server, photos: Path) -> None:
 def test_ctrl_c_leaves_the_job_and_says_so(server: Server, photos: Path, tmp_path: Path) -> None:
     code, said = server.interrupt_while_reading("submit", photos, "-m", "resnet50@random", "-o", tmp_path / "out")
     assert code == 130, said
-    assert "the job goes on" in said and "zoofleet jobs watch jobs/1" in said
+    assert "the job keeps running" in said and "zoofleet jobs watch jobs/1" in said
     assert "Traceback" not in said
 
 
@@ -330,8 +309,8 @@ def test_paths_become_uris_and_uris_stay(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["list.csv"], "say --manifest list.csv"),
-        (["s3://bucket/photos/"], "say --manifest s3://bucket/photos/"),
+        (["list.csv"], "use --manifest list.csv"),
+        (["s3://bucket/photos/"], "use --manifest s3://bucket/photos/"),
         (["--manifest", "missing.csv"], "--manifest 'missing.csv' does not exist"),
     ],
 )

@@ -8,7 +8,7 @@ from rich.console import Console
 
 from zoofleet._cli import output
 from zoofleet._cli.console import escape, printable
-from zoofleet._cli.output import ResultFile, json_line
+from zoofleet._cli.output import FileNames, ResultFile, json_line
 from zoofleet.errors import FailedPreconditionError
 
 
@@ -62,3 +62,18 @@ def test_appended_records_start_on_a_new_line_and_are_flushed(tmp_path, notices)
         file.write({"frame": 0})
         assert path.read_text() == '{"frame":0}\n{"fra\n{"frame":0}\n'
     assert "Appending to" in notices.getvalue()
+
+
+def test_names_are_ascii_until_they_collide():
+    names = FileNames()
+    ids = [
+        "photos/cat.jpg",
+        "photos/猫.jpg",
+        "photos/狗.jpg",
+        "photos/cat.png",
+        "photos/cat.gif",
+        "长" * 200,
+        "长" * 201,
+    ]
+    made = [names.new(item_id, "s3d@random").removesuffix("-s3d") for item_id in ids]
+    assert made == ["photos_cat", "photos", "photos_狗", "photos_cat-s3d-2", "photos_cat-s3d-3", "item", "长" * 33]

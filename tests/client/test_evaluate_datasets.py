@@ -78,7 +78,7 @@ def test_clips_are_videos_in_folders(tmp_path: Path) -> None:
         ("air_drumming/a.mp4", 1),
         ("archery/b.avi", 5),
     ]
-    with pytest.raises(InvalidMediaError, match="holds no files"):
+    with pytest.raises(InvalidMediaError, match="no videos found"):
         open_dataset("r3d_18@random", files(tmp_path / "empty", "archery/a.jpg"))
 
 

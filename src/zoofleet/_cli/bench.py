@@ -6,6 +6,7 @@ import asyncio
 import math
 import re
 import signal
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -138,29 +139,38 @@ def bench(
 
 
 def _media(task: Task, paths: list[str], size: str) -> list[ItemSource]:
-    """Return what to send: the bytes of files or of synthetic JPEGs; pairs of neighbours for optical flow."""
+    """Return what to send: the bytes of files or of synthetic JPEGs; consecutive pairs for optical flow."""
     from zoofleet import ClassifyClip, EstimateFlow
     from zoofleet._bench.media import synthetic_jpegs
-    from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES, expand, read_error
+    from zoofleet._media.discovery import FileKind, discover
 
-    is_clip = isinstance(task, ClassifyClip)
-    if paths:
-        encoded = []
-        for path in expand(paths, VIDEO_SUFFIXES if is_clip else IMAGE_SUFFIXES):
-            try:
-                encoded.append(path.read_bytes())
-            except OSError as error:
-                raise read_error(path, error) from None
-    elif is_clip:
-        raise typer.BadParameter(f"{task.model} takes clips; name the files or folders that hold some")
-    else:
+    kind = FileKind.VIDEO if isinstance(task, ClassifyClip) else FileKind.IMAGE
+    if not paths:
+        if kind is FileKind.VIDEO:
+            raise typer.BadParameter(f"{task.model} takes clips; name the files or folders that hold some")
         width, height = size.split("x")
         encoded = synthetic_jpegs(int(width), int(height), _PICTURES)
-    if not isinstance(task, EstimateFlow):
-        return list(encoded)
-    if len(encoded) < 2:
-        raise typer.BadParameter("optical flow needs two images or more")
-    return list(pairwise(encoded))
+        return list(pairwise(encoded)) if isinstance(task, EstimateFlow) else list(encoded)
+    inputs = discover(paths, named_as=FileKind.VIDEO if kind is FileKind.VIDEO else None)
+    read = cache(_read)
+    media: list[ItemSource]
+    if isinstance(task, EstimateFlow):
+        media = [(read(first), read(second)) for first, second in inputs.take_pairs()]
+        if not media:
+            raise typer.BadParameter("optical flow needs at least two images in one folder")
+    else:
+        media = [read(path) for path in inputs.take(kind)]
+        if not media:
+            raise inputs.nothing_found(paths, f"{kind}s")
+    for line in inputs.skipped():
+        stderr().print(escape(line), soft_wrap=True)
+    return media
+
+
+def _read(path: str) -> bytes:
+    from zoofleet._client.items import read_file
+
+    return read_file(Path(path))
 
 
 async def _run(address: str, task: Task, media: list[ItemSource], load: Load) -> Summary:

@@ -10,8 +10,6 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Final, Literal, TextIO
 
-import typer
-
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress
@@ -161,22 +159,6 @@ def job_state(job: Job) -> str:
 def counted(count: int, noun: str) -> str:
     """Return a count with its noun: `1 result`, `2 results`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
-def stopped(job: str) -> typer.Exit:
-    """Say that a job goes on after Ctrl-C, and return what ends the command."""
-    stderr().print(
-        f"\n[yellow]Stopped watching; the job goes on:[/] [bold]zoofleet jobs watch {job}[/], "
-        f"or end it with [bold]zoofleet jobs cancel {job}[/].",
-        soft_wrap=True,
-    )
-    return typer.Exit(130)
-
-
-def print_error(job: Job) -> None:
-    """Print why a job ended early, where it has."""
-    if job.error is not None:
-        stdout().print(f"[red]{escape(str(job.error))}[/]", soft_wrap=True)
 
 
 def job_table(jobs: Sequence[Job]) -> Table:

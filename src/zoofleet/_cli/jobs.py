@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import sys
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -11,20 +11,9 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import (
-    Bar,
-    counted,
-    escape,
-    job_state,
-    job_table,
-    print_error,
-    progress,
-    state,
-    stderr,
-    stdout,
-    stopped,
-)
+from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, state, stderr, stdout
 from zoofleet._cli.options import Address, JobName, deadline_at
+from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
@@ -33,7 +22,7 @@ app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, chang
 @app.command("list")
 def list_(
     tenant: Annotated[str, typer.Option(help="List the jobs of this tenant only.")] = "",
-    limit: Annotated[int, typer.Option(min=1, help="Number of jobs to list at most.")] = 50,
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of jobs to list.")] = 50,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """List jobs, the newest first."""
@@ -50,14 +39,12 @@ def list_(
 @app.command()
 def get(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
     """Show a job."""
-    from zoofleet._cli.submit import print_output
-
     with connect(address) as client:
         job = client.get_job(name)
     stdout().print(job_table([job]))
-    print_error(job)
-    if job.wait_reason is not None:
-        stdout().print(f"[yellow]waits: {escape(str(job.wait_reason))}[/]")
+    print_details(job)
+    if notice := wait_notice(job):
+        stdout().print(notice, soft_wrap=True)
     print_output(job)
 
 
@@ -65,24 +52,19 @@ def get(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
     """Follow a job until it has finished.
 
-    The exit code is 1 where the job failed or was cancelled, or where some of its items failed.
+    The exit code is 1 if the job failed, was cancelled, or has failed items.
     """
-    said = ""
+    notices = WaitNotices()
     with connect(address) as client:
         job = client.get_job(name)
-        try:
-            with progress() as bars:
-                bar = Bar(bars, "Results", None, "results", start=job.committed_count)
-                for job in client.watch_job(name):
-                    bar.show(job.committed_count, total=job.result_count, errors=job.error_count)
-                    if job.wait_reason is not None and str(job.wait_reason) != said:
-                        said = str(job.wait_reason)
-                        stderr().print(f"[yellow]waits: {escape(said)}[/]")
-        except KeyboardInterrupt:
-            raise stopped(name) from None
+        with interruptible(name), progress() as bars:
+            bar = Bar(bars, "Results", None, "results", start=job.committed_count)
+            for job in client.watch_job(name):
+                bar.show(job.committed_count, total=job.result_count, errors=job.error_count)
+                notices.show(job)
     done, errors = counted(job.committed_count, "result"), counted(job.error_count, "error")
     stdout().print(f"{job.name} {state(job.state.name)}: {done}, {errors}")
-    print_error(job)
+    print_details(job)
     raise typer.Exit(1 if job.error_count or job.state.name != "SUCCEEDED" else 0)
 
 
@@ -100,35 +82,33 @@ def results(
     ] = False,
     annotate: Annotated[
         bool,
-        typer.Option(help="With --out: draw the results on the pictures, where the job's files are on this machine."),
+        typer.Option(help="With --out: draw the results on the images, if they are on this machine."),
     ] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Print a job's results as JSON Lines, or write them to a folder.
 
-    With --out, the exit code is 1 where some items failed.
+    With --out, the exit code is 1 if any item failed.
     """
-    from zoofleet._cli.video_jobs import collect_videos, write_record
+    from zoofleet._cli.collect import collect, collect_videos
+    from zoofleet._cli.output import ResultWriter, json_line
+    from zoofleet._cli.video_jobs import video_record
+    from zoofleet._values.records import record_of
 
     with connect(address) as client:
         job = client.get_job(name)
-        if out is None and job.of_videos:
-            for frame in client.read_video_results(name, follow=follow):
-                write_record(frame, sys.stdout)
-            return
         if out is None:
-            from zoofleet._values.records import record_of
-
-            for result in client.read_results(name, follow=follow):
-                json.dump(record_of(result), sys.stdout, ensure_ascii=False, separators=(",", ":"))
-                sys.stdout.write("\n")
+            if job.of_videos:
+                records = map(video_record, client.read_video_results(name, follow=follow))
+            else:
+                records = map(record_of, client.read_results(name, follow=follow))
+            sys.stdout.writelines(map(json_line, records))
             return
-        from zoofleet._cli.submit import collect
-
-        if job.of_videos:
-            is_whole = collect_videos(client, job, out, follow=follow)
-        else:
-            is_whole = collect(client, job, out, _local_picture if annotate else None, follow=follow)
+        with interruptible(name), closing(ResultWriter(out, _local_picture if annotate else None)) as writer:
+            if job.of_videos:
+                is_whole = collect_videos(client, job, writer.file, follow=follow)
+            else:
+                is_whole = collect(client, job, writer, follow=follow)
     raise typer.Exit(0 if is_whole else 1)
 
 
@@ -147,7 +127,7 @@ def cancel(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 
 @app.command()
 def pause(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
-    """Start no further items of a job until it is resumed. Those that run are finished."""
+    """Pause a job. Running items finish; no new ones start until it is resumed."""
     with connect(address) as client:
         job = client.pause_job(name)
     stdout().print(f"{job.name} {job_state(job)}")
@@ -155,7 +135,7 @@ def pause(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 
 @app.command()
 def resume(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
-    """Go on with a paused job."""
+    """Resume a paused job."""
     with connect(address) as client:
         job = client.resume_job(name)
     stdout().print(f"{job.name} {job_state(job)}")
@@ -165,20 +145,20 @@ def resume(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
 def update(
     name: JobName,
     priority: Annotated[
-        int | None, typer.Option(min=-100, max=100, help="The job runs before the tenant's jobs with a lower priority.")
+        int | None, typer.Option(min=-100, max=100, help="Jobs with a higher priority run first within a tenant.")
     ] = None,
     ttl: Annotated[
         float | None, typer.Option(metavar="SECONDS", help="How long the job is kept after it has finished.")
     ] = None,
     deadline: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="When the job ends if it has not finished: 2027-01-31T18:00, or never."),
+        typer.Option(metavar="TIME", help="Fail the job if it has not finished by then: 2027-01-31T18:00, or never."),
     ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Change a job that has not finished."""
     if priority is None and ttl is None and deadline is None:
-        raise typer.BadParameter("name what to change: --priority, --ttl or --deadline")
+        raise typer.BadParameter("nothing to change; pass --priority, --ttl or --deadline")
     until: datetime | Literal["never"] | None = None
     if deadline is not None:
         until = "never" if deadline == "never" else deadline_at(deadline)

@@ -6,7 +6,7 @@ import fcntl
 import json
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
@@ -62,6 +62,11 @@ class ResultFile:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @property
+    def has_earlier(self) -> bool:
+        """Whether the file has content of an earlier run that this one has not touched."""
+        return not self._has_begun and os.fstat(self._file.fileno()).st_size > 0
+
     def begin(self) -> None:
         """Replace earlier content now. Call this after a successful run that may have written no record."""
         if self._has_begun:
@@ -93,7 +98,7 @@ class ResultFile:
         """Flush the file and release the lock. A file that this run created and never began is removed."""
         if self._file.closed:
             return
-        if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
+        if self._is_new and not self._has_begun and not self.has_earlier:
             self.path.unlink(missing_ok=True)
         with _naming(self.path):
             self._file.close()
@@ -134,41 +139,49 @@ class ResultWriter:
     """Writes results under a folder: `results.jsonl`, `label_maps/`, `flows/`, `annotated/`.
 
     Args:
-        folder: the folder, which is made where it is missing. An older `results.jsonl` in it is overwritten.
-        picture_of: returns the path of an item's picture, or None where there is none to annotate. None to annotate
-            nothing.
+        folder: the folder, which is created if it is missing. `results.jsonl` in it is a `ResultFile`.
+        picture_of: returns the path of an item's image, or None if there is none to annotate. None to annotate nothing.
+        files: the files of each item by its id. The record of a pair names both.
 
     Attributes:
-        path: the path of `results.jsonl`.
-        picture_count: number of annotated pictures written.
+        file: `results.jsonl`.
+        picture_count: number of annotated images written.
     """
 
-    def __init__(self, folder: Path, picture_of: Callable[[str], Path | None] | None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        picture_of: Callable[[str], Path | None] | None,
+        files: Mapping[str, Sequence[str]] | None = None,
+    ) -> None:
         self._folder = folder
         self._picture_of = picture_of
-        self._names: set[str] = set()
-        self.path = folder / "results.jsonl"
-        self._file = ResultFile(self.path)
+        self._files = files or {}
+        self._names = FileNames()
+        self.file = ResultFile(folder / "results.jsonl")
         self.picture_count = 0
 
     def write(self, result: Result) -> None:
-        """Write one result, with the files and the picture that belong to it."""
+        """Write one result, with the files and the annotated image that belong to it."""
+        self.file.begin()
         record = record_of(result)
+        if len(files := self._files.get(result.item_id, ())) > 1:
+            record["files"] = files
         outcome = result.outcome
-        name = self._name(result)
-        attachment = attachment_of(outcome)
-        if attachment is not None:
-            key, path, data = attachment
-            record[key] = self._write(path.replace("NAME", name), data)
-        if self._picture_of is not None and not isinstance(outcome, ZoofleetError):
-            picture = self._picture_of(result.item_id)
+        if not isinstance(outcome, ZoofleetError):
+            attachment = attachment_of(outcome)
+            picture = self._picture_of(result.item_id) if self._picture_of is not None else None
+            name = self._names.new(result.item_id, result.model) if attachment or picture else ""
+            if attachment is not None:
+                key, path, data = attachment
+                record[key] = self._write(path.replace("NAME", name), data)
             if picture is not None:
                 record |= self._annotated(picture, outcome, f"annotated/{name}.jpg")
-        self._file.write(record)
+        self.file.write(record)
 
     def close(self) -> None:
         """Close `results.jsonl`."""
-        self._file.close()
+        self.file.close()
 
     def _annotated(self, path: Path, outcome: Outcome, name: str) -> dict[str, str]:
         try:
@@ -180,29 +193,37 @@ class ResultWriter:
         picture.thumbnail((_MAX_PICTURE_SIDE, _MAX_PICTURE_SIDE))
         target = self._folder / name
         target.parent.mkdir(exist_ok=True)
-        picture.save(target, quality=90)
+        with _naming(target):
+            picture.save(target, quality=90)
         self.picture_count += 1
         return {"annotated": name}
 
     def _write(self, name: str, data: bytes) -> str:
         target = self._folder / name
         target.parent.mkdir(exist_ok=True)
-        target.write_bytes(data)
+        with _naming(target):
+            target.write_bytes(data)
         return name
 
-    def _name(self, result: Result) -> str:
-        """Return an unused file name for a result, of harmless characters: an item's id may have any."""
-        base = (
-            harmless_name(result.item_id) + "-" + re.sub(r"[^\w]+", "_", result.model.partition("@")[0], flags=re.ASCII)
-        )
-        return unused_name(base, self._names)
 
+class FileNames:
+    """Gives out file names that are safe and differ from each other, in constant time each."""
 
-def unused_name(base: str, names: set[str]) -> str:
-    """Return a name that is not among others, to which it is added: `base`, or `base-2` and so on."""
-    name, count = base, 1
-    while name in names:
-        count += 1
-        name = f"{base}-{count}"
-    names.add(name)
-    return name
+    def __init__(self) -> None:
+        self._counts: dict[str, int] = {}
+
+    def new(self, item_id: str, model: str) -> str:
+        """Return a name without a suffix for a result, such as `photos_cat-resnet50`.
+
+        It is in ASCII. If that name is taken, it keeps the letters of all scripts; if that one is too, it is numbered.
+        """
+        builder = re.sub(r"\W+", "_", model.partition("@")[0], flags=re.ASCII)
+        name = f"{harmless_name(item_id)}-{builder}"
+        if name in self._counts:
+            name = f"{harmless_name(item_id, ascii_only=False)}-{builder}"
+        base = name
+        while name in self._counts:
+            self._counts[base] += 1
+            name = f"{base}-{self._counts[base]}"
+        self._counts[name] = 1
+        return name

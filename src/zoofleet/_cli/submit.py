@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
 from enum import Enum
 from glob import has_magic
-from itertools import pairwise
+from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
-from urllib.parse import unquote
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, escape, print_error, progress, stderr, stdout, stopped, table
+from zoofleet._cli.console import Bar, counted, escape, progress, stderr, stdout
 from zoofleet._cli.options import (
     Address,
     FramesPerSecond,
@@ -30,17 +30,29 @@ from zoofleet._cli.options import (
     is_uri,
     to_uri,
 )
+from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
 from zoofleet._cli.tasks import in_videos, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet.errors import (
+    NotFoundError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+    UnimplementedError,
+    ZoofleetError,
+)
 
 if TYPE_CHECKING:
-    from zoofleet import Client, Item, Job, Manifest, Task, Videos, VideoTask
+    from zoofleet import Client, Job, Task, Videos, VideoTask
+    from zoofleet._cli.inputs import Selection
     from zoofleet._cli.output import ResultWriter
 
-_SHOWN_ERRORS = 20
-_LISTS = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz"})
-_TOTAL_SECONDS = 0.5
-"""Seconds between two looks at how many results there will be, while a manifest is being read."""
+_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz"})
+
+_UPLOAD_BYTES: Final = 256 << 20
+"""Above this size, a cluster that can read the files in place does so. An upload delays the first result."""
+
+_DETACHED_UPLOAD_BYTES: Final = 1 << 30
+"""The same with --detach, where a copy lets users remove their files: half of a tenant's default quota."""
 
 
 class _FlowEncoding(Enum):
@@ -76,22 +88,22 @@ def submit(
         str,
         typer.Option(
             metavar="PATH|URI",
-            help="In place of files to send: a list of them (.csv, .jsonl, .parquet or text), a folder or a quoted "
-            "glob, which the scheduler reads while the job runs.",
+            help="Instead of uploading files, let the scheduler read a list (.csv, .jsonl, .parquet or text), a folder "
+            "or a quoted glob while the job runs.",
         ),
     ] = "",
-    out: Annotated[Path, typer.Option("--out", "-o", help="The folder for results.jsonl and pictures.")] = Path("out"),
+    out: Annotated[Path, typer.Option("--out", "-o", help="Folder for results.jsonl and images.")] = Path("out"),
     top_k: TopK = None,
     score_threshold: ScoreThreshold = None,
     max_detections: MaxDetections = None,
     mask_encoding: Annotated[
         _MaskEncoding | None,
-        typer.Option(help="How masks travel: coco-rle, the default, or png. Both are exact; the results are the same."),
+        typer.Option(help="Wire format of masks: coco-rle (default) or png. Both are lossless."),
     ] = None,
     flow_encoding: Annotated[
         _FlowEncoding | None,
         typer.Option(
-            help="How optical flow travels: float16, the default; flo, exact and twice as large; kitti-png, 1/64 pixel."
+            help="Wire format of optical flow: float16 (default), flo (exact, twice the size) or kitti-png (1/64 px)."
         ),
     ] = None,
     precision: PrecisionOption = None,
@@ -99,71 +111,69 @@ def submit(
     frames_per_second: FramesPerSecond = None,
     key_frames: KeyFrames = False,
     track: Track = False,
-    tenant: Annotated[str, typer.Option(help="The name that quotas count the job under.")] = "",
+    tenant: Annotated[str, typer.Option(help="Tenant whose quotas the job counts against.")] = "",
     priority: Annotated[
-        int, typer.Option(min=-100, max=100, help="The job runs before the tenant's jobs with a lower priority.")
+        int, typer.Option(min=-100, max=100, help="Jobs with a higher priority run first within a tenant.")
     ] = 0,
     deadline: Annotated[
-        str | None, typer.Option(metavar="TIME", help="When the job ends if it has not finished: 2027-01-31T18:00.")
+        str | None, typer.Option(metavar="TIME", help="Fail the job if it has not finished by then: 2027-01-31T18:00.")
     ] = None,
     max_error_share: Annotated[
         float | None,
-        typer.Option(min=0, max=1, help="The share of the results that may be errors before the job ends as failed."),
+        typer.Option(min=0, max=1, help="Fail the job if more than this fraction of its results are errors."),
     ] = None,
     retries: Annotated[
         int | None,
-        typer.Option(
-            min=0, max=100, help="How often an item runs again whose error may pass, such as a server that is away."
-        ),
+        typer.Option(min=0, max=100, help="Maximum retries per item after a transient error."),
     ] = None,
     output_uri: Annotated[
         str | None,
         typer.Option(
             metavar="PATH|URI",
-            help="The folder or bucket that the scheduler writes the results to, such as results or s3://bucket/out; "
-            "nothing is written to --out then.",
+            help="Let the scheduler write the results to this folder or bucket, such as s3://bucket/out, instead of "
+            "writing them to --out.",
         ),
     ] = None,
     output_format: Annotated[
-        _OutputFormat, typer.Option(help="What the files at --output-uri are; coco is for a single model that detects.")
+        _OutputFormat, typer.Option(help="File format at --output-uri; coco needs a single detection model.")
     ] = _OutputFormat.JSONL,
     annotate: Annotated[
         bool | None,
         typer.Option(
             "--annotate/--no-annotate",
-            help="Draw the results on the pictures, or on videos. By default, on pictures only: videos take long.",
+            help="Draw the results on images and videos. By default, on images only, because videos are slow.",
         ),
     ] = None,
-    detach: Annotated[
-        bool, typer.Option("--detach", "-d", help="Queue the job, print its name, and do not wait for it.")
-    ] = False,
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Run models on files as one durable job, and write the results to a folder.
+    """Run models on files as a durable job, and write the results to a folder.
 
-    The folder gets results.jsonl (a result on each line, masks as COCO run
-    lengths), label maps, flows and annotated pictures. Optical flow runs on
-    each file and the next one.
+    The folder gets results.jsonl (one result per line, masks as COCO RLE),
+    label maps, flows and annotated images. Every file is either processed or
+    counted as skipped. Optical flow pairs each image with the next one in its
+    folder, in natural order.
 
-    Videos are cut into segments, which several workers analyse at once, and
-    results.jsonl has the results of a frame on each line. Only where all models
-    classify clips, and no frames are chosen, is a video an item as a whole.
-    --manifest may name a video or a pattern such as 's3://bucket/*.mp4'; that a
-    list is one of videos, --frame-step 1 says.
+    Videos run as a job of their own, in segments on several workers, with one
+    line per frame. If all models classify clips and no frame option is given,
+    each video is one item. --manifest may name a video or a pattern such as
+    's3://bucket/*.mp4'. To treat a list or folder manifest as videos, pass a
+    frame option such as --frame-step 1.
 
-    With --manifest, the items may be millions; the count of results to come
-    grows while the scheduler reads the list. Paths for --manifest and
-    --output-uri are those of the scheduler's machine, whose operator allows
-    them. [bold]zoofleet up[/] allows all that are yours.
+    A manifest may have millions of items; the total grows while the scheduler
+    reads it. Paths for --manifest and --output-uri are on the scheduler's
+    machine and must be allowed there. [bold]zoofleet up[/] allows all of yours.
 
-    The exit code is 1 where some items failed or the job ended early, and 130
-    after Ctrl-C, which leaves the job running.
+    The exit code is 1 if any item failed or the job ended early, and 130 after
+    Ctrl-C, which leaves the job running.
     """
-    from zoofleet import ClassifyClip, FlowEncoding, Manifest, MaskEncoding, Output, OutputFormat, Videos
-    from zoofleet._cli.video_jobs import names_videos, videos_among
+    from zoofleet import ClassifyClip, FlowEncoding, Manifest, MaskEncoding, Output, OutputFormat
+    from zoofleet._cli.inputs import Selection, select
+    from zoofleet._cli.output import ResultWriter
+    from zoofleet._cli.video_jobs import names_videos
 
     if bool(paths) == bool(manifest):
-        raise typer.BadParameter("name files, or a manifest by --manifest")
+        raise typer.BadParameter("pass either files or --manifest")
     _refuse_lists(paths or ())
     if manifest and not is_uri(manifest) and not (has_magic(manifest) or Path(manifest).expanduser().exists()):
         raise typer.BadParameter(f"--manifest {manifest!r} does not exist")
@@ -176,290 +186,184 @@ def submit(
         mask_encoding=MaskEncoding[mask_encoding.name] if mask_encoding else None,
         flow_encoding=FlowEncoding[flow_encoding.name] if flow_encoding else None,
     )
-    terms: dict[str, Any] = {
-        "deadline": deadline_at(deadline) if deadline else None,
-        "max_error_share": max_error_share,
-        "max_item_retries": retries,
-    }
     options: dict[str, Any] = {
         "tenant": tenant,
         "priority": priority,
         "output": Output(to_uri(output_uri), OutputFormat[output_format.name]) if output_uri else None,
-        **terms,
+        "deadline": deadline_at(deadline) if deadline else None,
+        "max_error_share": max_error_share,
+        "max_item_retries": retries,
     }
     sources = map(context.get_parameter_source, ("frame_step", "frames_per_second", "key_frames", "track"))
     sampled = any(source is not None and source.name != "DEFAULT" for source in sources)
-    files = videos_among(paths, tasks, sampled=sampled) if paths else []
-    whole = all(isinstance(task, ClassifyClip) for task in tasks)
-    if files or (manifest and (sampled or (names_videos(manifest) and not whole))):
-        given = in_videos(tasks, frame_step, frames_per_second, key_frames=key_frames, track=track)
-        videos = Videos(files) if files else Manifest(to_uri(manifest))
-        raise typer.Exit(_submit_videos(address, videos, given, out, annotate=bool(annotate), detach=detach, **options))
-    if sampled:
-        raise typer.BadParameter("--frame-step, --frames-per-second, --key-frames and --track are for videos")
-    upload = _Upload(paths, tasks) if paths else None
-    failures = upload.failures if upload else []
-    with connect(address) as client:
-        try:
-            if upload:
-                job = _send(client, upload, tasks, **options)
-            else:
-                job = client.create_job(Manifest(to_uri(manifest)), tasks, **options)
-        except KeyboardInterrupt:
-            raise _stopped_sending() from None
-        if detach:
-            _print_queued(job)
-            raise typer.Exit(1 if failures else 0)
-        if output_uri:
-            raise typer.Exit(await_output(client, job, failures))
-        is_whole = collect(client, job, out, upload.picture_of if upload and annotate is not False else None, failures)
-    raise typer.Exit(0 if is_whole else 1)
-
-
-def _submit_videos(
-    address: str,
-    videos: Videos | Manifest,
-    tasks: list[VideoTask],
-    out: Path,
-    *,
-    annotate: bool,
-    detach: bool,
-    **options: Any,
-) -> int:
-    """Run a job of videos, and return the exit code."""
-    from zoofleet import Manifest
-    from zoofleet._cli.video_jobs import collect_videos
-
-    local = None if isinstance(videos, Manifest) else videos
-    if annotate and local is None:
+    as_clips = all(isinstance(task, ClassifyClip) for task in tasks)
+    outputs = [out, *([Path(output_uri.removeprefix("file://")).expanduser()] if output_uri else [])]
+    found = select(paths, tasks, outputs, sampled=sampled) if paths else Selection({}, [], [], [])
+    if found.items and found.videos and find_spec("av") is None:
+        note = f"skipped {counted(len(found.videos), 'video')}: they need PyAV; run pip install '.[video]' in a clone"
+        found = replace(found, videos=[], skipped=[note, *found.skipped])
+    of_videos = bool(found.videos) or (bool(manifest) and (sampled or (names_videos(manifest) and not as_clips)))
+    if manifest and of_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
-    with connect(address) as client:
+    video_tasks = in_videos(tasks, frame_step, frames_per_second, key_frames=key_frames, track=track)
+
+    def picture_of(item_id: str) -> Path | None:
+        return Path(found.items[item_id][0]) if item_id in found.items else None
+
+    with connect(address) as client, ExitStack() as stack:
+        writer = None
+        if not detach and not output_uri:  # locked first, so that a second run queues nothing
+            draws = annotate is not False and not as_clips
+            writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items)))
         try:
-            with progress() as bars:
-                bar = Bar(bars, "Sending", len(local.paths), "videos") if local else None
-                job = client.create_job(videos, tasks, **options)
-                if bar is not None and local is not None:
-                    bar.show(len(local.paths))
+            if manifest:
+                uri = to_uri(manifest)
+                listed = Manifest(uri, (to_uri(f"{out}/"),) if uri.startswith("file:") else ())
+                runs = [_Run(client.create_job(listed, video_tasks if of_videos else tasks, **options))]
+            else:
+                runs = _queue(client, found, tasks, video_tasks, options, detach=detach)
         except KeyboardInterrupt:
-            raise _stopped_sending() from None
-        if detach:
-            _print_queued(job)
-            return 0
-        if options["output"] is not None:
-            return await_output(client, job, (), sum(local.seconds.values()) * len(tasks) if local else 0.0)
-        return 0 if collect_videos(client, job, out, local, annotate=annotate) else 1
+            stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
+            raise typer.Exit(130) from None
+        with interruptible(*(run.job.name for run in runs)):
+            succeeded = [
+                _detach(run) if detach else _follow(client, run, writer, annotate=bool(annotate)) for run in runs
+            ]
+    for line in found.skipped:
+        (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
+    raise typer.Exit(0 if all(succeeded) else 1)
 
 
-def _stopped_sending() -> typer.Exit:
-    stderr().print("\n[yellow]Stopped while sending:[/] a job that has not arrived in full is not run.")
-    return typer.Exit(130)
-
-
-def _print_queued(job: Job) -> None:
-    stdout().print(job.name)
-    stderr().print(f"Queued. Collect it with [bold]zoofleet jobs results {job.name} --follow --out DIR[/].")
-
-
-def _refuse_lists(paths: Iterable[str]) -> None:
-    """Raise BadParameter where what is named to be sent is for `--manifest`."""
+def _refuse_lists(paths: Sequence[str]) -> None:
+    """Raise BadParameter if the paths are meant for `--manifest`. Lists among other files are just sidecars."""
+    only_lists = all(Path(path).suffix.lower() in _LISTS and not Path(path).is_dir() for path in paths)
     for path in paths:
-        if is_uri(path) or Path(path).suffix.lower() in _LISTS:
-            raise typer.BadParameter(f"{path!r} is no file to send; if the items are there, say --manifest {path}")
+        if only_lists or is_uri(path):
+            raise typer.BadParameter(
+                f"{path!r} is not a local image or video; to read items from it, use --manifest {path}"
+            )
 
 
-def _send(client: Client, upload: _Upload, tasks: list[Task], **options: Any) -> Job:
-    with progress() as bars:
-        upload.bar = Bar(bars, "Sending", len(upload.items), "items")
-        job = client.create_job(upload, tasks, **options)
-        upload.bar.show(job.item_count, total=job.item_count)
-    return job
-
-
-class _Upload:
-    """The items of a job. Files that cannot be read are left out and noted when their turn comes.
-
-    It can be iterated again, so that the client may send the job again.
-
-    Args:
-        paths: files, folders and globs.
-        tasks: the job's tasks.
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """A queued job.
 
     Attributes:
-        items: the files of each item: one, or two for optical flow.
-        failures: id and error of each item that was left out.
-        bar: shows how many items have been sent. None to show nothing.
-
-    Raises:
-        BadParameter: the models need different media, or there are too few files for them.
-        MediaNotFoundError: a path is not there.
-        InvalidMediaError: a folder or glob holds no files of the right kind.
-    """
-
-    def __init__(self, paths: Iterable[str], tasks: list[Task]) -> None:
-        from zoofleet import ClassifyClip, EstimateFlow
-        from zoofleet._client.items import item_ids
-        from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES, expand
-
-        clips = [isinstance(task, ClassifyClip) for task in tasks]
-        flows = [isinstance(task, EstimateFlow) for task in tasks]
-        if any(clips) != all(clips) or any(flows) != all(flows):
-            raise typer.BadParameter("images, clips and pairs of images (optical flow) need a job each")
-        files = expand(paths, VIDEO_SUFFIXES if all(clips) else IMAGE_SUFFIXES)
-        if all(flows) and len(files) < 2:
-            raise typer.BadParameter("optical flow needs two images or more")
-        self._paths = item_ids(files[:-1] if all(flows) else files)
-        self.items = list(pairwise(files)) if all(flows) else [(path,) for path in files]
-        self._images = not all(clips)
-        self.failures: list[tuple[str, str]] = []
-        self.bar: Bar | None = None
-
-    def __iter__(self) -> Iterator[Item]:
-        from zoofleet import Item
-        from zoofleet._media.sources import unreadable
-
-        self.failures.clear()
-        for count, (item_id, media) in enumerate(zip(self._paths, self.items, strict=True)):
-            reason = next((f"cannot read {path}: {why}" for path in media if (why := unreadable(path))), None)
-            if reason is not None:
-                self.failures.append((item_id, reason))
-            else:
-                yield Item(media if len(media) == 2 else media[0], item_id)
-            if self.bar is not None:
-                self.bar.show(count + 1, errors=len(self.failures))
-
-    def picture_of(self, item_id: str) -> Path | None:
-        """Return the path of an item's picture. None where the job has clips."""
-        return self._paths.get(item_id) if self._images else None
-
-
-def collect(
-    client: Client,
-    job: Job,
-    out: Path,
-    picture_of: Callable[[str], Path | None] | None,
-    local_failures: Iterable[tuple[str, str]] = (),
-    *,
-    follow: bool = True,
-) -> bool:
-    """Write a job's results as they come, and print a summary.
-
-    Args:
-        client: a client of the scheduler.
         job: the job.
-        out: the folder for the results.
-        picture_of: returns the path of an item's picture, or None where there is none to annotate. None to annotate
-            nothing.
-        local_failures: id and error of each item that was not sent.
-        follow: wait for further results until the job has finished.
-
-    Returns:
-        Whether no item has failed, and the job has not ended early.
+        unsent: the id and the error of each item that failed before the upload.
+        videos: the job's videos, if they are on this machine.
+        manifest: the manifest that was written for the job, if any.
     """
-    from zoofleet._cli.output import ResultWriter
 
-    writer = ResultWriter(out, picture_of)
-    failures = list(local_failures)
-    started = time.monotonic()
-    count = 0
+    job: Job
+    unsent: Sequence[tuple[str, str]] = ()
+    videos: Videos | None = None
+    manifest: Path | None = None
+
+
+def _queue(
+    client: Client,
+    found: Selection,
+    tasks: list[Task],
+    video_tasks: list[VideoTask],
+    options: dict[str, Any],
+    *,
+    detach: bool,
+) -> list[_Run]:
+    """Queue a job for the items and one for the videos: both or neither."""
+    runs: list[_Run] = []
     try:
-        with progress() as bars:
-            bar = Bar(bars, "Results", job.result_count or None, "results")
-            asked = started
-            for result in client.read_results(job.name, follow=follow):
-                writer.write(result)
-                count += 1
-                if job.expanding and time.monotonic() - asked > _TOTAL_SECONDS:
-                    job = client.get_job(job.name)
-                    asked = time.monotonic()
-                if result.error is not None:
-                    failures.append((result.item_id, str(result.error)))
-                bar.show(count, total=max(count, job.result_count), errors=len(failures))
-    except KeyboardInterrupt:
-        raise stopped(job.name) from None
-    finally:
-        writer.close()
-    job = client.get_job(job.name)
-    _report(job, writer, failures, count, time.monotonic() - started)
-    return not failures and job.state.name not in ("FAILED", "CANCELLED")
+        if found.items:
+            in_place = _queue_in_place(client, found, tasks, options, detach=detach)
+            runs.append(in_place or _upload(client, found, tasks, options))
+        if found.videos:
+            output = options["output"]
+            if runs and output is not None:  # a folder holds one job's output; dataset readers ignore names with `_`
+                options = options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
+            runs.append(_upload_videos(client, found.videos, video_tasks, options))
+    except BaseException:
+        for run in runs:
+            with suppress(ZoofleetError):
+                client.cancel_job(run.job.name)
+        raise
+    return [replace(runs[0], unsent=[*found.failures, *runs[0].unsent]), *runs[1:]]
 
 
-def await_output(client: Client, job: Job, local_failures: Sequence[tuple[str, str]], seconds: float = 0.0) -> int:
-    """Show a job's progress until its output is written or given up, and return the exit code.
+def _queue_in_place(
+    client: Client, found: Selection, tasks: list[Task], options: dict[str, Any], *, detach: bool
+) -> _Run | None:
+    """Queue a large job from a manifest of the files. None if the job is small or the cluster cannot read them."""
+    from zoofleet import Manifest
+    from zoofleet._cli.inputs import is_larger, write_manifest
 
-    Args:
-        client: a client of the scheduler.
-        job: a job with an output.
-        local_failures: id and error of each item that was not sent.
-        seconds: of a job of videos, how many it analyses, for all tasks together; 0 where that is unknown.
-    """
-    noun = _noun(job)
+    if not is_larger(found.items, _DETACHED_UPLOAD_BYTES if detach else _UPLOAD_BYTES):
+        return None
     try:
-        with progress() as bars:
-            bar = Bar(bars, "Results", None, "s of video" if seconds else f"{noun}s")
-            for job in client.watch_job(job.name):  # noqa: B020 - its next state
-                done, total = job.committed_count, job.result_count
-                if seconds:  # segments are about as long as each other
-                    done, total = round(seconds * done / max(total, 1)), round(seconds)
-                bar.show(done, total=total, errors=job.error_count)
-        job = client.wait_output(job.name)
-    except KeyboardInterrupt:
-        raise stopped(job.name) from None
-    _list(local_failures, "")
-    stdout().print(
-        f"{escape(job.name)} {job.state.name.lower()}: {counted(job.committed_count, noun)}, "
-        f"{counted(job.error_count, 'error')}",
-        soft_wrap=True,
-    )
-    print_error(job)
-    print_output(job)
-    is_written = job.output is not None and job.output.error is None
-    is_whole = job.state.name == "SUCCEEDED" and not job.error_count and not local_failures
-    return 0 if is_written and is_whole else 1
+        if not client.get_upload_limits().reads_local_files:
+            return None
+        manifest = write_manifest(found.items)
+    except (UnimplementedError, OSError):
+        return None
+    try:
+        job = client.create_job(Manifest(manifest.as_uri()), tasks, **options)
+    except ZoofleetError as error:
+        manifest.unlink()
+        if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
+            return None
+        raise
+    stderr().print("The cluster reads the files in place; do not move them until the job has finished.", soft_wrap=True)
+    return _Run(job, manifest=manifest)
 
 
-def _noun(job: Job) -> str:
-    """Return what a job's results are called: those of the frames of a segment are one to the scheduler."""
-    return "segment" if job.of_videos else "result"
+def _upload(client: Client, found: Selection, tasks: list[Task], options: dict[str, Any]) -> _Run:
+    from zoofleet._cli.inputs import Upload
+
+    with progress() as bars:
+        bar = Bar(bars, "Sending", len(found.items), "items")
+        upload = Upload(found.items, lambda count, errors: bar.show(count, errors=errors))
+        try:
+            return _Run(client.create_job(upload, tasks, **options), upload.failures)
+        except ResourceExhaustedError:
+            stderr().print(
+                "If the cluster can read the files, pass their folder or bucket with --manifest instead."
+            )
+            raise
+        except ZoofleetError:
+            print_failures(upload.failures)  # they explain a job without items
+            raise
 
 
-def print_output(job: Job) -> None:
-    """Print how far a job's output is, where it has one."""
-    output = job.output
-    if output is None:
-        return
-    state = "given up" if output.end_time and output.error else "complete" if output.end_time else "being written"
-    stdout().print(
-        f"output {state}: {counted(output.written_count, _noun(job))} in {counted(output.part_count, 'part')} → "
-        f"{escape(unquote(output.uri.removeprefix('file://')) if output.uri.startswith('file:') else output.uri)}",
-        soft_wrap=True,
-    )
-    if output.error is not None:
-        stdout().print(f"[red]{escape(str(output.error))}[/]", soft_wrap=True)
+def _upload_videos(client: Client, paths: list[str], tasks: list[VideoTask], options: dict[str, Any]) -> _Run:
+    from zoofleet import Videos
+
+    videos = Videos(paths)
+    with progress() as bars:
+        bar = Bar(bars, "Sending", len(paths), "videos")
+        job = client.create_job(videos, tasks, **options)
+        bar.show(len(paths))
+    return _Run(job, videos=videos)
 
 
-def _list(failures: Sequence[tuple[str, str]], rest: str) -> None:
-    """List items that failed.
-
-    Args:
-        failures: the id and the error of each.
-        rest: where those are that are too many to be listed.
-    """
-    if failures:
-        listing = table("item", "error")
-        reasons = list(dict.fromkeys(failures))  # an item fails alike in most of a job's tasks
-        for item, message in reasons[:_SHOWN_ERRORS]:
-            listing.add_row(escape(item), f"[red]{escape(message)}[/]")
-        stderr().print(listing)
-        if len(reasons) > _SHOWN_ERRORS:
-            stderr().print(f"… and {len(reasons) - _SHOWN_ERRORS} more{rest}")
+def _detach(run: _Run) -> bool:
+    """Print a job's name, and return whether all of its items were queued."""
+    stdout().print(run.job.name)
+    stderr().print(f"Queued. Collect it with [bold]zoofleet jobs results {run.job.name} --follow --out DIR[/].")
+    WaitNotices().show(run.job)
+    print_failures(run.unsent)
+    return not run.unsent
 
 
-def _report(job: Job, writer: ResultWriter, failures: list[tuple[str, str]], count: int, seconds: float) -> None:
-    _list(failures, f" in {escape(str(writer.path))}")
-    stdout().print(
-        f"{escape(job.name)} {job.state.name.lower()}: {counted(count, 'result')} in {seconds:.1f} s "
-        f"({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed → {escape(str(writer.path))}"
-        + (f", {counted(writer.picture_count, 'picture')}" if writer.picture_count else ""),
-        soft_wrap=True,
-    )
-    print_error(job)
+def _follow(client: Client, run: _Run, writer: ResultWriter | None, *, annotate: bool) -> bool:
+    """Follow a job to its end, and return whether everything succeeded. Without a writer, the job has an output."""
+    from zoofleet._cli.collect import await_output, collect, collect_videos
+
+    if writer is None:
+        seconds = sum(run.videos.seconds.values()) * len(run.job.tasks) if run.videos else 0.0
+        is_whole = await_output(client, run.job, run.unsent, seconds)
+    elif run.job.of_videos:
+        is_whole = collect_videos(client, run.job, writer.file, run.videos, run.unsent, annotate=annotate)
+    else:
+        is_whole = collect(client, run.job, writer, run.unsent)
+    if run.manifest is not None:
+        run.manifest.unlink(missing_ok=True)
+    return is_whole

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -23,6 +23,8 @@ from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ZoofleetErr
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["Item", "ItemSource", "Manifest", "MediaSource", "Uri"]
+
+_Path = TypeVar("_Path", str, Path)
 
 _MAX_MEDIA_BYTES: Final = 1 << 30
 """A protobuf message holds 2 GiB at most; servers accept far less."""
@@ -49,9 +51,12 @@ class Manifest:
     Attributes:
         uri: the URI of the file, or of a folder or pattern of items, such as `s3://bucket/list.jsonl`, or of a single
             video. The scheduler's operator must have allowed a prefix of it.
+        result_folders: the URIs of up to 16 folders that you write results to. A folder or pattern skips their files,
+            as it does those of the job's `Output`.
     """
 
     uri: str
+    result_folders: tuple[str, ...] = ()
 
 
 MediaSource: TypeAlias = str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[np.uint8] | Uri
@@ -127,7 +132,7 @@ def _encoded(media: str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[n
     if isinstance(media, bytes):
         data = media
     elif isinstance(media, str | os.PathLike):
-        data = _read(Path(media))
+        data = read_file(Path(media))
     elif isinstance(media, Image.Image):
         data = encode_image(media)
     elif isinstance(media, np.ndarray):
@@ -145,7 +150,8 @@ def _encoded(media: str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[n
     return data
 
 
-def _read(path: Path) -> bytes:
+def read_file(path: Path) -> bytes:
+    """Return the bytes of a media file, or raise as `item_to_proto` does."""
     try:
         size = path.stat().st_size
         if size <= _MAX_MEDIA_BYTES:
@@ -312,7 +318,7 @@ def _read_one(source: ItemSource | vision_pb2.Item, position: int) -> tuple[str,
         return item_id, error
 
 
-def item_ids(paths: Iterable[Path], *, room: int = 0) -> dict[str, Path]:
+def item_ids(paths: Iterable[_Path], *, room: int = 0) -> dict[str, _Path]:
     """Return an id for each path: the path itself. Where that is no valid id, a number and the end of the path.
 
     Args:
@@ -320,7 +326,7 @@ def item_ids(paths: Iterable[Path], *, room: int = 0) -> dict[str, Path]:
         room: bytes that must be free behind each id.
     """
     most = MAX_ITEM_ID_BYTES - room
-    ids: dict[str, Path] = {}
+    ids: dict[str, _Path] = {}
     for position, path in enumerate(paths):
         name = os.fsencode(path).decode("utf-8", "replace")
         if len(name.encode()) > most or "\ufffd" in name:

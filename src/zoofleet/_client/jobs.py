@@ -125,6 +125,7 @@ class JobsCalls(Connection):
                 deadline=None if deadline is None else deadline_to_proto(deadline),
                 max_error_share=max_error_share,
                 max_item_retries=max_item_retries,
+                result_folders=items.result_folders if isinstance(items, Manifest) else (),
             )
             if ttl is not None:
                 job.ttl.FromTimedelta(timedelta(seconds=ttl))

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -18,18 +17,18 @@ from zoofleet._evaluate.average_precision import AveragePrecision, keypoints_of,
 from zoofleet._evaluate.coco import CocoFile, read_coco
 from zoofleet._evaluate.flow_files import require_png_reader
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, TopK
-from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES, expand
+from zoofleet._media.discovery import FileKind, discover, frame_pairs
 from zoofleet._values.tasks import Classify, ClassifyClip, Detect, EstimateFlow, Precision, Segment, Task
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.errors import InvalidArgumentError
+from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
 __all__ = ["Dataset", "open_dataset"]
 
 _SHOWN: Final = 5
 """Number of names that a message lists."""
 
-_FRAME_SUFFIXES: Final = IMAGE_SUFFIXES | {".ppm"}
-"""Images of optical flow. FlyingChairs has PPM files, which no server reads, so they travel as PNG."""
+_FRAME_SUFFIXES: Final = (".ppm",)
+"""Further images of optical flow. FlyingChairs has PPM files, which no server reads, so they travel as PNG."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -110,7 +109,38 @@ def open_dataset(
     samples = _spread(found, limit)
     if layout.names_files:
         _require_files(samples, images, annotations)
-    return Dataset(task, images, annotations, samples, new_metric, notes)
+    return Dataset(task, images, annotations, samples, new_metric, (*notes, *_skipped(images, annotations, found)))
+
+
+def _skipped(images: Path, annotations: Path | None, samples: Iterable[Sample]) -> list[str]:
+    """Return a note for each kind of file under `images` that is neither an item nor an annotation."""
+    used: set[object] = {annotations}
+    for sample in samples:
+        used.update(sample.media if isinstance(sample.media, tuple) else (sample.media,), (sample.truth,))
+    used.update(parent for path in list(used) if isinstance(path, Path) for parent in path.parents)  # followed links
+    known = {path.absolute() for path in used if isinstance(path, Path)}
+    inputs = discover([str(images)])
+    inputs.left = {path: kind for path, kind in inputs.left.items() if Path(path).absolute() not in known}
+    return inputs.skipped()
+
+
+def _files(folder: Path, kind: FileKind, suffixes: Collection[str] = ()) -> list[Path]:
+    """Return the files of a kind under a folder, and those with further suffixes.
+
+    Raises:
+        InvalidMediaError: there are none.
+    """
+    inputs = discover([str(folder)])
+    if files := inputs.take(kind, suffixes):
+        return list(map(Path, files))
+    raise inputs.nothing_found([str(folder)], f"{kind}s")
+
+
+def _annotation_files(folder: Path, *suffixes: str) -> list[Path]:
+    files = [path for path in _files(folder, FileKind.IMAGE, suffixes) if path.suffix.lower() in suffixes]
+    if not files:
+        raise InvalidMediaError(f"no {' or '.join(suffixes)} files found in {str(folder)!r}")
+    return files
 
 
 def normalized(name: str) -> str:
@@ -169,7 +199,7 @@ _Contents: TypeAlias = tuple[list[Sample], Callable[[], Metric], tuple[str, ...]
 """The items of a dataset, what makes an empty metric for them, and notes on what does not count."""
 
 
-def _read_categories(model: ModelName, images: Path, _: Path, *, suffixes: frozenset[str]) -> _Contents:
+def _read_categories(model: ModelName, images: Path, _: Path, *, kind: FileKind) -> _Contents:
     categories = _categories(model)
     folders = sorted(path for path in images.iterdir() if path.is_dir() and not path.name.startswith("."))
     find = _finder(categories)
@@ -188,7 +218,7 @@ def _read_categories(model: ModelName, images: Path, _: Path, *, suffixes: froze
         (path, truth)
         for folder, truth in zip(folders, truths, strict=True)
         if truth is not None
-        for path in expand([str(folder)], suffixes)
+        for path in _files(folder, kind)
     ]
     samples = _samples(images, [path for path, _ in found], [truth for _, truth in found])
     return samples, partial(TopK, categories), ()
@@ -234,11 +264,11 @@ def _stem(path: Path, root: Path) -> str:
     return path.relative_to(root).with_suffix("").as_posix()
 
 
-def _by_stem(folder: Path, suffixes: frozenset[str], without: Iterable[Path] = ()) -> dict[str, list[Path]]:
+def _by_stem(folder: Path, without: Iterable[Path], suffixes: Collection[str] = ()) -> dict[str, list[Path]]:
     """Return the files in a folder by their path in it, without suffix."""
     left_out = {path.absolute() for path in without}
     stems: dict[str, list[Path]] = {}
-    for path in expand([str(folder)], suffixes):
+    for path in _files(folder, FileKind.IMAGE, suffixes):
         if path.absolute() not in left_out:
             stems.setdefault(_stem(path, folder), []).append(path)
     return stems
@@ -252,8 +282,8 @@ def _only(paths: Sequence[Path]) -> Path:
 
 def _read_label_maps(model: ModelName, images: Path, annotations: Path) -> _Contents:
     _require_folder(annotations)
-    label_maps = expand([str(annotations)], frozenset({".png"}))
-    stems = _by_stem(images, IMAGE_SUFFIXES, without=label_maps)
+    label_maps = _annotation_files(annotations, ".png")
+    stems = _by_stem(images, label_maps)
     lonely = [path for path in label_maps if _stem(path, annotations) not in stems]
     if lonely:
         raise InvalidArgumentError(f"{len(lonely)} label maps have no image in {images}: {_listed(lonely)}")
@@ -263,12 +293,12 @@ def _read_label_maps(model: ModelName, images: Path, annotations: Path) -> _Cont
 
 def _read_flows(_: ModelName, images: Path, annotations: Path) -> _Contents:
     _require_folder(annotations)
-    files = expand([str(annotations)], frozenset({".flo", ".png"}))
+    files = _annotation_files(annotations, ".flo", ".png")
     # A folder of .flo files may be the folder of the images, which may be PNGs.
     flows = [path for path in files if path.suffix.lower() == ".flo"] or files
     if flows is files:
         require_png_reader()
-    stems = _by_stem(images, _FRAME_SUFFIXES, without=flows)
+    stems = _by_stem(images, flows, _FRAME_SUFFIXES)
     following = _following(path for paths in stems.values() for path in paths)
     pairs = [_pair(_stem(path, annotations).removesuffix("_flow"), stems, following) for path in flows]
     lonely = [path for path, pair in zip(flows, pairs, strict=True) if pair is None]
@@ -283,9 +313,8 @@ def _require_folder(annotations: Path) -> None:
 
 
 def _following(paths: Iterable[Path]) -> Mapping[Path, Path]:
-    """Return the file that follows each file in its folder, by name."""
-    ordered = sorted(paths)
-    return {one: two for one, two in pairwise(ordered) if one.parent == two.parent}
+    """Return the file that follows each file in its folder, in natural order."""
+    return {Path(one): Path(two) for one, two in frame_pairs(map(str, paths))}
 
 
 def _pair(stem: str, stems: Mapping[str, Sequence[Path]], following: Mapping[Path, Path]) -> tuple[Path, Path] | None:
@@ -316,9 +345,9 @@ class _Layout:
 
 
 _LAYOUTS: Final[Mapping[TaskKind, _Layout]] = {
-    TaskKind.CLASSIFY: _Layout(partial(Classify, top_k=5), None, partial(_read_categories, suffixes=IMAGE_SUFFIXES)),
+    TaskKind.CLASSIFY: _Layout(partial(Classify, top_k=5), None, partial(_read_categories, kind=FileKind.IMAGE)),
     TaskKind.CLASSIFY_CLIP: _Layout(
-        partial(ClassifyClip, top_k=5), None, partial(_read_categories, suffixes=VIDEO_SUFFIXES)
+        partial(ClassifyClip, top_k=5), None, partial(_read_categories, kind=FileKind.VIDEO)
     ),
     # What scores low belongs to the curve of precision over recall, and COCOeval takes 100 of each category: each
     # detector's own limits apply, as where published figures were measured.

@@ -10,7 +10,8 @@ from PIL import Image
 
 from zoofleet._client.items import Item, MediaSource
 from zoofleet._evaluate.metrics import Sample
-from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES, unreadable
+from zoofleet._media.discovery import FileKind, kind_of_file
+from zoofleet._media.sources import unreadable
 from zoofleet.errors import InvalidMediaError
 
 JOB_BYTES: Final = 512 << 20
@@ -82,7 +83,7 @@ def _one_media(path: Path) -> MediaSource:
     reason = unreadable(path)
     if reason is not None:
         raise InvalidMediaError(f"cannot read {path}: {reason}")
-    if path.suffix.lower() in IMAGE_SUFFIXES | VIDEO_SUFFIXES:
+    if kind_of_file(str(path)) in (FileKind.IMAGE, FileKind.VIDEO):
         return path
     try:  # a format that no server reads, such as PPM: it travels as PNG
         with Image.open(path) as image:

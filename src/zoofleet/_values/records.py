@@ -106,10 +106,15 @@ def _(outcome: Flow) -> tuple[str, str, bytes] | None:
     return "flow", "flows/NAME.flo", encode_flo(outcome.flow)
 
 
-def harmless_name(item_id: str) -> str:
-    """Return an item's id, which may have any characters, as 1 to 100 letters, digits, '_', '.' and '-' of ASCII.
+def harmless_name(item_id: str, *, ascii_only: bool = True) -> str:
+    """Return an item's id, which may have any characters, as 1 to 100 bytes of letters, digits, '_', '.' and '-'.
 
     Several items may share one.
+
+    Args:
+        item_id: the id.
+        ascii_only: whether to replace the letters of other scripts too.
     """
     stem = re.sub(r"\.\w{1,5}$", "", item_id)
-    return re.sub(r"[^\w.-]+", "_", stem, flags=re.ASCII).strip("._")[-100:] or "item"
+    name = re.sub(r"[^\w.-]+", "_", stem, flags=re.ASCII if ascii_only else re.UNICODE).strip("._")
+    return name.encode()[-100:].decode(errors="ignore") or "item"

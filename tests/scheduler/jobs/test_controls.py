@@ -185,7 +185,7 @@ async def test_the_command_line_controls_jobs(cluster: Cluster) -> None:
 
     assert await zoofleet("pause", name) == f"{name} queued, paused\n"
     assert "queued, paused" in await zoofleet("list")
-    assert "waits: the job is paused; resume it" in await zoofleet("get", name)
+    assert "waiting: the job is paused; resume it" in await zoofleet("get", name)
     assert await zoofleet("resume", name) == f"{name} queued\n"
     await zoofleet("update", name, "--priority", "-3", "--deadline", "2100-01-31T18:00Z", "--ttl", "90")
     job = await cluster.client.get(name)

@@ -1,0 +1,167 @@
+"""Follows a job to its end: writes its results to a folder, or waits for the scheduler to write them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from zoofleet._cli.console import Bar, counted, escape, progress, stdout
+from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
+from zoofleet._cli.video_jobs import AnnotatedVideos, video_record
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Job, Videos
+    from zoofleet._cli.output import ResultFile, ResultWriter
+
+Failures = Sequence[tuple[str, str]]
+"""The id and the error of each item that failed."""
+
+
+def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (), *, follow: bool = True) -> bool:
+    """Write a job's results as they arrive, and print a summary.
+
+    Args:
+        client: a client of the scheduler.
+        job: the job.
+        writer: writes the results.
+        unsent: the items that failed before the upload.
+        follow: wait for further results until the job has finished.
+
+    Returns:
+        Whether no item failed and the job did not end early.
+    """
+    failures = list(unsent)
+    started = time.monotonic()
+    count, is_written = 0, True
+    with progress() as bars, JobMonitor(client, job) as monitor:
+        bar = Bar(bars, "Results", job.result_count or None, "results")
+        for count, result in enumerate(client.read_results(job.name, follow=follow), 1):
+            if result.error is not None:
+                failures.append((result.item_id, str(result.error)))
+                if count == 1:
+                    is_written = not _is_failed_start(client, job, writer.file)
+            if is_written:
+                writer.write(result)
+            bar.show(count, total=max(count, monitor.job.result_count), errors=len(failures))
+    seconds = time.monotonic() - started
+    counts = (
+        f"{counted(count, 'result')} in {seconds:.1f} s ({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed"
+    )
+    extra = f", {counted(writer.picture_count, 'picture')}" if writer.picture_count else ""
+    return _report(client.get_job(job.name), writer.file, failures, counts, extra)
+
+
+def collect_videos(
+    client: Client,
+    job: Job,
+    file: ResultFile,
+    videos: Videos | None = None,
+    unsent: Failures = (),
+    *,
+    annotate: bool = False,
+    follow: bool = True,
+) -> bool:
+    """Write the results of a video job frame by frame as they arrive, and print a summary.
+
+    Args:
+        client: a client of the scheduler.
+        job: the job.
+        file: gets the results. Annotated videos are written beside it.
+        videos: the job's videos, if they are on this machine.
+        unsent: the files that failed before the upload.
+        annotate: write annotated copies of `videos`.
+        follow: wait for further results until the job has finished.
+
+    Returns:
+        Whether nothing failed and the job did not end early.
+    """
+    failures = list(unsent)
+    started = time.monotonic()
+    total = round(sum(videos.seconds.values()) * len(job.tasks)) if videos else None
+    reached: dict[tuple[str, str], float] = {}
+    count, done, is_written = 0, 0.0, True
+    annotated = AnnotatedVideos(file.path.parent / "annotated", videos.last_frames if videos and annotate else {})
+    with progress() as bars, JobMonitor(client, job) as monitor, closing(annotated):
+        bar = Bar(bars, "Results", total, "s of video")
+        for count, frame in enumerate(client.read_video_results(job.name, follow=follow), 1):
+            for result in frame.results:
+                done += frame.pts - reached.get((frame.video, result.model), 0.0)
+                reached[frame.video, result.model] = frame.pts
+                if result.error is not None:
+                    failures.append((frame.video, str(result.error)))
+                    if count == 1:
+                        is_written = not _is_failed_start(client, job, file)
+            if is_written:
+                file.write(video_record(frame))
+                annotated.add(frame)
+            bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(failures))
+    counts = f"{counted(count, 'frame')} in {time.monotonic() - started:.1f} s, {counted(len(failures), 'error')}"
+    extra = f", {counted(len({video for video, _ in reached}), 'video')}"
+    return _report(client.get_job(job.name), file, failures, counts, extra)
+
+
+def _estimated_total(job: Job, done: float) -> int | None:
+    """Estimate the seconds of video in a job, of which `done` are analyzed. None if that is not possible yet."""
+    if job.expanding or not job.committed_count or job.end_time is not None:
+        return None
+    return round(done * job.result_count / job.committed_count)
+
+
+def _ended_early(job: Job) -> bool:
+    return job.state.name in ("FAILED", "CANCELLED")
+
+
+def _is_failed_start(client: Client, job: Job, file: ResultFile) -> bool:
+    """Return whether a job ended without any success, so that its errors must not replace earlier results."""
+    if not file.has_earlier:
+        return False
+    job = client.get_job(job.name)
+    return _ended_early(job) and job.committed_count == job.error_count
+
+
+def _report(job: Job, file: ResultFile, failures: Failures, counts: str, extra: str) -> bool:
+    if file.has_earlier:
+        target = f"; kept the earlier results in {file.path}"
+    else:
+        file.begin()
+        target = f" → {file.path}{extra}"
+    print_failures(failures)
+    stdout().print(escape(f"{job.name} {job.state.name.lower()}: {counts}{target}"), soft_wrap=True)
+    print_details(job)
+    return not failures and not _ended_early(job)
+
+
+def await_output(client: Client, job: Job, unsent: Failures, seconds: float = 0.0) -> bool:
+    """Show a job's progress until its output is complete or has failed, and print a summary.
+
+    Args:
+        client: a client of the scheduler.
+        job: a job with an output.
+        unsent: the items that failed before the upload.
+        seconds: for a video job, the seconds of video summed over all tasks; 0 if unknown.
+
+    Returns:
+        Whether every item succeeded and all results were written.
+    """
+    noun, notices = result_noun(job), WaitNotices()
+    with progress() as bars:
+        bar = Bar(bars, "Results", None, "s of video" if seconds else f"{noun}s")
+        for state in client.watch_job(job.name):
+            notices.show(state)
+            done, total = state.committed_count, state.result_count
+            if seconds:  # segments are about equally long
+                done, total = round(seconds * done / max(total, 1)), round(seconds)
+            bar.show(done, total=total, errors=state.error_count)
+    job = client.wait_output(job.name)
+    print_failures(unsent)
+    stdout().print(
+        f"{escape(job.name)} {job.state.name.lower()}: {counted(job.committed_count, noun)}, "
+        f"{counted(job.error_count + len(unsent), 'error')}",
+        soft_wrap=True,
+    )
+    print_details(job)
+    print_output(job)
+    is_written = job.output is not None and job.output.error is None
+    return is_written and job.state.name == "SUCCEEDED" and not job.error_count and not unsent

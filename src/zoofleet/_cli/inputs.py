@@ -1,0 +1,161 @@
+"""The files of `zoofleet submit`: which ones become items, and how they reach the cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+import typer
+
+from zoofleet import ClassifyClip, EstimateFlow, Item, Task
+from zoofleet._client.items import item_ids
+from zoofleet._media.discovery import FileKind, discover
+from zoofleet._media.sources import unreadable
+
+_FILE_OVERHEAD: Final = 4096
+"""Bytes that each file counts beyond its size, so that very many tiny files are a large upload too."""
+
+_MANIFEST_SECONDS: Final = 90 * 86400
+"""Age at which the manifests of detached jobs are removed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The files behind the paths of a command. Each is in one of the fields.
+
+    Attributes:
+        items: the files of each item by its id: an image, a clip, or two images for optical flow.
+        videos: the videos to analyze frame by frame.
+        failures: the path and the error of each folder or unidentified file that cannot be read.
+        skipped: the summary lines for all other files.
+    """
+
+    items: dict[str, tuple[str, ...]]
+    videos: list[str]
+    failures: list[tuple[str, str]]
+    skipped: list[str]
+
+
+def select(paths: Sequence[str], tasks: Sequence[Task], outputs: Sequence[Path], *, sampled: bool) -> Selection:
+    """Sort the files behind paths into items, videos and skipped files.
+
+    Args:
+        paths: files, folders and globs.
+        tasks: the tasks to run.
+        outputs: the folders that the command writes to.
+        sampled: whether a frame option was given. Named files are then videos, and no video is a single clip.
+
+    Raises:
+        BadParameter: the models or options do not fit the files.
+        MediaNotFoundError: a path does not exist.
+        InvalidMediaError: there is no file for these models.
+    """
+    clips = {isinstance(task, ClassifyClip) for task in tasks}
+    flows = {isinstance(task, EstimateFlow) for task in tasks}
+    as_clips = clips == {True} and not sampled
+    inputs = discover(paths, named_as=FileKind.VIDEO if sampled or as_clips else None, outputs=outputs)
+    videos = [] if as_clips else inputs.take(FileKind.VIDEO)
+    files: Sequence[tuple[str, ...]] = []
+    if as_clips:
+        files = [(path,) for path in inputs.take(FileKind.VIDEO)]
+    elif clips == {False} and flows == {True}:
+        files = inputs.take_pairs()
+    elif clips == flows == {False}:
+        files = [(path,) for path in inputs.take(FileKind.IMAGE)]
+    elif not videos and not sampled:
+        raise typer.BadParameter("image, clip and optical flow models need separate jobs")
+    if sampled and not videos:
+        raise typer.BadParameter("--frame-step, --frames-per-second, --key-frames and --track are for videos")
+    if not files and not videos:
+        if FileKind.UNPAIRED in inputs.left.values():
+            raise typer.BadParameter("optical flow needs at least two images in one folder")
+        raise inputs.nothing_found(paths, "videos" if as_clips else "images or videos")
+    failures = [(path, f"cannot read {path}: {unreadable(Path(path))}") for path in inputs.take(FileKind.UNREADABLE)]
+    items = dict(zip(item_ids(item[0] for item in files), files, strict=True))
+    return Selection(items, videos, failures, inputs.skipped())
+
+
+class Upload:
+    """The items of a job. It can be iterated again, so that the client can retry the upload.
+
+    Args:
+        items: the files of each item by its id.
+        on_sent: called after each item with the number of items and of failures so far.
+
+    Attributes:
+        failures: the id and the error of each item that was left out because a file cannot be read.
+    """
+
+    def __init__(self, items: dict[str, tuple[str, ...]], on_sent: Callable[[int, int], None]) -> None:
+        self._items = items
+        self._on_sent = on_sent
+        self.failures: list[tuple[str, str]] = []
+
+    def __iter__(self) -> Iterator[Item]:
+        self.failures.clear()
+        for count, (item_id, files) in enumerate(self._items.items(), 1):
+            reason = next((f"cannot read {path}: {why}" for path in files if (why := unreadable(Path(path)))), None)
+            if reason is not None:
+                self.failures.append((item_id, reason))
+            else:
+                yield Item((files[0], files[1]) if len(files) == 2 else files[0], item_id)
+            self._on_sent(count, len(self.failures))
+
+
+def is_larger(items: dict[str, tuple[str, ...]], limit: int) -> bool:
+    """Return whether uploading the items would take more than `limit` bytes."""
+    size = 0
+    for files in items.values():
+        for path in files:
+            with suppress(OSError):
+                size += _FILE_OVERHEAD + Path(path).stat().st_size
+        if size > limit:
+            return True
+    return False
+
+
+def write_manifest(items: dict[str, tuple[str, ...]]) -> Path:
+    """Write a manifest that lists the items by `file:` URI under their ids, and return its path.
+
+    It is kept in `$XDG_STATE_HOME/zoofleet/manifests`, because the scheduler reads it for as long as the job runs.
+
+    Raises:
+        OSError: it cannot be written.
+    """
+    folder = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "zoofleet/manifests"
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for old in folder.glob("*.jsonl"):
+        with suppress(FileNotFoundError):
+            if time.time() - old.stat().st_mtime > _MANIFEST_SECONDS:
+                old.unlink()
+    path = folder / f"{uuid.uuid4().hex}.jsonl"
+    try:
+        with path.open("x", encoding="ascii") as file:
+            for item_id, (first, *second) in items.items():
+                row = {"item_id": item_id, "uri": _uri(first)} | ({"uri2": _uri(second[0])} if second else {})
+                file.write(json.dumps(row) + "\n")
+            file.flush()
+            os.fsync(file.fileno())  # the job survives a power cut
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+    return path
+
+
+def _uri(path: str) -> str:
+    folder, name = os.path.split(path)
+    return _folder_uri(folder) + quote(os.fsencode(name))
+
+
+@lru_cache(maxsize=16)
+def _folder_uri(folder: str) -> str:
+    return f"file://{quote(os.fsencode(os.path.realpath(folder))).rstrip('/')}/"

@@ -1,0 +1,143 @@
+"""What commands say about a job: why it waits, which items failed, which files it skipped, and its output."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import CancelledError
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final, Self
+from urllib.parse import unquote
+
+import typer
+
+from zoofleet._cli.console import counted, escape, stderr, stdout, table
+from zoofleet.errors import WeightsUnavailableError, ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet import Client, Job
+
+_SHOWN_ERRORS: Final = 20
+
+_POLL_SECONDS: Final = 0.5
+
+_SKIP_HINTS: Final = {"video": " (pass --frame-step 1 to analyze the videos instead)"}
+
+
+def wait_notice(job: Job) -> str:
+    """Return why a job waits and what to do about it, as markup. Empty if it only waits for its turn."""
+    if job.wait_reason is None:
+        return ""
+    reason, remedy = str(job.wait_reason), ""
+    if job.paused:
+        remedy = f"Run 'zoofleet jobs resume {job.name}'."
+    elif isinstance(job.wait_reason, WeightsUnavailableError):
+        models = " ".join(dict.fromkeys(task.model for task in job.tasks))
+        remedy = (
+            f"Run 'zoofleet models pull {models}' on the worker's machine. If that has no internet access, pull "
+            "elsewhere with --dir FOLDER and set ZOOFLEET_WEIGHTS_MIRROR to a copy of the folder."
+        )
+    elif "worker" in reason:
+        remedy = "Check 'zoofleet workers list'; start a worker with 'zoofleet worker --scheduler HOST:PORT'."
+    return f"[yellow]waiting: {escape(reason)}[/]" + (f"\n  → {escape(remedy)}" if remedy else "")
+
+
+class WaitNotices:
+    """Prints why a job waits, each time that the reason changes."""
+
+    def __init__(self) -> None:
+        self._last = ""
+
+    def show(self, job: Job) -> None:
+        """Take the job's latest state."""
+        notice = wait_notice(job)
+        if notice and notice != self._last:
+            self._last = notice
+            stderr().print(notice, soft_wrap=True)
+
+
+class JobMonitor:
+    """Polls a job in a thread while its results are read, and prints why it waits. Use it as a context manager.
+
+    Attributes:
+        job: the latest state of the job.
+    """
+
+    def __init__(self, client: Client, job: Job) -> None:
+        self.job = job
+        self._client = client
+        self._notices = WaitNotices()
+        self._stop = threading.Event()
+
+    def __enter__(self) -> Self:
+        self._notices.show(self.job)
+        threading.Thread(target=self._poll, name="job-monitor", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+
+    def _poll(self) -> None:
+        while not self.job.finished and not self._stop.wait(_POLL_SECONDS):
+            # Whoever reads the results reports a lost connection. Closing the client cancels a call in progress.
+            with suppress(ZoofleetError, CancelledError):
+                self.job = self._client.get_job(self.job.name)
+                self._notices.show(self.job)
+
+
+@contextmanager
+def interruptible(*names: str) -> Iterator[None]:
+    """Exit with code 130 on Ctrl-C, and say that these jobs keep running."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        for name in names:
+            stderr().print(
+                f"\n[yellow]Stopped watching; the job keeps running.[/] Follow it with [bold]zoofleet jobs watch "
+                f"{name}[/], or stop it with [bold]zoofleet jobs cancel {name}[/].",
+                soft_wrap=True,
+            )
+        raise typer.Exit(130) from None
+
+
+def result_noun(job: Job) -> str:
+    """Return what a job counts: the scheduler has one result for all frames of a video segment."""
+    return "segment" if job.of_videos else "result"
+
+
+def print_details(job: Job) -> None:
+    """Print why a job ended early and which files of its manifest it skipped, if any."""
+    from zoofleet._media.discovery import describe
+
+    if job.error is not None:
+        stdout().print(f"[red]{escape(str(job.error))}[/]", soft_wrap=True)
+    for kind, count in job.skipped.items():
+        stdout().print(escape(f"skipped {describe(kind, count)}{_SKIP_HINTS.get(kind, '')}"), soft_wrap=True)
+
+
+def print_output(job: Job) -> None:
+    """Print the progress of a job's output, if it has one."""
+    output = job.output
+    if output is None:
+        return
+    state = "failed" if output.end_time and output.error else "complete" if output.end_time else "being written"
+    stdout().print(
+        f"output {state}: {counted(output.written_count, result_noun(job))} in {counted(output.part_count, 'part')} → "
+        f"{escape(unquote(output.uri.removeprefix('file://')) if output.uri.startswith('file:') else output.uri)}",
+        soft_wrap=True,
+    )
+    if output.error is not None:
+        stdout().print(f"[red]{escape(str(output.error))}[/]", soft_wrap=True)
+
+
+def print_failures(failures: Sequence[tuple[str, str]]) -> None:
+    """Print the first items that failed, given the id and the error of each."""
+    if not failures:
+        return
+    listing = table("item", "error")
+    reasons = list(dict.fromkeys(failures))  # an item usually fails the same way in each task
+    for item, message in reasons[:_SHOWN_ERRORS]:
+        listing.add_row(escape(item), f"[red]{escape(message)}[/]")
+    stderr().print(listing)
+    if len(reasons) > _SHOWN_ERRORS:
+        stderr().print(f"… and {len(reasons) - _SHOWN_ERRORS} more")

@@ -1,0 +1,318 @@
+"""Finds the inputs behind paths, folders and globs, and gives a reason for every file that is not one.
+
+The command line searches the local disk with `discover`. The scheduler applies `kind_of` and `frame_pairs` to the
+listings of folder manifests, so both select the same files.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from enum import StrEnum
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES
+from zoofleet.errors import InvalidMediaError, MediaNotFoundError
+
+HEAD_BYTES: Final = 16
+"""Bytes at the start of a file that identify its format."""
+
+RESULT_FOLDERS: Final = ("annotated", "flows", "label_maps")
+"""The subfolders that commands and job outputs write images to."""
+
+
+class FileKind(StrEnum):
+    """What a file is. The values are the keys of `Job.skipped`, so they never change."""
+
+    IMAGE = "image"
+    VIDEO = "video"
+    SIDECAR = "sidecar"
+    RAW = "raw"
+    ARCHIVE = "archive"
+    UNSUPPORTED = "unsupported"
+    HIDDEN = "hidden"
+    OUTPUT = "output"
+    UNPAIRED = "unpaired"
+    LINKED_FOLDER = "linked_folder"
+    UNREADABLE = "unreadable"
+
+
+_NOUNS: Final[Mapping[str, str]] = {
+    FileKind.IMAGE: "image{s}",
+    FileKind.VIDEO: "video{s}",
+    FileKind.SIDECAR: "sidecar file{s}",
+    FileKind.RAW: "camera raw file{s}",
+    FileKind.ARCHIVE: "archive{s}",
+    FileKind.UNSUPPORTED: "file{s} of an unsupported type",
+    FileKind.HIDDEN: "hidden file{s}",
+    FileKind.OUTPUT: "file{s} in the output folder",
+    FileKind.UNPAIRED: "image{s} without a second frame in the same folder",
+    FileKind.LINKED_FOLDER: "linked folder{s}",
+    FileKind.UNREADABLE: "unreadable path{s}",
+}
+
+_OTHER_SUFFIXES: Final = {
+    FileKind.SIDECAR: "aae ass cfg csv db dop ini json jsonl log lrf lrv md md5 ndjson parquet pp3 sha256 srt thm toml "
+    "tsv txt vtt xml xmp yaml yml",
+    FileKind.RAW: "3fr arw cr2 cr3 crw dng erf gpr iiq mrw nef nrw orf pef raf raw rw2 rwl sr2 srw x3f",
+    FileKind.ARCHIVE: "7z bz2 gz rar tar tgz xz zip zst",
+    FileKind.UNSUPPORTED: "aac doc docx flac flo htm html m4a mp3 npy npz pdf psd svg wav xls xlsx",
+}
+_KINDS: Final = (
+    {f".{suffix}": kind for kind, suffixes in _OTHER_SUFFIXES.items() for suffix in suffixes.split()}
+    | dict.fromkeys(IMAGE_SUFFIXES, FileKind.IMAGE)
+    | dict.fromkeys(VIDEO_SUFFIXES, FileKind.VIDEO)
+)
+_SIDECAR_NAMES: Final = frozenset({"_success", "license", "readme"})
+
+_IMAGE_HEAD: Final = re.compile(
+    rb"\xff\xd8\xff|\x89PNG|GIF8[79]a|RIFF....WEBP|II[*+]\0|MM\0[*+]|BM....\0\0\0\0|....ftyp(hei[cmsx]|m[is]f1|avi[fs])",
+    re.DOTALL,
+)
+_VIDEO_HEAD: Final = re.compile(rb"....ftyp|RIFF....AVI |\x1a\x45\xdf\xa3|FLV\x01|\0\0\x01\xba", re.DOTALL)
+
+_EXAMPLES: Final = 3
+
+
+def suffix_of(path: str) -> str:
+    """Return the suffix of a path or URI in lower case, with its dot. Empty if it has none."""
+    return os.path.splitext(path)[1].lower()  # noqa: PTH122 - several times faster than Path, for millions of files
+
+
+def kind_of(path: str, head: Callable[[str], bytes] | None = None) -> FileKind | None:
+    """Return what a file is, by its name or, if the name does not tell, by its content.
+
+    Args:
+        path: the file's path or URI.
+        head: returns the first `HEAD_BYTES` of a file. None to go by the name alone.
+
+    Returns:
+        The kind. None if the name does not tell and there is no `head`.
+    """
+    if (kind := _KINDS.get(suffix_of(path))) is not None:
+        return kind
+    if path.rpartition("/")[2].lower() in _SIDECAR_NAMES:
+        return FileKind.SIDECAR
+    if head is None:
+        return None
+    start = head(path)
+    if _IMAGE_HEAD.match(start):
+        return FileKind.IMAGE
+    return FileKind.VIDEO if _VIDEO_HEAD.match(start) else FileKind.UNSUPPORTED
+
+
+def kind_of_file(path: str) -> FileKind:
+    """Return what a regular file on this machine is."""
+    try:
+        return kind_of(path, _head) or FileKind.UNSUPPORTED
+    except OSError:
+        return FileKind.UNREADABLE
+
+
+def _head(path: str) -> bytes:
+    with Path(path).open("rb", buffering=0) as file:
+        return file.read(HEAD_BYTES)
+
+
+def selects_type(pattern: str) -> bool:
+    """Return whether a glob ends with a suffix, as `*.jpg` does. Its matches then count as named one by one."""
+    return re.search(r"\.\w+$", pattern) is not None
+
+
+def frame_pairs(paths: Iterable[str], name_of: Callable[[str], str] = str) -> Iterator[tuple[str, str]]:
+    """Pair each image with the next one in its folder, in natural order: `2.jpg` comes before `10.jpg`.
+
+    Args:
+        paths: paths or URIs, in any order.
+        name_of: decodes a file name, for URIs that are percent-encoded.
+    """
+    folders: dict[str, list[str]] = {}
+    for path in paths:
+        folders.setdefault(path.rpartition("/")[0], []).append(path)
+    for files in folders.values():
+        yield from pairwise(sorted(files, key=lambda path: (_natural(name_of(path.rpartition("/")[2])), path)))
+
+
+def _natural(name: str) -> list[str | int]:
+    parts = re.split(r"(\d+)", name.rpartition(".")[0] or name)
+    return [int(part) if position % 2 else part.casefold() for position, part in enumerate(parts)]
+
+
+def describe(kind: str, count: int) -> str:
+    """Return a number of skipped files in words: `3 sidecar files`. Kinds of a newer scheduler are shown as given."""
+    noun = _NOUNS.get(kind)
+    return f"{count} {kind}" if noun is None else f"{count} {noun.format(s='' if count == 1 else 's')}"
+
+
+class Inputs:
+    """The files that `discover` found. A command takes those that it processes; the rest are the skipped ones.
+
+    Attributes:
+        left: the kind of each file that has not been taken, by its path, in the order of discovery.
+        named: the files that were named one by one.
+    """
+
+    def __init__(self) -> None:
+        self.left: dict[str, FileKind] = {}
+        self.named: set[str] = set()
+
+    def take(self, kind: FileKind, suffixes: Collection[str] = ()) -> list[str]:
+        """Remove and return the files of a kind, and the otherwise unsupported ones that have one of `suffixes`."""
+        taken = [
+            path
+            for path, found in self.left.items()
+            if found is kind or (found is FileKind.UNSUPPORTED and suffix_of(path) in suffixes)
+        ]
+        for path in taken:
+            del self.left[path]
+        return taken
+
+    def take_pairs(self) -> list[tuple[str, str]]:
+        """Remove the images and return them as `frame_pairs`. Exactly two named images are a pair as given."""
+        images = self.take(FileKind.IMAGE)
+        if len(images) == 2 and self.named.issuperset(images):
+            return [(images[0], images[1])]
+        pairs = list(frame_pairs(images))
+        paired = {path for pair in pairs for path in pair}
+        self.left |= {path: FileKind.UNPAIRED for path in images if path not in paired}
+        return pairs
+
+    def skipped(self) -> list[str]:
+        """Return a line for each kind of file that is left: `skipped 2 sidecar files: a.xmp, b.xmp`."""
+        counts = Counter(self.left.values())
+        examples: dict[FileKind, list[str]] = {kind: [] for kind in counts}
+        for path, kind in self.left.items():
+            if len(examples[kind]) < _EXAMPLES:
+                examples[kind].append(path)
+        return [
+            f"skipped {describe(kind, counts[kind])}: {', '.join(examples[kind])}{', …' * (counts[kind] > _EXAMPLES)}"
+            for kind in FileKind
+            if kind in counts
+        ]
+
+    def nothing_found(self, paths: Iterable[str], wanted: str) -> InvalidMediaError:
+        """Return the error for paths that hold none of the `wanted` files, such as `images`."""
+        return InvalidMediaError("; ".join([f"no {wanted} found in {', '.join(map(repr, paths))}", *self.skipped()]))
+
+
+def discover(paths: Collection[str], *, named_as: FileKind | None = None, outputs: Iterable[Path] = ()) -> Inputs:
+    """Find every file behind paths, each once, in the order given.
+
+    Args:
+        paths: files; folders, which are searched recursively in sorted order, without following links to folders; and
+            globs such as `photos/**/*.jpg`. A named file is an input whatever its name, except for sidecars and
+            archives among other paths, as a shell's `photos/*` gives them.
+        named_as: the kind of all named files. None to tell videos from images by name or content.
+        outputs: the folders that the command writes to. Their files are no inputs unless a path points into them.
+
+    Raises:
+        MediaNotFoundError: a path does not exist.
+        InvalidMediaError: a glob matches nothing.
+    """
+    search = _Search(named_as, outputs)
+    for path in paths:
+        if os.path.isdir(path):  # noqa: PTH112 - unlike Path.is_dir, it takes a zero byte
+            search.add_folder(str(Path(path)))
+        elif os.path.lexists(path):
+            search.add_named(str(Path(path)), is_alone=len(paths) == 1)
+        elif glob.has_magic(path):
+            search.add_matches(path)
+        else:
+            raise MediaNotFoundError(f"{path!r} does not exist")
+    return search.inputs
+
+
+def output_folders(root: str, outputs: Iterable[str]) -> tuple[str, ...]:
+    """Return the folders to leave out of a search of `root`. All paths or URIs are absolute and end with `/`.
+
+    An output folder below the root is left out whole. Of the root itself, only the subfolders with results are.
+    """
+    folders: list[str] = []
+    for output in outputs:
+        if output == root:
+            folders += (f"{output}{name}/" for name in RESULT_FOLDERS)
+        elif output.startswith(root):
+            folders.append(output)
+    return tuple(folders)
+
+
+def _real(folder: str | Path) -> str:
+    return os.path.realpath(folder).rstrip("/") + "/"
+
+
+class _Search:
+    """The state of one call of `discover`."""
+
+    def __init__(self, named_as: FileKind | None, outputs: Iterable[Path]) -> None:
+        self.inputs = Inputs()
+        self._named_as = named_as
+        self._outputs = [_real(output) for output in outputs]
+        self._roots: set[str] = set()
+
+    def add_named(self, path: str, *, is_alone: bool) -> None:
+        kind = kind_of_file(path) if Path(path).is_file() else kind_of(path)
+        if is_alone or kind not in (FileKind.SIDECAR, FileKind.ARCHIVE):
+            kind = self._named_as or (FileKind.VIDEO if kind is FileKind.VIDEO else FileKind.IMAGE)
+            self.inputs.named.add(path)
+        self.inputs.left[path] = kind
+
+    def add_matches(self, pattern: str) -> None:
+        matches = sorted(glob.glob(pattern, recursive=True))  # noqa: PTH207 - as the shell does it
+        if not matches:
+            raise InvalidMediaError(f"{pattern!r} matches no files")
+        root = re.split(r"[^/]*[*?[]", pattern, maxsplit=1)[0]
+        left_out = output_folders(_real(root), self._outputs)
+        for match in map(Path, matches):
+            if match.is_dir():
+                continue
+            if left_out and _real(match.parent).startswith(left_out):
+                self._add(str(match), FileKind.OUTPUT)
+            elif selects_type(pattern):
+                self.add_named(str(match), is_alone=True)
+            else:
+                self._add(str(match), _kind_in_folder(str(match), is_file=match.is_file()))
+
+    def add_folder(self, root: str) -> None:
+        self._roots.add(root)
+        self.inputs.left.pop(root, None)  # a link that the search of its parent did not follow
+        left_out = output_folders(_real(root), self._outputs)
+        # A stack rather than recursion, which deep folders would exhaust. The last value overrides the files' kinds.
+        waiting: list[tuple[str, str, FileKind | None]] = [(root, _real(root), None)]
+        while waiting:
+            folder, real, inherited = waiting.pop()
+            inherited = FileKind.OUTPUT if real in left_out else inherited
+            try:
+                with os.scandir(folder) as listing:
+                    entries = sorted(listing, key=lambda entry: entry.name)
+            except OSError:
+                self._add(folder, inherited or FileKind.UNREADABLE)
+                continue
+            below = []
+            for entry in entries:
+                path = entry.name if folder == "." else entry.path
+                kind = inherited or (FileKind.HIDDEN if entry.name.startswith(".") else None)
+                if entry.is_dir(follow_symlinks=False):
+                    below.append((path, f"{real}{entry.name}/", kind))
+                elif path not in self._roots:
+                    is_file = entry.is_file(follow_symlinks=False) or os.path.isfile(path)  # noqa: PTH113 - never raises
+                    self._add(path, kind or _kind_in_folder(path, is_file=is_file))
+            waiting += reversed(below)
+
+    def _add(self, path: str, kind: FileKind) -> None:
+        # One path may name a folder that the search of another leaves out.
+        if self.inputs.left.get(path) in (None, FileKind.HIDDEN, FileKind.OUTPUT):
+            self.inputs.left[path] = kind
+
+
+def _kind_in_folder(path: str, *, is_file: bool) -> FileKind:
+    if is_file:
+        return kind_of_file(path)
+    if os.path.isdir(path):  # noqa: PTH112 - never raises
+        return FileKind.LINKED_FOLDER
+    # Opening a pipe or a device would block. A broken link to an image fails as an item.
+    return FileKind.UNSUPPORTED if os.path.exists(path) else kind_of(path) or FileKind.UNSUPPORTED  # noqa: PTH110

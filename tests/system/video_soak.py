@@ -20,7 +20,8 @@ from pathlib import Path
 
 import grpc.aio
 import psutil
-from tests.support.video_files import KINDS, video
+from tests.support.camera import Camera
+from tests.support.video_files import KINDS
 from tests.support.waiting import until
 from tests.support.worker.calls import analyze
 
@@ -30,33 +31,6 @@ TASK = vision_pb2.Task(model="squeezenet1_1@random")
 AT_ONCE = 12
 POOL_THREADS = min(32, (os.cpu_count() or 1) + 4)
 """Threads that asyncio starts for calls that block, and keeps."""
-
-
-class Camera:
-    """An RTSP server that plays a video at its own pace, again and again."""
-
-    def __init__(self, folder: Path) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self._port = free.getsockname()[1]
-        self._folder = folder
-        self.uri = f"rtsp://127.0.0.1:{self._port}/camera.mp4"
-        self.start()
-
-    def start(self) -> None:
-        program = "import asyncio, sys, aio_rtsp_toolkit.server as s; asyncio.run(s.serve(sys.argv[1], '127.0.0.1', "
-        command = [sys.executable, "-c", f"{program}{self._port}))", str(self._folder)]
-        self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        while self._process.poll() is None:
-            try:
-                socket.create_connection(("127.0.0.1", self._port)).close()
-            except ConnectionRefusedError:
-                time.sleep(0.05)
-            else:
-                return
-
-    def kill(self) -> None:
-        self._process.kill()
-        self._process.wait()
 
 
 def left(process: psutil.Process) -> Counter[str]:
@@ -143,8 +117,6 @@ def main() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     with tempfile.TemporaryDirectory() as folder:
-        options = {"bf": "0", "g": "12", "preset": "ultrafast"}
-        Path(folder, "camera.mp4").write_bytes(video("mp4", "libx264", options=options, count=500))
         camera = Camera(Path(folder))
         command = [sys.executable, "-m", "zoofleet", "worker", "--standalone", "--address", address]
         with subprocess.Popen([*command, "--uri-prefix", camera.uri, "--device", "cpu", "--threads", "1"]) as worker:

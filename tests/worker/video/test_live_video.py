@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator, Iterator
 import psutil
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.support.video_files import video
+from tests.support.camera import Camera
 from tests.support.worker import slow_live
 from tests.support.worker.calls import analyze
-from tests.system.video_soak import Camera, soak
+from tests.system.video_soak import soak
 
 from zoofleet import AsyncClient, Classify, FrameResults, Uri, VideoTask
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
@@ -27,10 +27,7 @@ TASK = vision_pb2.Task(model=MODEL)
 
 @pytest.fixture(scope="module")
 def camera(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Camera]:
-    folder = tmp_path_factory.mktemp("camera")
-    data = video("mp4", "libx264", options={"bf": "0", "g": "12", "preset": "ultrafast"}, count=500)
-    (folder / "camera.mp4").write_bytes(data)
-    camera = Camera(folder)
+    camera = Camera(tmp_path_factory.mktemp("camera"))
     yield camera
     camera.kill()
 

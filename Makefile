@@ -12,7 +12,7 @@ test: install
 	scripts/test -m "not slow"
 
 test-all: install
-	scripts/test
+	scripts/test --numprocesses 3
 
 chaos: install
 	scripts/chaos

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -25,6 +26,12 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     forked.install()
+
+
+def pytest_collection_finish() -> None:
+    """Keep modules and collected tests out of garbage collections, which every model unload triggers."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -18,12 +18,12 @@ from zoofleet.scheduler.manifests.formats import read_rows
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ["README.md", *sorted(f"docs/{path.name}" for path in ROOT.glob("docs/*.md"))]
 
-GUIDES: Final = "tests/client/test_guides.py"
+GUIDES: Final = "tests/docs/test_guides.py"
 RUN: Final = {
     "README.md": GUIDES,
     "docs/adapters.md": "tests/cluster/test_ecosystem.py",
     "docs/air-gapped.md": GUIDES,
-    "docs/bulk.md": "tests/client/test_bulk.py",
+    "docs/bulk.md": "tests/docs/test_bulk.py",
     "docs/from-celery.md": GUIDES,
     "docs/from-torchvision.md": GUIDES,
     "docs/gpus.md": GUIDES,
@@ -49,7 +49,7 @@ NOT_RUN: Final = {
     "kubectl create namespace": "a cluster",
     "kubectl kustomize .": "a cluster; tests/deploy renders the overlay",
     "kubectl -n zoofleet": "a cluster",
-    "zoofleet up --metrics-address": "nothing more: tests/client/test_up.py starts it so",
+    "zoofleet up --metrics-address": "nothing more: tests/local/test_up.py starts it so",
     "zoofleet scheduler --status-address": "nothing more: tests/scheduler/monitoring/test_page.py starts it so",
     "export OTEL_EXPORTER_OTLP_ENDPOINT": "a collector; tests/cluster/test_ecosystem.py has one of its own",
     "$ zoofleet video rtsp:": "a camera; tests/worker has an RTSP server of its own",

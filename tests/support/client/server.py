@@ -19,6 +19,8 @@ from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.status import grpc_code, trailing_metadata
 from zoofleet.errors import JobNotFoundError, ZoofleetError
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc, jobs_pb2, jobs_pb2_grpc, vision_pb2, vision_pb2_grpc
+import pytest
+from zoofleet import Client
 
 
 def abort(context: grpc.ServicerContext, error: ZoofleetError) -> None:
@@ -240,3 +242,21 @@ class Server:
         finally:
             self.flaky.hold.set()
         return process.returncode, said
+
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    """A running server."""
+    server = Server(Flaky())  # type: ignore[abstract]  # methods that it lacks answer UNIMPLEMENTED
+    server.flaky.hold.set()
+    server.start()
+    yield server
+    server.stop()
+
+
+@pytest.fixture
+def client(server: Server) -> Iterator[Client]:
+    """A client of `server` that tries again for 20 seconds."""
+    with Client(server.address, retry_timeout=20.0) as client:
+        yield client

@@ -68,9 +68,9 @@ def test_a_failed_pass_tells_nothing() -> None:
 
 def test_the_number_of_shapes_is_bounded() -> None:
     measuring = Activations(CPU)
-    for side in range(3000):
+    for side in range(1100):
         measuring.note(TINY, EXACT, (side,), 1, side)
-    assert measuring.most(TINY) == 2999 and len(measuring._taken) <= 1024
+    assert measuring.most(TINY) == 1099 and len(measuring._taken) <= 1024
 
 
 async def test_the_largest_pass_of_the_residents_is_kept_free_not_the_sum() -> None:

@@ -234,6 +234,9 @@ from zoofleet.models.vision_transformer import (
     vit_l_32,
 )
 
+# isort: split
+from zoofleet.models import _deprecated  # noqa: F401 - last, because it extends the modules above
+
 __all__ = [
     "VGG",
     "AlexNet",

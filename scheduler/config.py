@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from zoofleet._compat import classes as deprecated
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
 from zoofleet._serving.storage.schemes import CALLERS, NETWORK_RULE, URI_PREFIX_RULE, is_network, is_uri_prefix
@@ -28,6 +29,7 @@ _OUTPUTS: Final = "Outputs"
 _REDIS: Final = "Redis"
 
 
+@deprecated.scheduler_config
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SchedulerConfig(LimitSettings):
     """The settings of a scheduler; each field says what it does."""

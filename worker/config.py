@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
+from zoofleet._compat import classes as deprecated
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
 from zoofleet._serving.storage.schemes import CALLERS, NETWORK_RULE, URI_PREFIX_RULE, is_network, is_uri_prefix
@@ -53,6 +54,7 @@ def _sizes(values: Sequence[str]) -> dict[str, int]:
     return {kind: int(size) for kind, _, size in pairs}
 
 
+@deprecated.worker_config
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerConfig(LimitSettings):
     """The settings of a worker; each field says what it does."""

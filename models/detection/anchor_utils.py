@@ -186,6 +186,8 @@ class DefaultBoxGenerator(_Generator):
             step = (max_ratio - min_ratio) / max(maps - 1, 1)
             scales = [min_ratio + step * k for k in range(maps)] + [1.0]
         self.aspect_ratios = aspect_ratios
+        self.min_ratio = min_ratio
+        self.max_ratio = max_ratio
         self.scales = list(scales)
         self.steps = steps
         self.clip = clip

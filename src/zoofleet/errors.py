@@ -8,12 +8,13 @@
     ├── NotFoundError
     │   ├── UnknownModelError
     │   ├── UnknownWeightsError
-    │   ├── MediaNotFoundError          a path without a file
+    │   ├── MediaNotFoundError          a path without a file; also an InvalidMediaError
     │   ├── JobNotFoundError
     │   └── WorkerNotFoundError
     ├── AlreadyExistsError
     ├── UnauthenticatedError            the server does not know who calls
     ├── PermissionDeniedError
+    │   └── MediaPermissionError        a file that may not be read; also an InvalidMediaError
     ├── FailedPreconditionError         right value, wrong state
     ├── ResourceExhaustedError          try again after `retry_after`
     ├── UnavailableError                try again
@@ -56,6 +57,7 @@ __all__ = [
     "KernelLibraryError",
     "LeaseLostError",
     "MediaNotFoundError",
+    "MediaPermissionError",
     "NotFoundError",
     "PermissionDeniedError",
     "PoisonItemError",
@@ -128,7 +130,7 @@ class UnknownWeightsError(NotFoundError, ValueError):
     """The builder has no weight set of this name. The message lists those that it has."""
 
 
-class MediaNotFoundError(NotFoundError, FileNotFoundError):
+class MediaNotFoundError(NotFoundError, InvalidMediaError, FileNotFoundError):
     """There is no file at a path that a caller gave as an item. The message has the path."""
 
 
@@ -156,6 +158,10 @@ class PermissionDeniedError(ZoofleetError):
     """The caller's roles do not allow it, a URI is outside of the operator's prefixes, or a file may not be read."""
 
     code = 7
+
+
+class MediaPermissionError(PermissionDeniedError, InvalidMediaError):
+    """The caller may not read a file that it gave as an item. The message has the path."""
 
 
 class FailedPreconditionError(ZoofleetError):

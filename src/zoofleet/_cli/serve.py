@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from zoofleet._cli.settings import settings_from, takes, written_as
+from zoofleet._compat.deprecation import warn
 from zoofleet._wire.address import DEFAULT_PORT
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -32,8 +33,21 @@ def _serve(main: Coroutine[Any, Any, None], log_format: str) -> None:
 
 
 @takes(SchedulerConfig)
-def scheduler(*, context: typer.Context, **options: Any) -> None:
+def scheduler(
+    *,
+    context: typer.Context,
+    max_queued_bytes: Annotated[
+        int | None, typer.Option(envvar="ZOOFLEET_MAX_QUEUED_BYTES", min=1, hidden=True)
+    ] = None,
+    **options: Any,
+) -> None:
     """Run a scheduler until SIGTERM: it queues jobs in Redis and hands them to workers."""
+    if max_queued_bytes is not None:
+        old, new = "--max-queued-bytes (ZOOFLEET_MAX_QUEUED_BYTES)", "--max-stored-bytes and --max-tenant-bytes"
+        warn(old, new)
+        typer.echo(f"warning: {old} is deprecated; use {new}", err=True)  # Python hides DeprecationWarning by default
+        for name in ("max_stored_bytes", "max_tenant_bytes"):
+            options[name] = options[name] or str(max_queued_bytes)
     config = settings_from(SchedulerConfig, context, options)
     try:
         from zoofleet.scheduler import serve

@@ -47,7 +47,7 @@ class AsyncVideoAnalysis:
         open_call: Callable[..., grpc.aio.StreamStreamCall[Any, Any]],
         header: vision_pb2.VideoHeader,
         video: VideoSource,
-        retry_timeout: float,
+        retry_timeout: float = 0.0,
     ) -> None:
         self.info: VideoInfo | None = None
         self.summary: VideoSummary | None = None
@@ -95,7 +95,7 @@ class AsyncVideoAnalysis:
 
     async def _attempt(self) -> AsyncGenerator[vision_pb2.FrameResults]:
         with _reader(self._video) as read, called("zoofleet.v1.Vision/AnalyzeVideo") as metadata:
-            call = self._open_call(metadata=metadata)
+            call = self._open_call(metadata=metadata) if metadata else self._open_call()
             writer = asyncio.create_task(_send_video(call, self._header, read))
             joiner = Joiner(vision_pb2.FrameResults, MAX_RESULT_BYTES)
             try:

@@ -1,4 +1,4 @@
-"""Helpers that keep a deprecated name or signature working."""
+"""Emits deprecation warnings."""
 
 from __future__ import annotations
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from google.protobuf import struct_pb2, timestamp_pb2
 
+from zoofleet._compat import classes as deprecated
 from zoofleet._values.enums import member
 from zoofleet._values.tasks import Precision, Task
 from zoofleet._wire.kinds import TaskKind as TaskName
@@ -183,7 +184,7 @@ class Job:
     end_time: datetime | None
     expire_time: datetime | None
     error: ZoofleetError | None
-    wait_reason: ZoofleetError | None
+    wait_reason: ZoofleetError | None = None
     deadline: datetime | None = None
     max_error_share: float | None = None
     max_item_retries: int | None = None
@@ -446,6 +447,7 @@ class Model:
         )
 
 
+@deprecated.worker_resource
 @dataclass(frozen=True, slots=True)
 class Worker:
     """A process that hosts models on one device.

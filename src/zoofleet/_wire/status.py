@@ -43,7 +43,7 @@ def _classes(root: type[ZoofleetError]) -> Iterator[type[ZoofleetError]]:
 
 _BY_NAME: Final = {cls.__name__: cls for cls in _classes(ZoofleetError)}
 # The most general class of each code stands for statuses that other programs made.
-_BY_CODE: Final = {cls.code: cls for cls in reversed(list(_classes(ZoofleetError)))} | {
+_BY_CODE: Final = {cls.code: cls for cls in reversed([ZoofleetError, *ZoofleetError.__subclasses__()])} | {
     errors.InternalError.code: errors.InternalError
 }
 
@@ -99,10 +99,10 @@ def from_status(status: status_pb2.Status) -> ZoofleetError:
                 resource = missing.resource_name
     if issubclass(cls, ResourceExhaustedError):
         return cls(status.message, retry_after)
-    if issubclass(cls, InvalidArgumentError):
-        return cls(status.message, field)
     if issubclass(cls, NotFoundError):
         return cls(status.message, resource)
+    if issubclass(cls, InvalidArgumentError):
+        return cls(status.message, field)
     return cls(status.message)
 
 

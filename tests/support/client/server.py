@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import grpc
+import pytest
 from google.protobuf import empty_pb2
 from tests.support.forked import PYTHON
 
+from zoofleet import Client
 from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.status import grpc_code, trailing_metadata
 from zoofleet.errors import JobNotFoundError, ZoofleetError
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc, jobs_pb2, jobs_pb2_grpc, vision_pb2, vision_pb2_grpc
-import pytest
-from zoofleet import Client
 
 
 def abort(context: grpc.ServicerContext, error: ZoofleetError) -> None:
@@ -242,7 +242,6 @@ class Server:
         finally:
             self.flaky.hold.set()
         return process.returncode, said
-
 
 
 @pytest.fixture

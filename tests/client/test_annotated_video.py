@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from fractions import Fraction
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import av
 import numpy as np
 import pytest
 from PIL import Image
+from tests.support.video_files import video
 
 from zoofleet import Classification, Detections, Flow, FrameResults, Result, Segmentation
 from zoofleet._catalog import ModelName
@@ -91,3 +93,39 @@ def test_a_smaller_picture_shows_the_same(outcome: Outcome) -> None:
     # Lines and type are sharper, and their edges lie elsewhere by part of a pixel.
     assert np.median(np.abs(found - expected)) <= 1
     assert np.mean(np.abs(found - expected).max(axis=2) > 40) < 0.05
+
+
+def annotated(source, times):
+    target = source.with_name("out.mp4")
+    with closing(AnnotatedVideo(source, target, [ModelName.parse(MODEL)])) as panels:
+        for index, seconds in times.items():
+            panels.add(FrameResults(index, seconds, ()))
+    with av.open(str(target)) as reader:
+        return [frame.time for frame in reader.decode(video=0)]
+
+
+def test_the_sound_of_concatenated_recordings_continues(tmp_path):
+    source = tmp_path / "clip.ts"
+    write_video_with_sound(source)
+    source.write_bytes(2 * source.read_bytes())
+    assert annotated(source, {0: 0.0, 99: 3.96}) == [0, 3.96]
+    first, second = (loudness(tmp_path / "out.mp4", start) for start in (0.2, 2.2))
+    np.testing.assert_allclose(second[:8], first[:8], atol=0.05)
+
+
+def test_frames_may_share_a_time_and_change_their_size(tmp_path):
+    source = tmp_path / "clip.ts"
+    source.write_bytes(video("mpegts", "libx264", count=2) + video("mpegts", "libx264", count=2, size=(64, 96)))
+    assert annotated(source, {0: 0.0, 1: 0.0, 2: 0.08}) == pytest.approx([0, 0, 0.08], abs=1e-4)
+
+
+def test_sound_that_mp4_cannot_hold_is_reported(tmp_path, monkeypatch):
+    source, warnings = tmp_path / "clip.avi", []
+    monkeypatch.setattr("zoofleet._cli.annotated_video._warn", warnings.append)
+    with av.open(str(source), "w") as writer:
+        pictures, sound = writer.add_stream("mpeg4", rate=25), writer.add_stream("pcm_alaw", rate=8000)
+        silence = av.AudioFrame.from_ndarray(np.zeros((1, 800), np.int16))
+        silence.rate = 8000
+        writer.mux(pictures.encode(av.VideoFrame(640, 480)) + sound.encode(silence))
+    assert annotated(source, {0: 0.0}) == [0]
+    assert warnings == [f"{tmp_path / 'out.mp4'} has no sound: MP4 cannot hold its audio codec (pcm_alaw)"]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import math
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
-from urllib.parse import urlsplit
 
 import typer
 
@@ -30,9 +28,11 @@ from zoofleet._cli.options import (
 )
 from zoofleet._cli.tasks import in_videos, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
     from zoofleet import FrameResults, VideoInfo, VideoTask
+    from zoofleet._cli.video_results import SourceNames
     from zoofleet._client.video_analysis import VideoSource
 
 
@@ -41,47 +41,49 @@ def video(
         str,
         typer.Argument(
             metavar="FILE",
-            help="The video; [bold]-[/] for standard input. A URI is read by the worker, where the operator allows it; "
-            "that of a camera is [bold]rtsp://HOST/PATH[/].",
+            help="A video file, [bold]-[/] for standard input, or a URI such as [bold]rtsp://HOST/PATH[/]. The worker "
+            "reads a URI, so its --uri-prefix must allow it.",
         ),
     ],
     model: Models,
     out: Annotated[
-        Path, typer.Option("--out", "-o", help="The folder for the results and the annotated video.")
+        Path, typer.Option("--out", "-o", help="Output folder for the results and the annotated video.")
     ] = Path("out"),
     frame_step: FrameStep = 1,
     frames_per_second: FramesPerSecond = None,
     key_frames: KeyFrames = False,
     track: Track = False,
-    max_frames: Annotated[int, typer.Option(min=0, help="Stop after N analysed frames. 0 for all.", metavar="N")] = 0,
+    max_frames: Annotated[
+        int, typer.Option(min=0, help="Stop after N analysed frames; 0 for no limit.", metavar="N")
+    ] = 0,
     live: Annotated[
         bool,
         typer.Option(
-            "--live", help="Do not wait for the models: leave out frames that they cannot follow. Always so of cameras."
+            "--live", help="Drop frames when the models fall behind, and append to the results. Implied for RTSP."
         ),
     ] = False,
     max_delay: Annotated[
         float,
-        typer.Option(min=0.05, max=60, help="How late results may be of what is live, in seconds.", metavar="SECONDS"),
+        typer.Option(min=0.05, max=60, help="Maximum latency of live results, in seconds.", metavar="SECONDS"),
     ] = 1.0,
     precision: PrecisionOption = None,
     top_k: TopK = None,
     score_threshold: ScoreThreshold = None,
     max_detections: MaxDetections = None,
-    annotate: Annotated[
-        bool, typer.Option(help="Write a video of the frames beside the results, where FILE is a file.")
-    ] = True,
+    annotate: Annotated[bool, typer.Option(help="Write an annotated video (local files only).")] = True,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Run models on the frames of a video, and write the results to a folder.
 
-    The folder gets NAME.jsonl (the results of a frame on each line, label maps
-    and flows in short) and NAME.mp4, which shows the original beside a panel
-    for each model. Of what is live, each line says how late it was, and how
-    many frames were dropped before it.
+    NAME.jsonl has one line per frame, with label maps and flows summarized.
+    NAME.mp4 shows the original next to a panel for each model. Live sources
+    append to NAME.jsonl and report latency and dropped frames. If another
+    camera already uses NAME, the host, path and a hash are used instead.
     """
-    video, name = _opened(source)
-    live = live or source.startswith(("rtsp://", "rtsps://"))
+    from zoofleet._cli.video_results import open_results
+
+    video, names = _opened(source)
+    live = live or source.lower().startswith(("rtsp://", "rtsps://"))
     tasks = in_videos(
         tasks_of(model, precision, top_k=top_k, score_threshold=score_threshold, max_detections=max_detections),
         frame_step,
@@ -89,27 +91,25 @@ def video(
         key_frames=key_frames,
         track=track,
     )
-    out.mkdir(parents=True, exist_ok=True)
-    lines, picture = out / f"{name}.jsonl", out / f"{name}.mp4"
-    file = video if annotate and not live and isinstance(video, Path) else None
-    if file is not None and picture.exists() and picture.samefile(file):
-        raise typer.BadParameter(f"--out {out} would overwrite {file}")
-    names = [ModelName.parse(name) for name in model]
+    file = video if isinstance(video, Path) and video.is_file() else None  # a pipe can be read only once
     with ExitStack() as stack:
+        records = stack.enter_context(open_results(out, names, live=live))
+        picture = records.path.with_suffix(".mp4")
+        panels = None
+        if file is not None and annotate and not live:
+            if picture.exists() and picture.samefile(file):
+                raise typer.BadParameter(f"--out {out} would overwrite {file}")
+            models = [ModelName.parse(name) for name in model]
+            panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models)))
         client = stack.enter_context(connect(address))
-        panels = stack.enter_context(closing(AnnotatedVideo(file, picture, names))) if file else None
-        records = stack.enter_context(lines.open("w", encoding="utf-8"))
         bar = Bar(stack.enter_context(progress()), "Analysed", None, "s of video")
-        duration = _duration(video) if isinstance(video, Path) else 0.0
+        duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
         reached = 0.0
         for frame in analysis:
+            records.write(record_of_frame(frame) | ({"source": names.source} if names.source else {}))
             if panels is not None:
                 panels.add(frame)
-            json.dump(record_of_frame(frame), records, ensure_ascii=False, separators=(",", ":"))
-            records.write("\n")
-            if live:
-                records.flush()
             reached = frame.pts
             total = _seconds_to_come(analysis.info, duration, tasks[0], max_frames) if analysis.info else 0.0
             bar.show(round(reached), total=round(max(total, reached)) if total and not live else None)
@@ -117,31 +117,38 @@ def video(
     if analysis.summary is not None:
         frames = f"{analysis.summary.analyzed_frame_count} of {analysis.summary.decoded_frame_count} frames"
         dropped = f", {analysis.summary.dropped_frame_count} dropped" if live else ""
-        stdout().print(escape(f"{name}: {frames}{dropped} → {lines}" + (f", {picture}" if file else "")))
+        written = f"{records.path}, {picture}" if panels else records.path
+        stdout().print(escape(f"{names.short}: {frames}{dropped} → {written}"), soft_wrap=True)
 
 
-def _opened(source: str) -> tuple[VideoSource, str]:
-    """Return what the command's argument stands for, and the name that its results get."""
+def _opened(source: str) -> tuple[VideoSource, SourceNames]:
+    """Return the video that the command's argument names, and the names for its output files."""
     from zoofleet import Uri
+    from zoofleet._cli.video_results import SourceNames
 
     if source == "-":
-        return sys.stdin.buffer, "video"
+        return sys.stdin.buffer, SourceNames("video", "video-stdin")
     if "://" in source:
-        parts = urlsplit(source)
-        return Uri(source), Path(parts.path).stem or parts.hostname or "video"
-    if not Path(source).exists():
+        try:
+            return Uri(source), SourceNames.of_uri(source)
+        except ValueError:  # its message may quote a password
+            raise typer.BadParameter("the URI is malformed", param_hint="FILE") from None
+    path = Path(source)
+    if not path.exists():
         raise typer.BadParameter(f"{source!r} does not exist", param_hint="FILE")
-    return Path(source), Path(source).stem
+    if path.is_dir():
+        raise typer.BadParameter(f"{source!r} is a folder; use 'zoofleet submit' for folders", param_hint="FILE")
+    return path, SourceNames.of_file(path)
 
 
-def _duration(file: Path) -> float:
-    """Return how many seconds a video has, as its container says. 0 where it does not, or PyAV is not installed."""
+def _duration(path: Path) -> float:
+    """Return a video's length in seconds according to its container. 0 if unknown, or if PyAV is not installed."""
     try:
-        import av
+        from zoofleet._media.videos import VideoReader
 
-        with av.open(str(file), metadata_errors="replace") as container:
-            return (container.duration or 0) / av.time_base
-    except (ImportError, OSError, ValueError):
+        with path.open("rb") as file, closing(VideoReader(file)) as reader:
+            return reader.duration
+    except (ImportError, OSError, ZoofleetError):
         return 0.0
 
 

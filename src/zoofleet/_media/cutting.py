@@ -18,13 +18,10 @@ from av.container import InputContainer
 from av.packet import Packet
 
 from zoofleet._media.segments import CHECKED_KEYS, Codec, EncodedPacket, Position, is_predictable, stands_alone
-from zoofleet._media.videos import VideoReader
+from zoofleet._media.videos import ANY_SIZE, VideoReader
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["Run", "VideoIndex", "cut", "read_index", "runs_of"]
-
-_MAX_PIXELS: Final = (1 << 31) - 1
-"""Clients cut frames of any size; workers have limits of their own."""
 
 _RUN_BYTES: Final = 16 * 1024 * 1024
 """Bytes of packets from which on a run takes no further key frame: half of what servers accept by default."""
@@ -75,7 +72,7 @@ class Run:
 
 
 def read_index(
-    file: BinaryIO, max_pixels: int = _MAX_PIXELS, on_packet: Callable[[], object] = lambda: None
+    file: BinaryIO, max_pixels: int = ANY_SIZE, on_packet: Callable[[], object] = lambda: None
 ) -> VideoIndex:
     """Read a video to its end, and return its index.
 
@@ -163,7 +160,7 @@ def cut(
         InvalidMediaError: the file has changed, and lacks some of the packets.
     """
     file.seek(0)
-    reader = _Numbered(file, _MAX_PIXELS, on_packet)
+    reader = _Numbered(file, ANY_SIZE, on_packet)
     try:
         packets = reader.numbered()
         kept: deque[EncodedPacket] = deque()

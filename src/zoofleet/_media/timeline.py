@@ -10,10 +10,10 @@ from av.packet import Packet
 from av.video.frame import PictureType, VideoFrame
 from av.video.stream import VideoStream
 
-__all__ = ["Timeline", "frame_rate"]
+__all__ = ["MAX_GAP_SECONDS", "MAX_OVERLAP_SECONDS", "Timeline", "frame_rate"]
 
-_MAX_GAP_SECONDS: Final = 10
-_MAX_OVERLAP_SECONDS: Final = 0.1
+MAX_GAP_SECONDS: Final = 10
+MAX_OVERLAP_SECONDS: Final = 0.1
 """Timestamps that jump further forward or back start a new recording. These are the ffmpeg command's thresholds."""
 
 _DEFAULT_RATE: Final = 25
@@ -45,7 +45,7 @@ class Timeline:
         self._context = stream.codec_context
         self._time_base = time_base
         self._default_duration = 1 / ((frame_rate(stream) or _DEFAULT_RATE) * time_base)
-        self._max_gap = _MAX_GAP_SECONDS / time_base
+        self._max_gap = MAX_GAP_SECONDS / time_base
         # Only MPEG streams and the like can be concatenated. In other containers a gap is a real pause.
         self._closes_gaps = bool(stream.container.format.flags & Flags.ts_discont.value)
         self._highest_pts: int | None = None
@@ -105,7 +105,7 @@ class Timeline:
     def _is_jump(self, position: Fraction | int, index: int) -> bool:
         step = position - self._position
         if step < 0:
-            return -self._seconds(step) > _MAX_OVERLAP_SECONDS
+            return -self._seconds(step) > MAX_OVERLAP_SECONDS
         return self._closes_gaps and index == self._index + 1 and step - self._duration > self._max_gap
 
     def _seconds(self, ticks: Fraction | int) -> float:

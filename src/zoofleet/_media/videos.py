@@ -31,7 +31,7 @@ from zoofleet._media.elements import FollowedFile
 from zoofleet._media.timeline import Timeline, frame_rate
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
-__all__ = ["FFMPEG_ERRORS", "Frame", "VideoReader", "cuda_decoder", "main_stream", "sampled"]
+__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "cuda_decoder", "main_stream", "sampled"]
 
 # Playlists and the like make FFmpeg open other files and addresses, so only containers are read, without any protocol.
 _OPEN_OPTIONS: Final = {
@@ -61,6 +61,9 @@ _LIVE_OPTIONS: Final = {
 
 # FFmpeg looks at 5 seconds of a video before its first frame, and at 7 of a transport stream.
 _ARRIVING_OPTIONS: Final = {"analyzeduration": "1000000"}  # microseconds
+
+ANY_SIZE: Final = (1 << 31) - 1
+"""The `max_pixels` of clients, which read frames of any size. Workers have their own limit."""
 
 _QUARTER_TURN: Final = 90
 _BYTE: Final = 8
@@ -174,7 +177,9 @@ class VideoReader:
         UnavailableError: the live source does not play.
     """
 
-    def __init__(self, file: BinaryIO | ArrivingVideo | str, max_pixels: int, hardware: HWAccel | None = None) -> None:
+    def __init__(
+        self, file: BinaryIO | ArrivingVideo | str, max_pixels: int = ANY_SIZE, hardware: HWAccel | None = None
+    ) -> None:
         self._file = file if isinstance(file, str) else FollowedFile(file)
         self._max_pixels = max_pixels
         self._lock = threading.Lock()  # to close a container while it decodes crashes the process

@@ -1,0 +1,95 @@
+"""Chooses the result file of `zoofleet video`, so that no source overwrites or mixes with a camera's results."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import mmap
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from zoofleet._cli.output import ResultFile
+from zoofleet.errors import FailedPreconditionError
+
+_MAX_NAME_CHARACTERS: Final = 50
+"""Keeps a name below the limit of 255 bytes in any script."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceNames:
+    """The names for the output files of a video source.
+
+    Attributes:
+        short: the name used unless another source has it.
+        unique: the name that no other source has.
+        source: the `source` field of the records, which marks a file as a URI's. None for files and standard input.
+    """
+
+    short: str
+    unique: str
+    source: str | None = None
+
+    @classmethod
+    def of_file(cls, path: Path) -> SourceNames:
+        """Return the names of a local file."""
+        return cls(path.stem, _unique(path.stem, str(path.absolute())))
+
+    @classmethod
+    def of_uri(cls, uri: str) -> SourceNames:
+        """Return the names of a URI. They omit its credentials and only hash its query, which may hold secrets.
+
+        Raises:
+            ValueError: the URI is malformed.
+        """
+        parts = urlsplit(uri)
+        location = parts.netloc.rpartition("@")[2].lower() + parts.path
+        unique = _unique(location, f"{parts.scheme}://{location}?{parts.query}")
+        return cls(Path(parts.path).stem or parts.hostname or "video", unique, unique)
+
+
+def open_results(folder: Path, names: SourceNames, *, live: bool) -> ResultFile:
+    """Lock and return a source's result file. A live source appends to it.
+
+    Raises:
+        FailedPreconditionError: another run is writing the file.
+    """
+    short, unique = folder / f"{names.short}.jsonl", folder / f"{names.unique}.jsonl"
+    # Check before locking too: holding the lock on another camera's file, however briefly, could fail its start.
+    if not unique.exists() and _is_own(_last_record(short), names, live=live):
+        try:
+            results = ResultFile(short, append=live)
+        except FailedPreconditionError:
+            if names.source is None or _last_record(short).get("source") == names.source:
+                raise
+        else:
+            if _is_own(_last_record(short), names, live=live):
+                return results
+            results.close()
+    return ResultFile(unique, append=live)
+
+
+def _is_own(record: dict[str, Any], names: SourceNames, *, live: bool) -> bool:
+    """Return whether a source may write to the file that ends with a record."""
+    if "source" in record:
+        return bool(record["source"] == names.source)
+    return not record or ("latency" in record) == live  # only live results have a latency
+
+
+def _last_record(path: Path) -> dict[str, Any]:
+    """Return the last complete record of a result file, or an empty one."""
+    try:
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            end = data.rfind(b"\n")
+            record = json.loads(data[data.rfind(b"\n", 0, max(end, 0)) + 1 : end + 1])
+    except (OSError, ValueError):
+        return {}
+    return record if isinstance(record, dict) else {}
+
+
+def _unique(label: str, identity: str) -> str:
+    readable = re.sub(r"[^\w.]+", "-", label)[:_MAX_NAME_CHARACTERS].strip("-.") or "video"
+    return f"{readable}-{hashlib.sha256(os.fsencode(identity)).hexdigest()[:8]}"

@@ -1,0 +1,87 @@
+"""Copies the sound of a video into an MP4 file without re-encoding it."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import av
+from av.container import OutputContainer
+from av.format import Flags
+from av.packet import Packet
+
+from zoofleet._media.timeline import MAX_GAP_SECONDS, MAX_OVERLAP_SECONDS
+from zoofleet._media.videos import FFMPEG_ERRORS
+from zoofleet.errors import InvalidMediaError
+
+__all__ = ["SoundCopy"]
+
+
+class SoundCopy:
+    """Copies the first audio stream of a video, if it has one. Close it in the end.
+
+    Args:
+        source: a file that `VideoReader` accepts.
+        target: an MP4 file to which nothing has been written yet.
+        start: the time of the first video frame in `source`, in seconds. The copy begins there.
+
+    Raises:
+        InvalidMediaError: the sound cannot be stored in MP4. `target` is unchanged.
+    """
+
+    def __init__(self, source: Path, target: OutputContainer, start: float) -> None:
+        self._source = av.open(str(source.absolute()), metadata_errors="replace")
+        self._target = target
+        self._next: Packet[Any] | None = None
+        if not self._source.streams.audio:
+            return
+        sound = self._source.streams.audio[0]
+        self._packets = self._retimed(start)
+        self._next = next(self._packets, None)
+        if self._next is None:
+            return
+        try:
+            # A stream that the muxer refuses cannot be removed again, so try it on a scratch file.
+            with av.open(io.BytesIO(), "w", format="mp4") as trial:
+                packet: Packet[Any] = Packet(bytes(self._next))
+                packet.stream = trial.add_stream_from_template(sound)
+                packet.pts, packet.dts, packet.time_base = 0, 0, self._next.time_base
+                trial.mux(packet)
+        except FFMPEG_ERRORS:
+            codec = sound.codec_context.codec.canonical_name if sound.codec_context else "unknown"
+            self.close()
+            raise InvalidMediaError(f"MP4 cannot hold its audio codec ({codec})") from None
+        self._stream = target.add_stream_from_template(sound)
+
+    def _retimed(self, start: float) -> Iterator[Packet[Any]]:
+        """Yield packets with increasing times from 0, across concatenated recordings, up to any unreadable part."""
+        sound = self._source.streams.audio[0]
+        closes_gaps = self._source.format.flags & Flags.ts_discont.value
+        tick = float(sound.time_base or 1)
+        offset, last = -round(start / tick), -1
+        expected: int | None = None
+        with suppress(IndexError, *FFMPEG_ERRORS):  # PyAV raises IndexError for streams that were added midway
+            for packet in self._source.demux(sound):
+                if packet.pts is None or packet.is_corrupt:
+                    continue
+                jump = 0 if expected is None else packet.pts - expected
+                if -jump * tick > MAX_OVERLAP_SECONDS or (closes_gaps and jump * tick > MAX_GAP_SECONDS):
+                    offset -= jump
+                expected = packet.pts + (packet.duration or 0)
+                if packet.pts + offset > last:
+                    last = packet.pts = packet.dts = packet.pts + offset
+                    yield packet
+
+    def copy(self, until: float) -> None:
+        """Copy the sound before a time, in seconds from the first video frame."""
+        while (packet := self._next) is not None and (packet.pts or 0) * packet.time_base < until:
+            packet.stream = self._stream
+            self._target.mux(packet)
+            self._next = next(self._packets, None)
+
+    def close(self) -> None:
+        """Close the source."""
+        self._source.close()

@@ -1,0 +1,74 @@
+"""Videos as cameras and editors save them, through `zoofleet video` and as jobs."""
+
+import json
+from pathlib import Path
+
+import av
+import numpy as np
+import pytest
+from tests.support.client.cli import zoofleet
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+INPUTS = Path(__file__).parents[1] / "data" / "inputs"
+CLASSIFIER = "mobilenet_v3_small@SHAPES_V1"
+DETECTOR = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
+
+TWELFTHS = {
+    "joined.ts": range(24),
+    "b-frames.avi": range(12),
+    "twelve-a-second.h264": range(12),
+    "with-sound.avi": [0, *range(2, 13)],  # the muxer's empty frame makes room for the audio delay
+    "uncompressed.avi": range(3),
+    "camcorder/00001.MTS": range(12),
+}
+"""The times of each file's frames in twelfths of a second, as the ffmpeg command reports them from the first frame."""
+
+
+def test_streams_and_jobs_agree_with_ffmpeg(cluster, tmp_path):
+    cluster.start_scheduler()
+    cluster.start_worker()
+
+    def run(*arguments, result):
+        done = zoofleet(*arguments, "-o", tmp_path / "out", address=cluster.address)
+        assert done.returncode == 0, done.stderr
+        return [json.loads(line) for line in (tmp_path / "out" / result).read_text().splitlines()]
+
+    def job(names, *options):
+        records = run("submit", *(INPUTS / name for name in names), *options, result="results.jsonl")
+        return [[record for record in records if record["video"].endswith(name)] for name in names]
+
+    def stream(name, *options):
+        return run("video", INPUTS / name, *options, result=f"{Path(name).stem}.jsonl")
+
+    def times(records):
+        return [record["pts"] for record in records]
+
+    def annotated_times(pattern):
+        (path,) = (tmp_path / "out").glob(pattern)
+        with av.open(str(path)) as container:
+            return [frame.time for frame in container.decode(video=0)]
+
+    jobs = job(TWELFTHS, "-m", CLASSIFIER, "--frame-step", "1", "--annotate")
+    for (name, twelfths), records in zip(TWELFTHS.items(), jobs, strict=True):
+        expected = pytest.approx([each / 12 for each in twelfths], abs=1e-4)
+        assert times(records) == expected, name
+        assert times(stream(name, "-m", CLASSIFIER)) == expected, name
+        assert annotated_times(f"{Path(name).stem}.mp4") == expected, name
+        assert annotated_times(f"annotated/{Path(name).stem}-*.mp4") == expected, name
+
+    sampled = ("-m", CLASSIFIER, "--frames-per-second", "3")
+    for records in (stream("joined.ts", *sampled), *job(["joined.ts"], *sampled)):
+        assert [record["frame"] for record in records] == [0, 4, 8, 12, 16, 20]
+
+    names, first = ["scene.mp4", "mirrored.mp4", "hdr10.mp4"], ("-m", DETECTOR, "--frame-step", "12")
+    found = [records[0]["results"][0] for records in (*job(names, *first), *(stream(name, *first) for name in names))]
+    expected = sorted(zip(found[0]["categories"], found[0]["boxes"], strict=True))
+    assert len(expected) == 4
+    for result in found[1:]:
+        objects = sorted(zip(result["categories"], result["boxes"], strict=True))
+        assert [category for category, _ in objects] == [category for category, _ in expected]
+        np.testing.assert_allclose([box for _, box in objects], [box for _, box in expected], atol=5)
+
+    (clip,) = run("submit", INPUTS / "with-sound.avi", "-m", "s3d@random", result="results.jsonl")
+    assert "error" not in clip and clip["scores"]

@@ -22,6 +22,11 @@ from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 LIMIT = 50_000_000
 
 
+@pytest.fixture(scope="module")
+def clip(media):
+    return small_clip(media / "bigbuckbunny.mp4", 20)
+
+
 def test_all_frames_come_in_order_with_their_times(clip: bytes) -> None:
     reader = VideoReader(io.BytesIO(clip), LIMIT)
     frames = []

@@ -56,6 +56,14 @@ def test_an_edit_list_selects_frames_and_is_no_damage(edits):
     assert (len(index), index.damage) == (len(expected), None)
 
 
+@pytest.mark.parametrize(("edits", "streams"), [([(27, 5)], True), ([(27, 5), (3, 5)], False)])
+def test_an_mp4_of_several_edits_is_not_decoded_while_it_arrives(edits, streams):
+    data = edited(*edits)
+    index_first = data[data.index(b"moov") - 4 :]
+    assert recognise(index_first[:100], complete=False) is None
+    assert recognise(index_first, complete=False).streams == streams
+
+
 def test_an_mp4_that_ends_between_two_frames_is_truncated():
     data = KINDS["mp4, index first"]()
     with av.open(io.BytesIO(data)) as container:

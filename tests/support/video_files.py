@@ -128,13 +128,14 @@ def edited(*edits):
     return bytes(data[:start] + box + data[start + size :])
 
 
-def remuxed_without_pts():
-    """An MP4 with B-frames whose timestamps are in decoding order, as copying a raw stream leaves them."""
+def remuxed_without_pts(container):
+    """B-frames whose timestamps are in decoding order, as copying a raw stream leaves them."""
     buffer = io.BytesIO()
-    with av.open(io.BytesIO(KINDS["mp4, index first"]())) as source, av.open(buffer, "w", format="mp4") as target:
+    with av.open(io.BytesIO(KINDS["ts"]())) as source, av.open(buffer, "w", format=container) as target:
         stream = target.add_stream_from_template(source.streams.video[0])
+        stream.time_base = Fraction(1, 50)
         for index, packet in enumerate(packet for packet in source.demux() if packet.size):
-            packet.pts = packet.dts = 512 * index
+            packet.pts = packet.dts = 3600 * index
             packet.stream = stream
             target.mux(packet)
     return buffer.getvalue()
@@ -160,7 +161,8 @@ UNUSUAL_KINDS = {
     "avi, rawvideo": partial(video, "avi", "rawvideo", pixels="bgr24"),
     "avi, paletted": paletted,
     "mov, png": partial(video, "mov", "png", pixels="rgb24"),
-    "mp4, no pts": remuxed_without_pts,
+    "mp4, no pts": partial(remuxed_without_pts, "mp4"),
+    "avi, padded rate": partial(remuxed_without_pts, "avi"),
     "mp4, two edits": partial(edited, (3, 20), (15, 20)),
     "mp4, mirrored": partial(video, "mp4", "libx264", options=_H264, rotation=90, hflip=True),
     "webm, hlg": partial(video, "webm", "libvpx-vp9", options=_VP9, transfer=18),

@@ -97,7 +97,9 @@ def _mp4(head: bytes) -> Container | None:
     while position + 16 <= len(head):
         size, kind = int.from_bytes(head[position : position + 4], "big"), head[position + 4 : position + 8]
         if kind == b"moov":
-            return Container(streams=True)
+            if len(head) < min(position + size, HEAD_BYTES):
+                return None
+            return Container(streams=not _is_spliced(head[position : position + size]))
         if kind == b"mdat":
             return _WHOLE
         if size == 1:
@@ -106,6 +108,16 @@ def _mp4(head: bytes) -> Container | None:
             return _WHOLE
         position += size
     return None
+
+
+def _is_spliced(moov: bytes) -> bool:
+    """Return whether an edit list joins several parts of a track, which may need frames that have already passed."""
+    for match in re.finditer(rb"elst([\0\1])\0\0\0(.{4})", moov, re.DOTALL):
+        width = 8 if match[1] == b"\1" else 4  # of an edit's duration and of its start
+        has_delay = moov.startswith(b"\xff" * width, match.end() + width)
+        if int.from_bytes(match[2], "big") - has_delay > 1:
+            return True
+    return False
 
 
 def _matroska(head: bytes) -> Container | None:

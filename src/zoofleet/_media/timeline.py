@@ -57,7 +57,8 @@ class Timeline:
         self._index = 0
         self._position: Fraction | int = 0
         self._duration: Fraction | int = 0
-        """Index, position in ticks and duration in ticks of the last frame."""
+        self._dts: int | None = None
+        """The last frame's index, and its position, duration and dts in ticks."""
 
     @property
     def may_lack_pts(self) -> bool:
@@ -85,7 +86,8 @@ class Timeline:
     def place(self, frame: VideoFrame, index: int) -> float:
         """Return the time in seconds of a frame. `index` also counts frames that were not decoded."""
         if not self._uses_dts and self.may_lack_pts and frame.pict_type == PictureType.B:
-            self._uses_dts, self._offset = True, None  # the pts are in decoding order
+            self._uses_dts = True  # the pts are in decoding order
+            self._offset = None if self._dts is None else self._position - self._dts
         timestamp = frame.dts if self._uses_dts else frame.pts
         position = self._position + self._duration * (index - self._index)
         if timestamp is not None:
@@ -98,8 +100,12 @@ class Timeline:
             self._start = self._seconds(position)
         else:
             position = max(position, self._position)
-        self._index, self._position = index, position
-        self._duration = frame.duration if frame.duration > 0 else self._default_duration
+        if self._uses_dts and index > self._index:
+            # The final frames have no dts, and AVI's durations omit the empty frames that pad its rate.
+            self._duration = Fraction(position - self._position, index - self._index) or self._default_duration
+        else:
+            self._duration = frame.duration if frame.duration > 0 else self._default_duration
+        self._index, self._position, self._dts = index, position, frame.dts
         return self._seconds(position) - self._start
 
     def _is_jump(self, position: Fraction | int, index: int) -> bool:

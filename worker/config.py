@@ -33,6 +33,11 @@ _CUDA_BATCH_SIZES: Final = MappingProxyType(
     {"classify": 64, "segment": 16, "detect": 8, "classify_clip": 8, "estimate_flow": 4}
 )
 
+_IMAGE_PIXELS: Final = 250_000_000
+"""Admits the photos of 200-megapixel phones, which have up to 16384 x 12288 pixels."""
+_FRAME_PIXELS: Final = 50_000_000
+"""Admits 8K video. The memory limit of a video decoder grows with it."""
+
 _INFLIGHT_ITEMS: Final = 64
 _CUDA_INFLIGHT_ITEMS: Final = 256
 """Four full batches: two in flight, one prepared, one being decoded."""
@@ -259,8 +264,13 @@ class WorkerConfig(LimitSettings):
     max_item_bytes: int = setting(
         DEFAULT_MAX_ITEM_BYTES, "Most bytes of an encoded item.", unit="bytes", minimum=1, panel=_LIMITS
     )
-    max_pixels: int = setting(
-        50_000_000, "Most pixels of one image or video frame.", unit="pixels", minimum=1, panel=_LIMITS
+    max_pixels: int | None = setting(
+        None,
+        "Maximum pixels of one image or video frame. Images above 50 megapixels are decoded one at a time.",
+        unit="pixels",
+        minimum=1,
+        unset=f"{_IMAGE_PIXELS} for images, {_FRAME_PIXELS} for video frames",
+        panel=_LIMITS,
     )
     max_flow_pixels: int = setting(
         1920 * 1088,
@@ -289,6 +299,15 @@ class WorkerConfig(LimitSettings):
         panel=_ENDING,
     )
 
+    drop_alpha: bool = setting(
+        False,
+        "Ignore the transparency of images, as torchvision does, instead of compositing them on white. Models then see "
+        "the colors of invisible pixels.",
+        metavar="FLAG",
+        accepts="no value; the variable: 1 or 0",
+        panel="Images",
+    )
+
     @property
     def on_cuda(self) -> bool:
         """Whether the device is a CUDA device. False while it is still `auto`; `Worker` says which one that is."""
@@ -308,6 +327,14 @@ class WorkerConfig(LimitSettings):
     def resolved_stream_items(self) -> int:
         """Return the most items of one stream that are worked on at once."""
         return self.max_stream_items or (_CUDA_STREAM_ITEMS if self.on_cuda else WORKER_STREAM_ITEMS)
+
+    def resolved_image_pixels(self) -> int:
+        """Return the maximum pixels of an image."""
+        return self.max_pixels or _IMAGE_PIXELS
+
+    def resolved_frame_pixels(self) -> int:
+        """Return the maximum pixels of a video frame."""
+        return self.max_pixels or _FRAME_PIXELS
 
     def resolved_threads(self) -> int:
         """Return the number of CPU threads that models compute on."""

@@ -9,9 +9,10 @@ from enum import StrEnum
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import code_pb2, status_pb2
 
+from zoofleet._wire.limits import item_too_large
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import to_status
-from zoofleet.errors import ItemTooLargeError, ZoofleetError
+from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.queue.output_state import OutputRecord
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
@@ -50,7 +51,7 @@ class StagedItem:
             data = item.SerializeToString(deterministic=True)
             if len(data) <= max_bytes:
                 return cls(item_id, data)
-            item = ItemTooLargeError(f"{len(data)} bytes; accepted: at most {max_bytes} bytes an item")
+            item = item_too_large(len(data), max_bytes)
         return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True))
 
 

@@ -47,7 +47,7 @@ def test_bad_images_in_a_job(client: Client, media: Path) -> None:
         "text": (Item(b"these are words, not pixels", "text"), InvalidMediaError, "text"),
         "empty": (Item(b"", "empty"), InvalidMediaError, "0 bytes"),
         "truncated": (Item(photo[: len(photo) // 3], "truncated"), InvalidMediaError, "truncated"),
-        "too-large": (Item(photo + bytes(33 << 20), "too-large"), ItemTooLargeError, str(32 << 20)),
+        "too-large": (Item(photo + bytes(128 << 20), "too-large"), ItemTooLargeError, "--max-item-bytes"),
         "huge": (Item(png(50_000, 50_000), "huge"), ItemTooLargeError, "50000"),
         "uri": (Item(Uri("file:///etc/passwd"), "uri"), PermissionDeniedError, "file:///etc/passwd"),
     }

@@ -119,11 +119,11 @@ class _Segments(DecoderThread[vision_pb2.Item]):
             size=size,
             tasks=[task.SerializeToString() for task in request.tasks],
             first_frame=start,
-            max_pixels=config.max_pixels,
+            max_pixels=config.resolved_frame_pixels(),
             max_bytes=config.max_item_bytes,
         )
         super().__init__(
-            DecoderProcess(work, config.max_pixels, descriptor, bulk=True, max_bytes=config.max_item_bytes)
+            DecoderProcess(work, config.resolved_frame_pixels(), descriptor, bulk=True, max_bytes=config.max_item_bytes)
         )
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:

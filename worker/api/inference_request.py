@@ -18,7 +18,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.model_api.inference_tensors import Tensor, inputs_of, model_of, outputs_of
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import EnumOption, TaskKind, kind_of
-from zoofleet._wire.limits import BATCH_ITEMS
+from zoofleet._wire.limits import BATCH_ITEMS, item_too_large
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.v1 import vision_pb2
@@ -288,13 +288,16 @@ def _items(tensor: Tensor, batch: _Array, config: WorkerConfig) -> Iterator[Item
         for media in batch.tolist():
             largest = max(map(len, media))
             if largest > config.max_item_bytes:
-                raise ItemTooLargeError(f"{largest} bytes; accepted: at most {config.max_item_bytes} bytes an item")
+                raise item_too_large(largest, config.max_item_bytes)
             yield EncodedItem(media)
         return
     if tensor.name == "pixels":
         height, width = batch.shape[-3:-1]
-        if height * width > config.max_pixels:
-            raise ItemTooLargeError(f"{width} x {height} pixels; accepted: at most {config.max_pixels} pixels")
+        if height * width > (limit := config.resolved_image_pixels()):
+            raise ItemTooLargeError(
+                f"the image has {width} x {height} pixels, which exceeds the limit of {limit} pixels (worker setting "
+                "--max-pixels)"
+            )
         yield from (PixelsItem(pixels.reshape(-1, height, width, 3)) for pixels in batch)
         return
     is_pair = len(tensor.dims) == 4 and tensor.dims[0] == 2

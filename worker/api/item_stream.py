@@ -13,7 +13,7 @@ from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
 from zoofleet._wire.deadlines import deadline_of
-from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.parts import Joiner, completed, cut, pack
 from zoofleet._wire.tracing import is_traced, trace_of
 from zoofleet.errors import (
@@ -224,7 +224,7 @@ class ItemStream:
         if which == "segment":
             raise InvalidArgumentError("a segment of a video for a task without 'video'")
         if len(media.data) > limit:
-            raise ItemTooLargeError(f"{len(media.data)} bytes; accepted: at most {limit} bytes an item")
+            raise item_too_large(len(media.data), limit)
         return media.data
 
     async def _write_results(self) -> None:

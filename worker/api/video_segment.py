@@ -70,7 +70,7 @@ class Segments:
         options = task.message.video
         taken = _taken_of(segment, options)
         decode = functools.partial(
-            decode_segment, options=options.SerializeToString(), max_pixels=self._config.max_pixels
+            decode_segment, options=options.SerializeToString(), max_pixels=self._config.resolved_frame_pixels()
         )
         async with self._turns:
             frames = DecodedFrames(decode, self._config, segment.SerializeToString(), bulk=task.bulk)

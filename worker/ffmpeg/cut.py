@@ -9,9 +9,9 @@ from typing import Any, BinaryIO, Final, cast
 from zoofleet._media.cutting import read_index
 from zoofleet._values.segment_items import span_of
 from zoofleet._values.segments import SegmentedVideo
-from zoofleet._wire.limits import SEGMENT_FRAMES
+from zoofleet._wire.limits import SEGMENT_FRAMES, item_too_large
 from zoofleet._wire.status import to_status
-from zoofleet.errors import ItemTooLargeError, UnavailableError
+from zoofleet.errors import UnavailableError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.ffmpeg.decode_file import Output, Source
 
@@ -51,7 +51,7 @@ def cut_video(
         _, start, end = span_of(item.item_id)
         data = item.media[0].segment.SerializeToString()
         if len(data) > max_bytes:
-            error = ItemTooLargeError(f"{len(data)} bytes; accepted: at most {max_bytes} bytes an item")
+            error = item_too_large(len(data), max_bytes)
             data = vision_pb2.VideoSegment(error=to_status(error)).SerializeToString()
         output.write_bytes("segment", data, start=start, end=end)
     return {}

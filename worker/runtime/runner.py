@@ -20,13 +20,13 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._media.images import decode_image
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.models.detection import Limits
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.image_decoding import decode_bounded
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.transfer import transfer_for
 from zoofleet.worker.video.frame_cache import FrameState, state_of
@@ -59,6 +59,7 @@ class Prepared:
         limits: which detections the item's task wants, of those that a detector finds.
         table: what the model takes for each byte of each channel, float32 (3, 256); None where `inputs` is that.
         states: what a stream keeps of each input's frame; empty where it keeps nothing.
+        reduced_size: (H, W) of the picture that the inputs were made from, if it was reduced while it was decoded.
     """
 
     inputs: tuple[Tensor, ...]
@@ -68,6 +69,7 @@ class Prepared:
     limits: Limits = field(default_factory=Limits)
     table: Tensor | None = None
     states: tuple[FrameState, ...] = ()
+    reduced_size: tuple[int, int] | None = None
 
     @property
     def nbytes(self) -> int:
@@ -169,7 +171,7 @@ class Runner(ABC, Generic[_Options]):
             InvalidMediaError: bytes that cannot be decoded.
             ItemTooLargeError: a picture of more pixels than the worker takes.
         """
-        return (decode_image(encoded, self._config.max_pixels) for encoded in media)
+        return (decode_bounded(encoded, self._config) for encoded in media)
 
     @abstractmethod
     def prepare(self, images: Iterable[Image.Image], options: _Options) -> Prepared:
@@ -285,6 +287,6 @@ class Runner(ABC, Generic[_Options]):
             scale = side / min(image.size)
             if image.width * image.height * scale**2 > MAX_INPUT_PIXELS:
                 raise ItemTooLargeError(
-                    f"an image of {image.width} x {image.height} pixels, resized to a shorter side of {side}, has more "
-                    f"than {MAX_INPUT_PIXELS} pixels"
+                    f"the image is too narrow ({image.width} x {image.height} pixels): resized to a shorter side of "
+                    f"{side}, it would exceed the fixed limit of {MAX_INPUT_PIXELS} pixels; crop it or split it"
                 )

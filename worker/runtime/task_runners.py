@@ -7,7 +7,7 @@ model takes or gives.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._media.images import original_size
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation, categories_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError
@@ -121,7 +122,7 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
 
     def decode(self, media: Sequence[bytes], options: _ClipOptions) -> Iterator[Image.Image]:
         (clip,) = media
-        return frames_of_clip(clip, options.num_frames, self._config.max_pixels)
+        return frames_of_clip(clip, options.num_frames, self._config.resolved_frame_pixels())
 
     def prepare(self, images: Iterable[Image.Image], options: _ClipOptions) -> Prepared:
         return self._prepared([self._frame(image) for image in images])
@@ -165,14 +166,15 @@ class _SegmentRunner(Runner[_SegmentOptions]):
         (image,) = images
         self._check_resized(image)
         pixels = self._picture(image)
-        return Prepared((pixels,), (image.height, image.width), pixels.shape, self._batch_size, table=self._table)
+        size = (image.height, image.width)
+        return _at_original_size(Prepared((pixels,), size, pixels.shape, self._batch_size, table=self._table), image)
 
     def _taken(self, inputs: Sequence[Tensor], options: _SegmentOptions) -> Prepared:
         (picture,) = inputs
         height, width = _size(picture)
         if height * width > MAX_INPUT_PIXELS:
             raise ItemTooLargeError(
-                f"an input of {width} x {height} pixels; accepted: at most {MAX_INPUT_PIXELS} pixels"
+                f"the input has {width} x {height} pixels, which exceeds the fixed limit of {MAX_INPUT_PIXELS} pixels"
             )
         return Prepared((picture,), (height, width), picture.shape, self._batch_size)
 
@@ -183,11 +185,15 @@ class _SegmentRunner(Runner[_SegmentOptions]):
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
         logits = self.outputs(batch, plan)["out"]  # (N, C, h, w)
         # On the device: the logits of an image take a hundred times the memory of its labels.
-        label_maps = [upsampled_argmax(x, item.image_size) for x, item in zip(logits, batch, strict=True)]  # (H, W)
+        sizes = [item.reduced_size or item.image_size for item in batch]
+        label_maps = [upsampled_argmax(x, size) for x, size in zip(logits, sizes, strict=True)]  # (H, W)
         return [{"label_map": label_map} for label_map in label_maps]
 
     def finish(self, prepared: Prepared, raw: Raw, options: _SegmentOptions) -> Outcome:
-        return Segmentation(raw["label_map"].numpy(), self.categories)
+        label_map = raw["label_map"].numpy()
+        if prepared.reduced_size is not None:  # enlarged only here, so that no full-size maps wait in a queue
+            label_map = np.array(Image.fromarray(label_map).resize(prepared.image_size[::-1], Image.Resampling.NEAREST))
+        return Segmentation(label_map, self.categories)
 
 
 class _DetectRunner(Runner[_DetectOptions]):
@@ -204,7 +210,7 @@ class _DetectRunner(Runner[_DetectOptions]):
 
     def prepare(self, images: Iterable[Image.Image], options: _DetectOptions) -> Prepared:
         (image,) = images
-        return self._of(self._picture(image), options, self._table)
+        return _at_original_size(self._of(self._picture(image), options, self._table), image)
 
     def _taken(self, inputs: Sequence[Tensor], options: _DetectOptions) -> Prepared:
         (picture,) = inputs
@@ -229,6 +235,10 @@ class _DetectRunner(Runner[_DetectOptions]):
     def finish(self, prepared: Prepared, raw: Raw, options: _DetectOptions) -> Outcome:
         labels = raw["labels"].numpy()
         with_keypoints = "keypoints" in raw
+        if prepared.reduced_size is not None:
+            raw = self.module.transform.postprocess(
+                [dict(raw)], [prepared.reduced_size], [prepared.image_size], paste_masks=False
+            )[0]
         return Detections(
             image_size=prepared.image_size,
             boxes=raw["boxes"].numpy(),
@@ -242,6 +252,16 @@ class _DetectRunner(Runner[_DetectOptions]):
             keypoint_scores=raw["keypoints_scores"].numpy() if with_keypoints else None,
             keypoint_names=_keypoint_names(self.name) if with_keypoints else (),
         )
+
+
+def _at_original_size(prepared: Prepared, image: Image.Image) -> Prepared:
+    """Return an item whose result has the coordinates of the original image, if `image` is a reduced one."""
+    size = original_size(image)
+    return (
+        prepared
+        if size == prepared.image_size
+        else replace(prepared, image_size=size, reduced_size=prepared.image_size)
+    )
 
 
 def _size(picture: Tensor) -> tuple[int, int]:
@@ -271,7 +291,7 @@ class _FlowRunner(Runner[_FlowOptions]):
                 f"a pair of {first.width} x {first.height} and {second.width} x {second.height} pixels; both images "
                 "must have the same size"
             )
-        self._check_size(first.height, first.width)
+        self._check_size(*original_size(first))
         pair = self._picture(first), self._picture(second)
         states = tuple(state for image in (first, second) if (state := state_of(image)) is not None)
         return self._of(pair, (first.height, first.width), options, self._table, states)
@@ -289,8 +309,8 @@ class _FlowRunner(Runner[_FlowOptions]):
         """Raise ItemTooLargeError where a pair has more pixels than the worker takes."""
         if height * width > self._config.max_flow_pixels:
             raise ItemTooLargeError(
-                f"a pair of {width} x {height} pixels; accepted: at most {self._config.max_flow_pixels} "
-                "pixels for optical flow"
+                f"the images have {width} x {height} pixels, which exceeds the limit of {self._config.max_flow_pixels} "
+                "pixels for optical flow (worker setting --max-flow-pixels)"
             )
 
     def _of(

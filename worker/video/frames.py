@@ -98,7 +98,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         self.frame_count = 0
         self.time_base = Fraction(1)
         self.missing_count = 0
-        super().__init__(DecoderProcess(work, config.max_pixels, data, bulk=bulk))
+        super().__init__(DecoderProcess(work, config.resolved_frame_pixels(), data, bulk=bulk))
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "info":
@@ -134,7 +134,9 @@ class VideoFrames(DecodedFrames):
         self._has_hardware = decode is decode_file and config.on_cuda and _hardware.acquire(blocking=False)
         if self._has_hardware:
             arguments["cuda_device"] = int(config.device.partition(":")[2] or 0)
-        work = functools.partial(decode, max_pixels=config.max_pixels, max_bytes=config.max_video_bytes, **arguments)
+        work = functools.partial(
+            decode, max_pixels=config.resolved_frame_pixels(), max_bytes=config.max_video_bytes, **arguments
+        )
         super().__init__(work, config)
 
     async def close(self) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from zoofleet.errors import ItemTooLargeError
+
 MAX_TASKS: Final = 8
 """Most tasks of a job or a video."""
 
@@ -19,8 +21,8 @@ BATCH_ITEMS: Final = 256
 BATCHES_KEY: Final = "zoofleet-batches"
 """The key of the initial metadata by which a server of `CreateJob` says that it takes batches."""
 
-DEFAULT_MAX_ITEM_BYTES: Final = 32 * 1024 * 1024
-"""Most bytes of an encoded item that scheduler and worker accept unless their operators say otherwise."""
+DEFAULT_MAX_ITEM_BYTES: Final = 128 * 1024 * 1024
+"""Default size limit of an encoded item in the scheduler and the worker. It admits 200-megapixel JPEGs."""
 
 MAX_RESULT_BYTES: Final = 512 * 1024 * 1024
 """Most bytes of a result that a client joins from parts. A float16 flow takes 4 bytes a pixel: 134 megapixels."""
@@ -52,3 +54,11 @@ SEGMENT_RESULT_BYTES: Final = 128 * 1024 * 1024
 
 SEGMENT_ID_BYTES: Final = 32
 """Bytes of a segment's item id that the positions of its frames take, behind the video's name."""
+
+
+def item_too_large(size: int, limit: int) -> ItemTooLargeError:
+    """Return the error for an item of `size` bytes that exceeds a server's `max_item_bytes`."""
+    return ItemTooLargeError(
+        f"the item has {size} bytes, which exceeds the limit of {limit} bytes (scheduler and worker setting "
+        "--max-item-bytes)"
+    )

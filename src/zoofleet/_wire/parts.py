@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from zoofleet._wire.fields import check_fields
-from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
+from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES, item_too_large
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
 
@@ -186,7 +186,11 @@ class Joiner(Generic[_M]):
             return None
         data, self._data, self._item_id = bytes(self._data), bytearray(), None
         if self._size > self._max_bytes:
-            return ItemTooLargeError(f"{self._size} bytes; accepted: at most {self._max_bytes} bytes an item")
+            if self._whole is vision_pb2.Item:
+                return item_too_large(self._size, self._max_bytes)
+            return ItemTooLargeError(
+                f"the result has {self._size} bytes, which exceeds the fixed limit of {self._max_bytes} bytes"
+            )
         if len(data) > PART_BYTES and self._whole is vision_pb2.Item:  # the others come from servers
             check_fields(data, vision_pb2.Item.DESCRIPTOR)
         whole = self._whole()

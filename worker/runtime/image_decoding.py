@@ -1,0 +1,43 @@
+"""Image decoding with bounded memory: very large images are decoded one at a time and reduced at once."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final
+
+from PIL import Image
+
+from zoofleet._media.images import decode_image
+from zoofleet.errors import ItemTooLargeError
+from zoofleet.worker.config import WorkerConfig
+
+__all__ = ["decode_bounded"]
+
+_FULL_SIZE_PIXELS: Final = 50_000_000
+"""Images up to this size reach a model's own preprocessing unchanged. A detector takes 12 bytes for each pixel."""
+
+_REDUCED_PIXELS: Final = 16_000_000
+"""Larger images are reduced to at most this size, which is still many times what any model resizes them to."""
+
+_large_images: Final = ThreadPoolExecutor(1, "decode_large")
+"""One thread instead of a lock, because malloc keeps freed memory for each thread that has used it."""
+
+
+def decode_bounded(data: bytes, config: WorkerConfig) -> Image.Image:
+    """Decode an image to upright RGB. `zoofleet._media.images.original_size` gives its size before any reduction.
+
+    Raises:
+        InvalidMediaError: the image cannot be decoded.
+        ItemTooLargeError: the image exceeds the worker's pixel limit.
+    """
+    limit = config.resolved_image_pixels()
+    try:
+        if limit <= _FULL_SIZE_PIXELS:
+            return decode_image(data, limit, drop_alpha=config.drop_alpha)
+        with suppress(ItemTooLargeError):  # raised from the header, before anything is decoded
+            return decode_image(data, _FULL_SIZE_PIXELS, drop_alpha=config.drop_alpha)
+        large = _large_images.submit(decode_image, data, limit, drop_alpha=config.drop_alpha, reduce_to=_REDUCED_PIXELS)
+        return large.result()
+    except ItemTooLargeError as error:
+        raise ItemTooLargeError(f"{error} (worker setting --max-pixels)") from None

@@ -9,7 +9,15 @@ from typing import Final
 from zoofleet._compat import classes as deprecated
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
-from zoofleet._serving.storage.schemes import CALLERS, NETWORK_RULE, URI_PREFIX_RULE, is_network, is_uri_prefix
+from zoofleet._serving.storage.schemes import (
+    BUCKET_PREFIX_RULE,
+    CALLERS,
+    NETWORK_RULE,
+    URI_PREFIX_RULE,
+    is_bucket_prefix,
+    is_network,
+    is_uri_prefix,
+)
 from zoofleet._wire.address import DEFAULT_ADDRESS, is_host_port
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.scheduler.store.url import ACCEPTED, is_redis_url
@@ -104,6 +112,15 @@ class SchedulerConfig(LimitSettings):
         unset="none",
         option="--uri-network",
         variable="ZOOFLEET_SCHEDULER_URI_NETWORKS",
+    )
+    anonymous_prefixes: tuple[str, ...] = setting(
+        (),
+        "Prefix of public buckets, which are read without credentials. Repeatable. A URI prefix must allow them too.",
+        metavar="PREFIX",
+        matches=is_bucket_prefix,
+        accepts=BUCKET_PREFIX_RULE,
+        unset="none",
+        option="--anonymous-prefix",
     )
     default_ttl: float = setting(
         24 * _HOUR, "How long a finished job is kept where it does not say.", unit="seconds", more_than=0
@@ -229,7 +246,8 @@ class SchedulerConfig(LimitSettings):
     load_timeout: float = setting(
         300.0,
         "How long a job waits for a model that none of the workers can load, or for a manifest that cannot be read at "
-        "present, before it ends as FAILED.",
+        "present, before it ends as FAILED. Also how long a throttled job may go without a result before waits count "
+        "as retries.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,

@@ -12,7 +12,15 @@ from typing import Final
 from zoofleet._compat import classes as deprecated
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
-from zoofleet._serving.storage.schemes import CALLERS, NETWORK_RULE, URI_PREFIX_RULE, is_network, is_uri_prefix
+from zoofleet._serving.storage.schemes import (
+    BUCKET_PREFIX_RULE,
+    CALLERS,
+    NETWORK_RULE,
+    URI_PREFIX_RULE,
+    is_bucket_prefix,
+    is_network,
+    is_uri_prefix,
+)
 from zoofleet._wire.address import DEFAULT_ADDRESS, is_host_port
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES, WORKER_STREAM_ITEMS
 from zoofleet._wire.names import WORKER_ID_RULE, is_worker_id
@@ -149,6 +157,15 @@ class WorkerConfig(LimitSettings):
         accepts=NETWORK_RULE,
         unset="none",
         option="--uri-network",
+    )
+    anonymous_prefixes: tuple[str, ...] = setting(
+        (),
+        "Prefix of public buckets, which are read without credentials. Repeatable. A URI prefix must allow them too.",
+        metavar="PREFIX",
+        matches=is_bucket_prefix,
+        accepts=BUCKET_PREFIX_RULE,
+        unset="none",
+        option="--anonymous-prefix",
     )
 
     batch_sizes: Mapping[str, int] = setting(

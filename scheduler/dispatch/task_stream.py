@@ -28,7 +28,7 @@ from zoofleet._wire.status import DETAILS_KEY, error_result, from_rpc_error
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.traffic import BULK_METADATA, EACH_ITEM, name_metadata, tenant_metadata
 from zoofleet.errors import InternalError, ItemTooLargeError, UnavailableError, ZoofleetError
-from zoofleet.scheduler.queue.job_policy import retry_after, weight_of
+from zoofleet.scheduler.queue.job_policy import is_throttled, retry_after, weight_of
 from zoofleet.scheduler.queue.records import Lease, LeasedItem, ReadyResult
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
@@ -123,6 +123,7 @@ class Chunk:
             result.SerializeToString(),
             _short(result.error) if failed else b"",
             retry_after(result) if failed else None,
+            failed and is_throttled(result),
         )
         self.ready.append(outcome)
         self.latest.append((item, outcome))

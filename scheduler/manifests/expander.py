@@ -25,6 +25,7 @@ from zoofleet.errors import (
     InvalidArgumentError,
     JobNotFoundError,
     ResourceExhaustedError,
+    ThrottledError,
     UnavailableError,
     ZoofleetError,
 )
@@ -75,7 +76,7 @@ class Expander:
         self._fleet = fleet
         self._store = store
         self._config = config
-        self._storage = Storage(config.uri_prefixes, config.uri_networks)
+        self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
         self._window = Window(store, config)
         self._name = uuid.uuid4().hex
         self._reading = asyncio.Semaphore(_READERS)
@@ -125,8 +126,12 @@ class Expander:
                             reader = ManifestReader(storage, job, self._config, self._reading)
                         size = functools.partial(self._window_size, weight)
                         expansion = _Expansion(job, reader, self._window, self._config, size, change)
-                        if (error := await expansion.run()) is not None:
-                            await self._queue.fail(job_id, error)
+                        try:
+                            failure = await expansion.run()
+                        finally:
+                            reader.rest()
+                        if failure is not None:
+                            await self._queue.fail(job_id, failure)
                     return
                 except JobNotFoundError:
                     return  # it has ended
@@ -208,7 +213,9 @@ class _Expansion:
                 return error
             else:
                 await self._window.hinder(self._job.job_id, error)
-                await asyncio.sleep(next(self._pauses))
+                await asyncio.sleep(
+                    max(next(self._pauses), error.retry_after if isinstance(error, ThrottledError) else 0)
+                )
 
     def _is_final(self, error: ZoofleetError) -> bool:
         """Return whether the job ends with an error that keeps it from going on, rather than waits."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
-import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from zoofleet._serving.faults import fault
+from zoofleet._serving.storage.calls import Call, in_thread, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet.errors import DataLossError, DeadlineExceededError, UnavailableError, ZoofleetError
@@ -19,13 +21,11 @@ from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2
 
-_T = TypeVar("_T")
-
 _CHECK_SECONDS: Final = 0.5
 """How long a client waits for its manifest to be opened. What takes longer shows while the job runs."""
 
-_PASSED_SECONDS: Final = 1e-4
-"""Most seconds that it takes to pass over an item that the job has already, which is ten times what it should."""
+_FORWARD_SECONDS: Final = 0.5
+"""How long items that have been read wait for the rest of their page."""
 
 PAGE_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items after which no further one is read at once."""
@@ -72,22 +72,44 @@ class ManifestReader:
         self._timeout = config.load_timeout
         self._reading = reading
         self._items: Iterator[ManifestItem] | None = None
+        self._batch: _Batch | None = None
 
     async def read(self, most: int) -> None:
-        """Read on until the page has `most` items or some MiB, or the manifest ends.
+        """Read until the page has `most` items or some MiB, or the manifest ends.
+
+        If the storage is slow, return with the items so far; reading continues in the background until `rest`.
 
         Raises:
             DataLossError: the manifest is not the one that the job's items came from.
-            DeadlineExceededError: the storage hangs. The reader is of no use any more, since its thread may go on.
+            DeadlineExceededError: the storage has been silent for `load_timeout`.
             ZoofleetError: the manifest cannot be read. The next call tries again.
         """
-        timeout = self._timeout if self._items else self._timeout + _PASSED_SECONDS * self.first
         async with self._reading:
-            try:
-                async with asyncio.timeout(timeout):
-                    await in_thread(lambda: self._read(most))
-            except TimeoutError:
-                raise DeadlineExceededError(f"{self.uri} was not read within {timeout:g} s") from None
+            if self._batch is None:
+                if self._items is None:
+                    last = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
+                    self._items = self._after(self.first + len(self.page), *last)
+                room = PAGE_BYTES - sum(len(item.data) for item in self.page)
+                self._batch = _Batch(functools.partial(self._next, self._items), most - len(self.page), room)
+            batch = self._batch
+            while True:
+                done, _ = await asyncio.wait([batch.ended], timeout=_FORWARD_SECONDS)
+                while batch.items:
+                    self.page.append(batch.items.popleft())
+                if done:
+                    break
+                if self.page:
+                    return
+                if batch.call.idle_seconds > self._timeout:
+                    self.rest()
+                    raise DeadlineExceededError(f"{self.uri}: no response for {self._timeout:g} s (--load-timeout)")
+        self._batch = None
+        try:
+            self.is_complete = batch.ended.result()
+        except ZoofleetError:
+            self._items = None
+            if not self.page:  # otherwise these go first, and the next attempt reports the error
+                raise
 
     def drop(self, count: int) -> None:
         """Take items off the page that the job has now."""
@@ -99,72 +121,57 @@ class ManifestReader:
 
     def rest(self) -> None:
         """Close the manifest until it is read on. Files and connections are scarce, and jobs may wait for days."""
-        self._items = None
+        if self._batch is not None:
+            self._batch.call.stop()
+            self._batch.ended.cancel()
+        self._items = self._batch = None
 
-    def _read(self, most: int) -> None:
-        size = sum(len(item.data) for item in self.page)
+    def _next(self, items: Iterator[ManifestItem]) -> StagedItem | None:
         try:
-            if self._items is None:
-                self._items = self._open()
-            while len(self.page) < most and size < PAGE_BYTES:
-                entry = next(self._items, None)
-                if entry is None:
-                    self.is_complete = True
-                    return
-                self.page.append(StagedItem.of(entry.item_id, entry.item, self._max_item_bytes))
-                size += len(self.page[-1].data)
-        except Exception as error:
-            self._items = None
-            if self.page:
-                return  # these first; the next attempt will tell what is wrong
-            if not isinstance(error, ZoofleetError):
-                raise fault(f"reading the manifest at {self.uri}") from None
+            entry = next(items, None)
+            return None if entry is None else StagedItem.of(entry.item_id, entry.item, self._max_item_bytes)
+        except ZoofleetError as error:
             if self.uri in str(error):
                 raise
             raise type(error)(f"{self.uri}: {error}") from None
+        except Exception:  # noqa: BLE001 - logged as a fault
+            raise fault(f"reading the manifest at {self.uri}") from None
 
-    def _open(self) -> Iterator[ManifestItem]:
-        """Return the items after those that the job has and the page."""
-        start = self.first + len(self.page)
+    def _after(self, start: int, name: str, tail: str) -> Iterator[ManifestItem]:
+        """Yield the items after the first `start`, the last of which has this id and digest."""
         if not start:
-            return read_manifest(self._storage, self._manifest_uri, 0)
-        name, tail = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
+            yield from read_manifest(self._storage, self._manifest_uri, 0)
+            return
         # The id of a file in a folder is its URI, unless that is too long.
         file = vision_pb2.Item(media=[vision_pb2.Media(uri=name)])
         if is_listing(self._manifest_uri) and digest(StagedItem.of(name, file, self._max_item_bytes)) == tail:
-            return read_manifest(self._storage, self._manifest_uri, start, name)
+            yield from read_manifest(self._storage, self._manifest_uri, start, name)
+            return
         items = read_manifest(self._storage, self._manifest_uri, start - 1)
         last = next(items, None)
         if last is None or digest(StagedItem.of(last.item_id, last.item, self._max_item_bytes)) != tail:
-            raise DataLossError(f"{self.uri} has changed: item {start - 1} is not the one that was read")
-        return items
+            raise DataLossError(f"{self.uri} has changed since the job started: item {start - 1} is different")
+        yield from items
+
+
+class _Batch:
+    """Reads up to `most` items or `max_bytes` in a thread. `ended` tells whether the manifest ends with them."""
+
+    def __init__(self, read: Callable[[], StagedItem | None], most: int, max_bytes: int) -> None:
+        self.items: deque[StagedItem] = deque()
+        self.call = Call()
+        self.ended = asyncio.wrap_future(self.call.start(lambda: self._fill(read, most, max_bytes)))
+
+    def _fill(self, read: Callable[[], StagedItem | None], most: int, max_bytes: int) -> bool:
+        while most > 0 and max_bytes > 0:
+            if (item := read()) is None:
+                return True
+            self.items.append(item)
+            most, max_bytes = most - 1, max_bytes - len(item.data)
+            progress()
+        return False
 
 
 def digest(item: StagedItem) -> str:
     """Return what `lua/manifests/extend.lua` notes of a job's last item."""
     return hashlib.sha1(item.item_id.encode() + item.data + item.status, usedforsecurity=False).hexdigest()
-
-
-async def in_thread(work: Callable[[], _T]) -> _T:
-    """Run blocking work in a thread of its own, which keeps neither other work nor the end of the process waiting."""
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[_T] = loop.create_future()
-
-    def settle(result: _T | None, error: Exception | None) -> None:
-        if done.cancelled():
-            return
-        if error is None:
-            done.set_result(result)  # type: ignore[arg-type]  # it is None only where the work returns that
-        else:
-            done.set_exception(error)
-
-    def run() -> None:
-        try:
-            outcome: tuple[_T | None, Exception | None] = (work(), None)
-        except Exception as error:  # noqa: BLE001 - the caller's to handle
-            outcome = (None, error)
-        with suppress(RuntimeError):  # the loop has ended meanwhile
-            loop.call_soon_threadsafe(settle, *outcome)
-
-    threading.Thread(target=run, name="manifest", daemon=True).start()
-    return await done

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats import Row, read_rows
+from zoofleet.scheduler.manifests.formats import Row, is_listing, read_rows
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["ManifestItem", "read_manifest"]
@@ -55,6 +55,9 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
     """
     rows = read_rows(storage, uri, start if after else 0, after)
     start = 0 if after else start
+    if is_listing(uri):  # paths are unique, so items need not wait for a block of ids to be compared
+        yield from (_to_item(row, None) for row in islice(rows, start, None))
+        return
     ids = _Ids()
     while True:
         block: list[Row] = []

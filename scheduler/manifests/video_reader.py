@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any, Final
 
+from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, span_of
 from zoofleet._wire.backoff import backoff
@@ -25,7 +26,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.formats import shortened
-from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest, in_thread
+from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc

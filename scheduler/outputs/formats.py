@@ -9,7 +9,10 @@ import hashlib
 import json
 import re
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -36,6 +39,10 @@ _COCO_NAME: Final = re.compile(r"(?:.*/)?(?:COCO_\w+_)?(\d{12})(?:\.\w+)?")
 
 _MADE_UP_IDS: Final = 1 << 52
 """The least image id that is made up: above COCO's own, and still exact in programs that read numbers as doubles."""
+
+_PARALLEL_WRITES: Final = 32
+_PARALLEL_BYTES: Final = 64 * 1024 * 1024
+"""Maximum label maps and flows of a part that are written at once, and their maximum total size."""
 
 _encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
@@ -97,13 +104,13 @@ def encode_part(
         number: the part's number, from 0.
         first: the number of results in the parts before it.
         results: the serialized results.
-        write: called with each label map and flow, which would take too much memory together.
+        write: called with each label map and flow, from several threads. All calls have ended on return.
         frames: for a job of videos, what has seen the results before these. The part then has those of frames.
         last: whether no results follow these.
     """
     count = errors = 0
 
-    def records() -> Iterator[dict[str, Any]]:
+    def records(write_later: Callable[[File], None]) -> Iterator[dict[str, Any]]:
         """Make one record after the other, since together they take many times the memory of the results."""
         nonlocal count, errors
         for place, result, record, name in read_frames(results, frames, last=last) if frames else _read(results):
@@ -113,21 +120,41 @@ def encode_part(
             if attachment is not None:
                 key, path, content = attachment
                 record[key] = path.replace("NAME", f"{first + place:08d}-{name}")
-                write(File(record[key], content))
+                write_later(File(record[key], content))
             yield record
             time.sleep(BREATH)
 
     names = part_names(output_format, number)
-    if output_format == Format.FORMAT_PARQUET:
-        data: tuple[bytes, ...] = (parquet.encode(records()),)
-    elif output_format == Format.FORMAT_COCO and frames:
-        data_set, failed = coco_data_set(number, records(), image_id)
-        names, data = (names[0], names[2]), (_json_line(data_set), b"".join(map(_json_line, failed)))
-    elif output_format == Format.FORMAT_COCO:
-        data = _encode_coco(records())
-    else:
-        data = (b"".join(map(_json_line, records())),)
+    with _in_parallel(write) as write_later:
+        rows = records(write_later)
+        if output_format == Format.FORMAT_PARQUET:
+            data: tuple[bytes, ...] = (parquet.encode(rows),)
+        elif output_format == Format.FORMAT_COCO and frames:
+            data_set, failed = coco_data_set(number, rows, image_id)
+            names, data = (names[0], names[2]), (_json_line(data_set), b"".join(map(_json_line, failed)))
+        elif output_format == Format.FORMAT_COCO:
+            data = _encode_coco(rows)
+        else:
+            data = (b"".join(map(_json_line, rows)),)
     return Part(tuple(map(File, names, data)), count, errors)
+
+
+@contextmanager
+def _in_parallel(write: Callable[[File], None]) -> Iterator[Callable[[File], None]]:
+    """Yield a function that writes a file in the background. The block ends when all are written, or one has failed."""
+    pending: deque[tuple[Future[None], int]] = deque()
+
+    def write_later(file: File) -> None:
+        while pending and (
+            len(pending) >= _PARALLEL_WRITES or sum(size for _, size in pending) + len(file.data) > _PARALLEL_BYTES
+        ):
+            pending.popleft()[0].result()
+        pending.append((threads.submit(write, file), len(file.data)))
+
+    with ThreadPoolExecutor(_PARALLEL_WRITES, "output") as threads:
+        yield write_later
+        for future, _ in pending:
+            future.result()
 
 
 def part_names(output_format: int, number: int) -> tuple[str, ...]:
@@ -150,7 +177,7 @@ def _read(results: Iterable[bytes]) -> Iterator[tuple[int, Result, dict[str, Any
             result = Result.from_proto(message)
             record = record_of(result)
         except (DecodeError, ZoofleetError, ValueError) as error:
-            result = Result(message.item_id, message.model, DataLossError(f"a broken result: {error}"))
+            result = Result(message.item_id, message.model, DataLossError(f"the stored result is corrupt: {error}"))
             record = record_of(result)
         yield place, result, record, harmless_name(result.item_id)
 

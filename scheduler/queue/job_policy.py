@@ -9,7 +9,7 @@ from google.rpc import code_pb2
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import SEGMENT_FRAMES
 from zoofleet._wire.status import from_status
-from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError
+from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError, ThrottledError
 from zoofleet.scheduler.config import MAX_ITEM_RETRIES, SchedulerConfig
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
@@ -52,6 +52,11 @@ def to_argument(spec: jobs_pb2.Job, config: SchedulerConfig) -> str:
     return f"{deadline_of(spec) or 0} {share} {retries} {config.max_tenant_items} {weight_of(spec.tasks[0])}"
 
 
+def is_throttled(result: vision_pb2.Result) -> bool:
+    """Return whether an item's server has asked for a wait, which does not count as a retry."""
+    return result.error.code == code_pb2.UNAVAILABLE and isinstance(from_status(result.error), ThrottledError)
+
+
 def retry_after(result: vision_pb2.Result) -> float | None:
     """Return the seconds after which an item may run again whose error may pass; None where the result stands.
 
@@ -60,7 +65,8 @@ def retry_after(result: vision_pb2.Result) -> float | None:
     picture, a file that is not there, a fault of ours. Deaths of workers are attempts, which are counted elsewhere.
     """
     if result.error.code == code_pb2.UNAVAILABLE:
-        return 0.0
+        error = from_status(result.error)
+        return error.retry_after if isinstance(error, ThrottledError) else 0.0
     if result.error.code == code_pb2.RESOURCE_EXHAUSTED:
         error = from_status(result.error)
         return error.retry_after if isinstance(error, ResourceExhaustedError) else None

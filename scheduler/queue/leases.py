@@ -191,8 +191,13 @@ class Leases(JobControl):
             return list(results)
         # Spread, since what was away for one chunk was away for many.
         pause = self._config.retry_backoff * random.uniform(0.75, 1.25)  # noqa: S311 - no secret
-        fields = [field for index, item in passing.items() for field in (index, milliseconds(item.retry_after or 0))]
-        spent = await self._store.run("retry", *lease.fence, milliseconds(pause), *fields)
+        fields = [
+            field
+            for index, item in passing.items()
+            for field in (index, milliseconds(item.retry_after or 0), int(item.throttled))
+        ]
+        grace = milliseconds(self._config.load_timeout)
+        spent = await self._store.run("retry", *lease.fence, milliseconds(pause), grace, *fields)
         if spent == b"GONE":
             raise LeaseLostError(f"lease {lease.token} is gone")
         return [result for result in results if result.index not in passing or result.index in spent]

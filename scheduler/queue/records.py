@@ -377,6 +377,7 @@ class ReadyResult:
         status: the serialized `google.rpc.Status` of an error, for the job's error where it has too many.
         retry_after: the least seconds after which the item may run again, since its error may pass; None where the
             result stands.
+        throttled: whether the item's server has asked for that wait.
     """
 
     index: int
@@ -384,6 +385,7 @@ class ReadyResult:
     data: bytes
     status: bytes = b""
     retry_after: float | None = None
+    throttled: bool = False
 
     @property
     def error_field(self) -> bytes:

@@ -18,6 +18,7 @@
     ├── FailedPreconditionError         right value, wrong state
     ├── ResourceExhaustedError          try again after `retry_after`
     ├── UnavailableError                try again
+    │   ├── ThrottledError              a web server limits the request rate; try again after `retry_after`
     │   └── WeightsUnavailableError
     ├── DeadlineExceededError
     ├── CancelledError
@@ -62,6 +63,7 @@ __all__ = [
     "PermissionDeniedError",
     "PoisonItemError",
     "ResourceExhaustedError",
+    "ThrottledError",
     "UnauthenticatedError",
     "UnavailableError",
     "UnimplementedError",
@@ -189,6 +191,19 @@ class UnavailableError(ZoofleetError):
     """The other side cannot be reached or is shutting down. The call may be tried again."""
 
     code = 14
+
+
+class ThrottledError(UnavailableError):
+    """A web server that hosts an item limits the request rate. In a job, the item waits without using up a retry.
+
+    Args:
+        message: the URI and the server's response.
+        retry_after: seconds to wait before the next attempt.
+    """
+
+    def __init__(self, message: str, retry_after: float = 1.0) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
 
 
 class WeightsUnavailableError(UnavailableError):

@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from benchmarks.harness.slow_server import s3_environment
 from moto.server import ThreadedMotoServer
 
 from zoofleet._serving.storage import object_files
 from zoofleet._serving.storage.storage import Storage
 
 SECRET = "wJalrXUtnFEMIK7MDENGbPxRfiCYEXAMPLEKEY"
+
+
+def point_at(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (s3_environment(url) | {"AWS_SECRET_ACCESS_KEY": SECRET}).items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture(scope="module")
@@ -20,13 +26,10 @@ def s3() -> Iterator[Storage]:
     server.start()
     with pytest.MonkeyPatch.context() as patched:
         host, port = server.get_host_and_port()
-        patched.setenv("AWS_ENDPOINT_URL", f"http://{host}:{port}")
-        patched.setenv("AWS_ACCESS_KEY_ID", "anyone")
-        patched.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-        patched.setenv("AWS_DEFAULT_REGION", "us-east-1")
+        point_at(f"http://{host}:{port}", patched)
         object_files._shared.cache_clear()
         # A process may run this twice, and moto keeps its buckets.
-        object_files._file_system("s3").makedirs("bucket", exist_ok=True)
+        object_files._file_system("s3", False, 64).makedirs("bucket", exist_ok=True)
         yield Storage(["s3://bucket/in"])
         object_files._shared.cache_clear()
     server.stop()

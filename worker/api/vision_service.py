@@ -15,6 +15,7 @@ import grpc.aio
 from zoofleet._serving.auth.access import current_caller
 from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.handlers import aborting, check_first
+from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import TaskKind
@@ -49,9 +50,10 @@ class VisionService:
 
     def __init__(self, config: WorkerConfig, pipeline: Pipeline, residency: Residency, draining: asyncio.Event) -> None:
         self._config = config
-        self._storage = Storage(config.uri_prefixes, config.uri_networks)
+        window = config.resolved_inflight_items()
+        self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
         # Threads of their own, one for each item there may be: slow servers must not keep models from being loaded.
-        self._readers = ThreadPoolExecutor(config.resolved_inflight_items(), "read")
+        self._readers = ThreadPoolExecutor(window, "read")
         self._pipeline = pipeline
         self._residency = residency
         self._segments = Segments(config, pipeline, residency)
@@ -142,8 +144,7 @@ class VisionService:
     async def _read(self, whose: str, uri: str, items: str) -> bytes:
         """Read a file for the tenant whose the stream is, or the item where the stream has items of several."""
         storage = self._storage.of(items if whose == EACH_ITEM else whose)
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._readers, storage.read, uri, self._config.max_item_bytes)
+        return await in_thread(lambda: storage.read(uri, self._config.max_item_bytes), self._readers)
 
     async def _analyze_video(self, requests: AsyncIterator[Any], context: _Context) -> None:
         async with aborting(context):

@@ -16,6 +16,7 @@ from zoofleet.errors import (
     InvalidArgumentError,
     NotFoundError,
     ResourceExhaustedError,
+    ThrottledError,
     UnavailableError,
     ZoofleetError,
 )
@@ -56,7 +57,7 @@ def to_status(error: ZoofleetError) -> status_pb2.Status:
     """
     status = status_pb2.Status(code=error.code, message=str(error))
     status.details.add().Pack(error_details_pb2.ErrorInfo(reason=type(error).__name__, domain=DOMAIN))
-    pause = error.retry_after if isinstance(error, ResourceExhaustedError) else None
+    pause = error.retry_after if isinstance(error, ResourceExhaustedError | ThrottledError) else None
     if type(error) is UnavailableError:  # not those of weights, which waiting does not bring
         pause = _PAUSE
     if pause is not None:
@@ -101,6 +102,8 @@ def from_status(status: status_pb2.Status) -> ZoofleetError:
         return cls(status.message, retry_after)
     if issubclass(cls, NotFoundError):
         return cls(status.message, resource)
+    if issubclass(cls, ThrottledError) and retry_after is not None:
+        return cls(status.message, retry_after)
     if issubclass(cls, InvalidArgumentError):
         return cls(status.message, field)
     return cls(status.message)

@@ -8,6 +8,7 @@ import json
 import os
 import re
 import subprocess
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -207,6 +208,19 @@ def test_label_maps_and_flows_are_files_with_harmless_names(
         assert {record[key] for record in records for key in ("label_map", "flow") if key in record} == set(written)
     again = encode_part(output_format, 3, 100, results, lambda _: None)
     assert again == part  # to the byte
+
+
+def test_label_maps_and_flows_are_written_in_parallel_and_a_failure_is_raised() -> None:
+    results = [result(name, outcome).SerializeToString() for name in "abcd" for outcome in OTHERS]
+    together = threading.Barrier(8, timeout=60)
+    assert encode_part(Output.FORMAT_JSONL, 0, 0, results, lambda _: together.wait()).results == 12
+
+    def write(file) -> None:
+        if file.name.endswith("-d.flo"):
+            raise OSError("disk full")
+
+    with pytest.raises(OSError, match="disk full"):
+        encode_part(Output.FORMAT_JSONL, 0, 0, results, write)
 
 
 @pytest.mark.parametrize("output_format", Output.Format.values())

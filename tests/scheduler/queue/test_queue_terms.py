@@ -175,6 +175,24 @@ async def test_only_the_last_error_becomes_the_result(queue: Queue) -> None:
     assert (result.error.message, job.state, job.errors) == ("away 2", jobs_pb2.Job.STATE_SUCCEEDED, 1)
 
 
+async def test_waiting_for_a_throttling_server_is_no_retry(queue: Queue) -> None:
+    job_id = await put(queue, 1, max_item_retries=0)
+    for _ in range(5):
+        await answer(queue, await sweep_until_claimed(queue), errors.ThrottledError("HTTP status 429", 0.01))
+    await answer(queue, await sweep_until_claimed(queue), None)
+    job = await queue.get(job_id)
+    assert (job.finished, job.errors) == (True, 0)
+
+
+async def test_a_server_that_always_throttles_does_not_stall_a_job(queue: Queue) -> None:
+    object.__setattr__(queue._config, "load_timeout", 0.05)
+    job_id = await put(queue, 1, max_item_retries=0)
+    while not (await queue.get(job_id)).finished:
+        await answer(queue, await sweep_until_claimed(queue), errors.ThrottledError("HTTP status 429", 0.01))
+    (result,) = await read(queue, await queue.get(job_id))
+    assert result.error.message == "HTTP status 429"
+
+
 async def test_a_retry_whose_answer_was_lost_counts_once(queue: Queue) -> None:
     await put(queue, 2, max_item_retries=1)
     lease = await claim(queue)
@@ -250,6 +268,7 @@ async def test_items_that_wait_come_back_a_thousand_at_a_time(queue: Queue, stor
     [
         (errors.UnavailableError("away"), 0.0),
         (errors.WeightsUnavailableError("away"), 0.0),
+        (errors.ThrottledError("HTTP status 429", 15.0), 15.0),
         (errors.ResourceExhaustedError("no memory", retry_after=1.5), 1.5),
         (errors.ResourceExhaustedError("too large for any worker"), None),
         (errors.ItemTooLargeError("too large"), None),

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.s3 import SECRET, s3
+from benchmarks.harness.slow_server import Site, serving
+from tests.support.s3 import SECRET, point_at, s3
 
 from zoofleet._serving.storage import object_files
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     FailedPreconditionError,
+    InvalidArgumentError,
     ItemTooLargeError,
     NotFoundError,
     PermissionDeniedError,
@@ -53,8 +55,8 @@ def test_long_lists_come_in_pages(s3: Storage, monkeypatch: pytest.MonkeyPatch) 
     names = sorted([f"{number:03}" for number in range(40)] + ["010/a", "010/b/c", "0100", "010-", "é/1", "x/é"])
     for name in names:
         s3.write(f"s3://bucket/in/many/{name}", b"")
-    object_files._file_system("s3").touch("s3://bucket/in/many/010/")  # as some programs mark a folder
-    files = object_files._file_system("s3")
+    object_files._file_system("s3", False, 64).touch("s3://bucket/in/many/010/")  # as some programs mark a folder
+    files = object_files._file_system("s3", False, 64)
     calls: list[str] = []
     call_s3 = files.call_s3
 
@@ -71,6 +73,12 @@ def test_long_lists_come_in_pages(s3: Storage, monkeypatch: pytest.MonkeyPatch) 
     assert list(s3.list("s3://bucket/in/many/*/[a-z]")) == ["s3://bucket/in/many/010/a"]
 
 
+def test_a_folder_without_its_slash_gets_a_hint(s3: Storage) -> None:
+    s3.write("s3://bucket/in/flat/a.jpg", b"")
+    with pytest.raises(InvalidArgumentError, match="end the URI with '/'"):
+        s3.open("s3://bucket/in/flat")
+
+
 def test_other_places_are_denied_or_missing(s3: Storage) -> None:
     for uri in ("s3://bucket/inner", "s3://bucket/in/../x", "s3://other/in/x", "s3://key:secret@bucket/in/x"):
         with pytest.raises(PermissionDeniedError):
@@ -83,9 +91,8 @@ def test_other_places_are_denied_or_missing(s3: Storage) -> None:
 
 
 def test_a_store_that_is_away_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "anyone")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    with serving(Site()) as closed:
+        point_at(closed.url, monkeypatch)
     object_files._shared.cache_clear()
     try:
         with pytest.raises(UnavailableError) as raised:
@@ -98,11 +105,12 @@ def test_a_store_that_is_away_is_unavailable(monkeypatch: pytest.MonkeyPatch) ->
 def test_missing_packages_and_credentials_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "gcsfs", None)
     object_files._shared.cache_clear()
-    with pytest.raises(FailedPreconditionError, match=r"zoofleet\[gcs\]"):
+    with pytest.raises(FailedPreconditionError, match=r"\.\[gcs\]"):
         Storage(["gs://bucket"]).read("gs://bucket/x", 9)
+    with serving(Site()) as closed:
+        point_at(closed.url, monkeypatch)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    with pytest.raises(ZoofleetError, match="redentials"):
+    with pytest.raises(ZoofleetError, match=r"credentials.*--anonymous-prefix"):
         Storage(["s3://bucket"]).read("s3://bucket/x", 9)
     object_files._shared.cache_clear()

@@ -55,7 +55,7 @@ def test_files_are_read_only_within_the_prefixes(inside: Path, storage: Storage)
         storage.read(f"file://{inside}/nothing", 100)
     with pytest.raises(NotFoundError):
         storage.read(f"file://{inside}/a b.txt/nothing", 100)
-    with pytest.raises(PermissionDeniedError, match="is refused"):
+    with pytest.raises(PermissionDeniedError, match="access denied"):
         storage.read(f"file://{inside}/circle", 100)
     with pytest.raises(ItemTooLargeError, match="more than 3 bytes"):
         storage.read(f"file://{inside}/a%20b.txt", 3)

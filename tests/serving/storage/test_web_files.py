@@ -2,37 +2,48 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import datetime as dt
+import gzip
 import ipaddress
 import itertools
+import select
 import socket
 import ssl
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
+from benchmarks.harness import slow_server
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from zoofleet._serving.storage import hosts, web_files
+from zoofleet._serving.storage import calls, hosts, throttle, web_files
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
+    CancelledError,
+    FailedPreconditionError,
     InvalidArgumentError,
     ItemTooLargeError,
     NotFoundError,
     PermissionDeniedError,
+    ThrottledError,
     UnavailableError,
     ZoofleetError,
 )
 
 STATUSES = {"/ok/missing": 404, "/ok/gone": 410, "/ok/refused": 403, "/ok/broken": 500, "/ok/busy": 503}
+STATUSES |= {"/ok/bad": 400, "/ok/blocked": 451, "/ok/late": 408}
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -46,6 +57,23 @@ class _Handler(BaseHTTPRequestHandler):
                 self._answer(302, {"Location": query})
             elif path in STATUSES:
                 self._answer(STATUSES[path], {}, [b"not what was asked for"])
+            elif path == "/ok/to-raw":
+                self._answer(302, {"Location": unquote(query, "latin-1")})
+            elif path == "/ok/throttled":
+                self._answer(429, {"Retry-After": query})
+            elif path == "/ok/gzip":
+                packed = gzip.compress(b"x" * int(query))
+                self._answer(200, {"Content-Encoding": "gzip", "Content-Length": str(len(packed))}, [packed])
+            elif path == "/ok/encoded":
+                self._answer(200, {"Content-Encoding": query}, [b"data"])
+            elif path == "/ok/huge":
+                self._answer(200, {"Content-Length": str(5 * 2**30)})
+            elif path == "/ok/camera":
+                self._answer(200, {}, self._slowly(b"x" * 100_000))
+            elif path == "/ok/keep":  # promises to keep the connection, and drops it at the next request
+                self.protocol_version = "HTTP/1.1"
+                self._answer(200, {"Content-Length": "4"}, [b"data"])
+                self.rfile.readline()
             elif path == "/ok/short":
                 self._answer(200, {"Content-Length": "9"}, [b"data"])
             elif path == "/ok/chunks":
@@ -61,6 +89,16 @@ class _Handler(BaseHTTPRequestHandler):
                     self.wfile.write(byte)
             else:
                 self._answer(200, {"Content-Length": "4"}, [b"data"])
+
+    def do_CONNECT(self) -> None:
+        self.server.paths.append(f"{self.path} {self.headers['Proxy-Authorization']}")  # type: ignore[attr-defined]
+        host, _, port = self.path.rpartition(":")
+        assert host == "127.0.0.1"
+        with socket.create_connection((host, int(port))) as upstream, contextlib.suppress(OSError):
+            self._answer(200, {})
+            other = {upstream: self.connection, self.connection: upstream}
+            while data := (source := select.select(list(other), [], [])[0][0]).recv(65536):
+                other[source].sendall(data)
 
     def _answer(self, status: int, headers: dict[str, str], body: Iterable[bytes] = ()) -> None:
         self.send_response(status)
@@ -156,6 +194,9 @@ def test_what_a_server_answers_is_told(site: str) -> None:
         "refused": PermissionDeniedError,
         "broken": UnavailableError,
         "busy": UnavailableError,
+        "bad": InvalidArgumentError,
+        "blocked": PermissionDeniedError,
+        "late": UnavailableError,
     }.items():
         with pytest.raises(error, match=str(STATUSES[f"/ok/{path}"])):
             storage.read(f"{site}/ok/{path}", 100)
@@ -163,7 +204,7 @@ def test_what_a_server_answers_is_told(site: str) -> None:
         storage.read(f"{site}/ok/data", 3)
     with pytest.raises(ItemTooLargeError):
         storage.read(f"{site}/ok/endless", 1_000_000)
-    with pytest.raises(UnavailableError, match="5 bytes early"):
+    with pytest.raises(UnavailableError, match="5 more expected"):
         storage.read(f"{site}/ok/short", 100)
     with pytest.raises(UnavailableError):
         storage.read(f"{site}/ok/fewer-chunks", 100)
@@ -175,7 +216,7 @@ def test_what_a_server_answers_is_told(site: str) -> None:
 
 @pytest.mark.parametrize("path", ["slow", "slow-head"])
 def test_a_server_that_trickles_does_not_hold_a_reader(site: str, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(web_files, "_READ_SECONDS", 0.5)
+    monkeypatch.setattr(web_files, "READ_SECONDS", 0.5)
     with pytest.raises(UnavailableError, match="TimeoutError"):
         Storage([site]).read(f"{site}/ok/{path}", 1000)
 
@@ -315,10 +356,144 @@ def test_https_checks_whom_it_speaks_to(
     with serving(tls=certified("localhost")) as (port, _):
         site = f"https://localhost:{port}"
         assert Storage([site]).read(f"{site}/ok/data", 4) == b"data"
-        monkeypatch.setattr(web_files, "_READ_SECONDS", 0.5)
+        monkeypatch.setattr(web_files, "READ_SECONDS", 0.5)
         with pytest.raises(UnavailableError, match="TimeoutError"):
             Storage([site]).read(f"{site}/ok/slow", 1000)
     with serving(tls=certified("elsewhere.test")) as (port, _):
         site = f"https://localhost:{port}"
         with pytest.raises(UnavailableError, match="CERTIFICATE_VERIFY_FAILED"):
             Storage([site]).read(f"{site}/ok/data", 4)
+
+
+def test_gzip_is_decoded_within_the_limit(site: str) -> None:
+    storage = Storage([site])
+    assert storage.read(f"{site}/ok/gzip?4", 4) == b"xxxx"
+    with storage.open(f"{site}/ok/gzip?3000000") as file:
+        assert file.read() == b"x" * 3_000_000
+    with pytest.raises(ItemTooLargeError, match="--max-item-bytes"):
+        storage.read(f"{site}/ok/gzip?3000000", 100_000)
+    with pytest.raises(InvalidArgumentError, match="Content-Encoding 'gzip'"):
+        storage.read(f"{site}/ok/encoded?gzip", 100)
+    assert storage.read(f"{site}/ok/encoded?UTF-8", 100) == b"data"  # a common mistake, which browsers ignore
+
+
+def test_a_body_over_the_limit_is_refused_by_its_length(site: str) -> None:
+    with pytest.raises(ItemTooLargeError, match="--max-item-bytes"):  # the server sends no body to count
+        Storage([site]).read(f"{site}/ok/huge", 1000)
+
+
+@pytest.mark.parametrize("name", ["caf%C3%A9%20%E7%8C%AB.jpg", "voil%C3%A0", "%C3%85/x", "caf%E9.jpg"])
+def test_redirects_keep_the_bytes_of_their_location(name: str) -> None:
+    with serving() as (port, paths):
+        site = f"http://127.0.0.1:{port}"
+        assert Storage([site]).read(f"{site}/ok/to-raw?/ok/{name}", 4) == b"data"
+        assert paths[-1] == f"/ok/{name}"
+
+
+def test_a_long_retry_after_pauses_the_host_and_no_other(site: str) -> None:
+    with serving() as (port, paths):
+        busy = f"http://127.0.0.1:{port}"
+        storage = Storage([busy, site])
+        with pytest.raises(ThrottledError, match="429") as raised:
+            storage.read(f"{busy}/ok/throttled?45", 4)
+        assert raised.value.retry_after == 45
+        with pytest.raises(ThrottledError):
+            storage.read(f"{busy}/ok/data", 4)
+        assert len(paths) == 1
+        assert storage.read(f"{site}/ok/data", 4) == b"data"
+
+
+@pytest.mark.parametrize(
+    ("status", "value", "seconds"),
+    [
+        (429, "15", 15),
+        (503, "1.5", 1.5),
+        (429, "Fri, 01 Jan 2021 00:02:00 GMT", 120),
+        (429, "", 1),
+        (429, "-5", 1),
+        (429, "nan", 1),
+        (429, "9" * 400, 3600),
+        (503, "", None),
+        (404, "15", None),
+    ],
+)
+def test_retry_after_values(status: int, value: str, seconds: float | None) -> None:
+    assert throttle.retry_after(status, {"Retry-After": value, "Date": "Fri, 01 Jan 2021 00:00:00 GMT"}) == seconds
+
+
+@pytest.mark.slow
+def test_a_rate_limit_costs_no_read() -> None:
+    with slow_server.serving(slow_server.Site(["a"], rate=20)) as site, ThreadPoolExecutor(48) as threads:
+        storage = Storage([site.url])
+        assert set(threads.map(lambda _: storage.read(f"{site.url}/b/a", 4), range(48))) == {b"data"}
+    assert site.counts["refused"]
+
+
+def test_connections_are_reused(certified: Callable[[str], ssl.SSLContext]) -> None:
+    with slow_server.serving(slow_server.Site(["a"]), certified("localhost")) as site, ThreadPoolExecutor(4) as threads:
+        url = site.url.replace("127.0.0.1", "localhost")
+        storage = Storage([url], connections=4)
+
+        def read(number: int) -> bytes | None:
+            with contextlib.suppress(NotFoundError):
+                return storage.read(f"{url}/b/{'ab'[number % 2]}", 4)
+
+        assert Counter(threads.map(read, range(100))) == {b"data": 50, None: 50}
+    assert site.counts["connections"] <= 4
+
+
+def test_a_connection_that_the_server_drops_is_replaced(site: str) -> None:
+    storage = Storage([site])
+    assert [storage.read(f"{site}/ok/keep", 4) for _ in range(3)] == [b"data"] * 3
+
+
+def test_a_tenant_does_not_get_a_connection_that_its_rules_forbid() -> None:
+    with slow_server.serving(slow_server.Site(["a"])) as site:
+        storage = Storage(["http://", f"{site.url}/{{tenant}}"])
+        assert storage.of("b").read(f"{site.url}/b/a", 4) == b"data"
+        with pytest.raises(PermissionDeniedError, match="no public address"):
+            storage.read(f"{site.url}/b/a", 4)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_a_proxy_tunnels_to_the_checked_address(
+    scheme: str,
+    certified: Callable[[str], ssl.SSLContext],
+    names: dict[str, list[list[str]]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    names["images.test"] = [["127.0.0.1"]]
+    tls = certified("images.test") if scheme == "https" else None
+    with serving() as (proxy, tunnels), serving(tls=tls) as (port, _):
+        uri = f"{scheme}://images.test:{port}/ok/data"
+        monkeypatch.setenv(f"{scheme}_proxy", f"http://me:p%40ss@127.0.0.1:{proxy}")
+        monkeypatch.setenv("no_proxy", "other.test")
+        with pytest.raises(PermissionDeniedError, match="no public address"):
+            Storage([uri]).read(uri, 4)
+        storage = Storage([uri], ["127.0.0.0/8"])
+        assert storage.read(uri, 4) == b"data"
+        monkeypatch.setenv("no_proxy", "other.test, .test")
+        assert storage.read(uri, 4) == b"data"
+        assert tunnels == [f"127.0.0.1:{port} Basic bWU6cEBzcw=="]
+        monkeypatch.setenv("no_proxy", "other.test")
+        monkeypatch.setenv(f"{scheme}_proxy", f"socks5://127.0.0.1:{proxy}")
+        with pytest.raises(FailedPreconditionError, match="_PROXY"):
+            storage.read(uri, 4)
+
+
+async def test_an_endless_body_stops_when_its_call_ends() -> None:
+    with serving() as (port, paths), ThreadPoolExecutor(1) as threads:
+        uri = f"http://127.0.0.1:{port}/ok/camera"
+        ended = []
+
+        def copy() -> None:
+            with pytest.raises(CancelledError):
+                Storage([uri]).open(uri)
+            ended.append(True)
+
+        task = asyncio.create_task(calls.in_thread(copy, threads))
+        while not paths:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        task.cancel()
+        await asyncio.wrap_future(threads.submit(bool))
+        assert ended

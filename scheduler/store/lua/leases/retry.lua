@@ -3,7 +3,8 @@
 --
 -- ARGV[1..4]  token, job, task, index of the lease's first item
 -- ARGV[5]     milliseconds of the first pause; it doubles with each retry
--- ARGV[6.. in twos]  item index; least milliseconds that its error asks for
+-- ARGV[6]     milliseconds that a throttled job may go without a successful result, beyond the longest requested wait
+-- ARGV[7.. in threes]  item index; least milliseconds that its error asks for; 1 if its server throttles, else 0
 --
 -- Returns GONE: there is no such lease; or the indices of items that have had all their retries, whose results stand.
 
@@ -23,17 +24,34 @@ if not tasks then
 end
 local spent, postponed, now = {}, 0, now_ms()
 lease.postponed = lease.postponed or ' '
-for place = 6, #ARGV, 2 do
+
+-- Waiting for a throttling server is no retry, unless the job has stalled: a server may refuse every request for ever.
+local function is_free(wait)
+  local committed, errors, state = unpack(redis.call('HMGET', name, 'committed', 'errors', 'throttled'))
+  local successes = (tonumber(committed) or 0) - (tonumber(errors) or 0)
+  local seen, since, longest = string.match(state or '', '(%S+) (%S+) (%S+)')
+  if tonumber(seen) ~= successes then
+    since, longest = now, 0
+  end
+  longest = math.max(tonumber(longest), wait)
+  redis.call('HSET', name, 'throttled', whole(successes) .. ' ' .. whole(tonumber(since)) .. ' ' .. whole(longest))
+  return now - since <= longest + ARGV[6]
+end
+
+for place = 7, #ARGV, 3 do
   local index = tonumber(ARGV[place])
   local item = task .. ':' .. index
   local is_open = redis.call('GETBIT', name .. ':done', index * tasks + task) == 0
   -- One that was postponed already is here again since the first answer was lost.
   if is_open and not string.find(lease.postponed, ' ' .. index .. ' ', 1, true) then
-    local retries = redis.call('HINCRBY', name .. ':retries', item, 1)
+    local wait, retries = tonumber(ARGV[place + 1]), 0
+    if not (ARGV[place + 2] == '1' and is_free(wait)) then
+      retries = redis.call('HINCRBY', name .. ':retries', item, 1)
+    end
     if retries > tonumber(most or 0) then
       spent[#spent + 1] = index
     else
-      local pause = math.max(math.min(ARGV[5] * 2 ^ (retries - 1), LONGEST), tonumber(ARGV[place + 1]))
+      local pause = retries == 0 and wait or math.max(math.min(ARGV[5] * 2 ^ (retries - 1), LONGEST), wait)
       redis.call('ZADD', name .. ':postponed', whole(now + pause), item)
       redis.call('ZADD', key('postponed'), 'LT', whole(now + pause), job)
       postponed = postponed + 1

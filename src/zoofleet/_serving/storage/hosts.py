@@ -6,15 +6,11 @@ import ipaddress
 import socket
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
 from urllib.parse import SplitResult, quote, unquote
 
 from zoofleet._serving.storage.uris import split
 
-__all__ = ["Address", "Hosts", "is_public", "quoted"]
-
-Address: TypeAlias = tuple[socket.AddressFamily, socket.SocketKind, int, Any]
-"""What `socket.socket` is made with, and what it connects to."""
+__all__ = ["Hosts", "is_public", "quoted"]
 
 _IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
@@ -43,12 +39,12 @@ class Hosts:
         """Say whether a prefix allows a URI. It asks no name server."""
         return not _climbs(parts.path) and any(self._allows(prefix, parts) for prefix in self._prefixes)
 
-    def port(self, parts: SplitResult) -> int | None:
+    def port(self, parts: SplitResult) -> int:
         """Return the port that a URI leads to."""
-        return parts.port or self._ports.get(parts.scheme)
+        return parts.port or self._ports[parts.scheme]
 
-    def addresses(self, parts: SplitResult) -> Sequence[Address]:
-        """Ask for the allowed addresses of a URI's host, at least one.
+    def addresses(self, host: str, port: int) -> Sequence[str]:
+        """Ask for the allowed addresses of a host, at least one.
 
         Connect to one of them and not to the host's name, so that no later answer of a name server changes where that
         leads.
@@ -57,17 +53,11 @@ class Hosts:
             PermissionError: the host has none.
             OSError: the host is not known.
         """
-        host = parts.hostname or ""
-        found = [
-            (family, kind, protocol, address)
-            for family, kind, protocol, _, address in socket.getaddrinfo(
-                host, self.port(parts), type=socket.SOCK_STREAM
-            )
-            if self._is_allowed(host, ipaddress.ip_address(address[0]))
-        ]
+        addresses = (str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        found = [address for address in addresses if self._is_allowed(host, ipaddress.ip_address(address))]
         if not found:
             raise PermissionError(
-                f"{host} has no public address; the operator allows further networks with uri_networks"
+                f"{host} has no public address; allow private networks with --uri-network (uri_networks)"
             )
         return found
 
@@ -87,7 +77,7 @@ class Hosts:
         """
         if not prefix.netloc:
             return prefix.scheme == parts.scheme
-        if (prefix.scheme, prefix.hostname, self.port(prefix)) != (parts.scheme, parts.hostname, self.port(parts)):
+        if (prefix.scheme, prefix.hostname) != (parts.scheme, parts.hostname) or self.port(prefix) != self.port(parts):
             return False
         return f"{quoted(parts.path)}/".startswith(f"{quoted(prefix.path).rstrip('/')}/")
 
@@ -107,7 +97,7 @@ def is_public(address: _IpAddress) -> bool:
 
 def quoted(text: str) -> str:
     """Return a part of a URI with spaces and letters beyond ASCII encoded, and all else as it is."""
-    return quote(text, safe="%/:=&?~#+!$,;'@()*[]|^`{}<>\"\\")
+    return quote(text, safe="%/:=&?~#+!$,;'@()*[]|^`{}<>\"\\", errors="surrogateescape")
 
 
 def _climbs(path: str) -> bool:

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import BinaryIO, Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
-from zoofleet._serving.storage.uris import denied, shown, split, split_pattern, walk
-from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
+from zoofleet._serving.storage.calls import progress
+from zoofleet._serving.storage.uris import denied, not_a_file, shown, split, split_pattern, too_large, walk
+from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["LocalFiles"]
 
@@ -39,9 +40,11 @@ class LocalFiles:
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of a regular file."""
         with self.open(uri) as file:
-            data = file.read(max_bytes + 1)
+            if os.fstat(file.fileno()).st_size > max_bytes:
+                raise too_large(uri, max_bytes)
+            data = file.read(max_bytes + 1)  # the file may have grown
         if len(data) > max_bytes:
-            raise ItemTooLargeError(f"{shown(uri)} has more than {max_bytes} bytes, which is the limit")
+            raise too_large(uri, max_bytes)
         return data
 
     def open(self, uri: str) -> BinaryIO:
@@ -51,8 +54,10 @@ class LocalFiles:
             # Neither hangs on a pipe nor follows a link that was put in the file's place meanwhile.
             flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
             descriptor = os.open(path.name or ".", flags, dir_fd=folder)
-        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        if not stat.S_ISREG(mode := os.fstat(descriptor).st_mode):
             os.close(descriptor)
+            if stat.S_ISDIR(mode):
+                raise not_a_file(uri)
             raise InvalidArgumentError(f"{shown(uri)} is not a regular file")
         return os.fdopen(descriptor, "rb")
 
@@ -64,6 +69,7 @@ class LocalFiles:
         top = self._place(folder, self._path(folder))
 
         def names(below: str, first: str) -> Iterator[str]:
+            progress()
             try:
                 yield from _names(top / below, first)
             except (FileNotFoundError, NotADirectoryError):
@@ -170,6 +176,7 @@ def _entries(folder: int) -> Iterator[str]:
     try:
         with os.scandir(readable) as entries:
             for entry in entries:
+                progress()
                 # Links to folders are not followed: they may lead in a circle.
                 if entry.is_dir(follow_symlinks=False):
                     # A folder that may not be read is listed like a file, whose reader then learns why.

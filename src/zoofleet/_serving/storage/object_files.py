@@ -6,15 +6,17 @@ import functools
 import io
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, Final, cast
 
 import fsspec
+import fsspec.config
 from fsspec.implementations.memory import MemoryFileSystem
 
+from zoofleet._serving.storage.bucket_listing import list_objects
 from zoofleet._serving.storage.schemes import BUCKETS
-from zoofleet._serving.storage.uris import denied, shown, split, split_pattern, walk
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ItemTooLargeError
+from zoofleet._serving.storage.uris import denied, not_a_file, shown, split, split_pattern, status_error, too_large
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 
 __all__ = ["ObjectFiles"]
 
@@ -29,9 +31,13 @@ class ObjectFiles:
 
     Args:
         prefixes: what URIs may begin with; those of other schemes do not matter.
+        anonymous: prefixes of public objects, which are accessed without credentials.
+        connections: the size of the connection pool for S3.
     """
 
-    def __init__(self, prefixes: Sequence[str]) -> None:
+    def __init__(self, prefixes: Sequence[str], anonymous: Sequence[str], connections: int) -> None:
+        self._anonymous = [prefix.rstrip("/") for prefix in anonymous]
+        self._connections = connections
         self._prefixes = [prefix.rstrip("/") for prefix in prefixes if split(prefix).scheme in BUCKETS]
 
     def check(self, uri: str) -> None:
@@ -40,93 +46,104 @@ class ObjectFiles:
         segments = uri.replace("\\", "/").split("/")
         if "@" in parts.netloc or not parts.netloc or "." in segments or ".." in segments:
             raise denied(uri)
-        if not any(f"{uri}/".startswith(f"{prefix}/") for prefix in self._prefixes):
+        if not _is_under(uri, self._prefixes):
             raise denied(uri)
 
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of an object."""
-        self.check(uri)
-        files = _file_system(split(uri).scheme)
-        try:
-            data: bytes = files.cat_file(uri, start=0, end=max_bytes + 1)
-        except Exception as error:
-            # Stores refuse any range of an empty object, each with an error of its own.
-            if "range" not in str(error).lower() or files.size(uri) != 0:
-                raise
-            return b""
+        with self._files(uri) as files:
+            try:
+                data: bytes = files.cat_file(uri, start=0, end=max_bytes + 1)
+            except Exception as error:
+                # Stores refuse any range of an empty object, each with an error of its own.
+                if "range" not in str(error).lower() or files.size(uri) != 0:
+                    raise
+                return b""
         if len(data) > max_bytes:
-            raise ItemTooLargeError(f"{shown(uri)} has more than {max_bytes} bytes, which is the limit")
+            raise too_large(uri, max_bytes)
         return data
 
     def open(self, uri: str) -> BinaryIO:
         """Open an object. Reading ends with an error where the object is replaced meanwhile."""
-        self.check(uri)
-        files = _file_system(split(uri).scheme)
-        if isinstance(files, MemoryFileSystem):  # its readers would share one position
-            return io.BytesIO(files.cat_file(uri))
-        return cast(BinaryIO, files.open(uri, "rb", block_size=_BLOCK_BYTES))
+        with self._files(uri) as files:
+            if isinstance(files, MemoryFileSystem):  # its readers would share one position
+                if files.isdir(uri):
+                    raise not_a_file(uri)
+                return io.BytesIO(files.cat_file(uri))
+            file = files.open(uri, "rb", block_size=_BLOCK_BYTES)
+            if file.details["type"] == "directory":  # it would read as an empty file
+                file.close()
+                raise not_a_file(uri)
+            return cast(BinaryIO, file)
 
     def list(self, uri: str, after: str) -> Iterator[str]:
         """List the objects under a folder, or those that match a glob."""
         folder, pattern = split_pattern(uri)
-        self.check(folder)
-        files = _file_system(split(uri).scheme)
-        names = _s3_names if split(uri).scheme == "s3" else _names
-        for path in walk(pattern, functools.partial(names, files, folder), after.removeprefix(folder)):
-            yield folder + path
+        with self._files(folder) as files:
+            for path in list_objects(files, folder, pattern, after.removeprefix(folder)):
+                yield folder + path
 
     def write(self, uri: str, data: bytes, _: str) -> None:
         """Write an object whole. There are no folders."""
-        self.check(uri)
-        if uri.endswith("/") or not split(uri).path:
-            raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: an object")
-        _file_system(split(uri).scheme).pipe_file(uri, data)
+        with self._files(uri) as files:
+            if uri.endswith("/") or not split(uri).path:
+                raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: an object")
+            files.pipe_file(uri, data)
 
     def delete(self, uri: str) -> None:
         """Delete an object. That there is none is no error."""
+        with self._files(uri) as files, suppress(FileNotFoundError):
+            files.rm_file(uri)
+
+    @contextmanager
+    def _files(self, uri: str) -> Iterator[Any]:
+        """Check a URI and yield its file system. Errors for which the libraries have no OSError are translated."""
         self.check(uri)
-        with suppress(FileNotFoundError):
-            _file_system(split(uri).scheme).rm_file(uri)
+        files = _file_system(split(uri).scheme, _is_under(uri, self._anonymous), self._connections)
+        try:
+            yield files
+        except Exception as error:
+            if type(error).__name__ == "NoCredentialsError":  # transient if a metadata service did not answer
+                raise UnavailableError(
+                    f"{shown(uri)}: no AWS credentials found; for a public bucket, set --anonymous-prefix"
+                ) from None
+            if (status := _http_status(error)) is not None and 400 <= status < 500:
+                raise status_error(uri, status) from None
+            raise
+
+
+def _is_under(uri: str, prefixes: Sequence[str]) -> bool:
+    return any(f"{uri}/".startswith(f"{prefix}/") for prefix in prefixes)
+
+
+def _http_status(error: Exception) -> int | None:
+    """Return the HTTP status behind an error of gcsfs or adlfs."""
+    if type(error) is OSError and str(error).startswith("Forbidden"):
+        return 403
+    if type(error) is ValueError and str(error).startswith(("Bad Request", "Bucket is requester pays")):
+        return 400
+    status = getattr(error, "code" if type(error).__name__ == "HttpError" else "status_code", None)
+    return status if isinstance(status, int) else None
 
 
 @functools.cache
-def _shared(scheme: str) -> Any:
+def _shared(scheme: str, anonymous: bool, connections: int) -> Any:
+    options: dict[str, Any] = {}
+    if anonymous:
+        options = {"token": "anon"} if scheme == "gs" else {"anon": True}
+    if scheme == "s3":  # botocore's default pool has ten connections
+        configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
+        options["config_kwargs"] = {"max_pool_connections": connections, **configured}
     # fsspec by itself makes one for each thread, with connections of its own.
-    return fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True)
+    return fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True, **options)
 
 
-def _file_system(scheme: str) -> Any:
+def _file_system(scheme: str, anonymous: bool, connections: int) -> Any:
     """Return the file system of a scheme, which all threads share."""
     with _making:
         try:
-            return _shared(scheme)
+            return _shared(scheme, anonymous, connections)
         except ImportError:
             raise FailedPreconditionError(
-                f"{scheme}:// needs a package that is not installed: pip install 'zoofleet[{BUCKETS[scheme]}]'"
+                f"{scheme}:// needs a package that is not installed; run pip install '.[{BUCKETS[scheme]}]' in a clone"
             ) from None
-
-
-def _names(files: Any, top: str, below: str, first: str) -> Iterator[str]:
-    """Return the names in a folder from `first` on, in order, those of folders with `/` at their end."""
-    names = (
-        entry["name"].rstrip("/").rpartition("/")[2] + ("/" if entry["type"] == "directory" else "")
-        for entry in files.ls(top + below, detail=True)
-    )
-    return iter(sorted(name for name in names if name >= first))
-
-
-def _s3_names(files: Any, top: str, below: str, first: str) -> Iterator[str]:
-    """Do the same in pages of a thousand names, however many there are."""
-    bucket, prefix, _ = files.split_path(top + below)
-    last = prefix + first
-    while True:
-        page = files.call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, Delimiter="/", StartAfter=last)
-        keys = [each["Key"] for each in page.get("Contents", ())]
-        keys += [each["Prefix"] for each in page.get("CommonPrefixes", ())]
-        if not (keys or below or first):
-            raise FileNotFoundError(prefix)  # buckets have no empty folders
-        # A key that ends with `/` is a mark that some programs leave for a folder.
-        yield from (key.removeprefix(prefix) for key in sorted(keys) if key != prefix)
-        if not page["IsTruncated"]:
-            return
-        last = max(keys)

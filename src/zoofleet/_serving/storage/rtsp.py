@@ -77,10 +77,11 @@ class LiveSources:
     async def _connect(self, parts: SplitResult) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         tls = await asyncio.to_thread(ssl.create_default_context) if parts.scheme == "rtsps" else None
         failure: OSError | None = None
-        for _, _, _, address in await asyncio.to_thread(self._hosts.addresses, parts):
+        port = self._hosts.port(parts)
+        for address in await asyncio.to_thread(self._hosts.addresses, parts.hostname or "", port):
             try:
                 return await asyncio.open_connection(
-                    *address[:2], limit=_CHUNK_BYTES, ssl=tls, server_hostname=parts.hostname if tls else None
+                    address, port, limit=_CHUNK_BYTES, ssl=tls, server_hostname=parts.hostname if tls else None
                 )
             except OSError as error:
                 failure = error
@@ -158,5 +159,7 @@ class _Relay:
         if self._answers is not None:
             self._answers += data.replace(b"\r", b"")  # which FFmpeg leaves out wherever it stands
             if _LEADS_AWAY.search(self._answers) or len(self._answers) > _MAX_ANSWERS:
-                raise PermissionDeniedError(f"{shown(self._uri)} leads elsewhere, which is not followed")
+                raise PermissionDeniedError(
+                    f"{shown(self._uri)} redirects to another address; camera redirects are not followed"
+                )
         return data

@@ -9,11 +9,13 @@ from typing import Final
 
 __all__ = [
     "BUCKETS",
+    "BUCKET_PREFIX_RULE",
     "CALLERS",
     "LIVE_PORTS",
     "NETWORK_RULE",
     "TENANT",
     "URI_PREFIX_RULE",
+    "is_bucket_prefix",
     "is_network",
     "is_uri_prefix",
 ]
@@ -32,6 +34,8 @@ URI_PREFIX_RULE: Final = (
     "file:///, http://, https://, rtsp://, rtsps://, s3://, gs:// and az://, alone or with a host or bucket"
 )
 
+BUCKET_PREFIX_RULE: Final = "s3://, gs:// or az://, alone or with a bucket"
+
 TENANT: Final = "{tenant}"
 """What stands for the name of the tenant in a prefix, so that each tenant has its own."""
 
@@ -46,6 +50,11 @@ _URI_PREFIX: Final = re.compile(rf"file:///.*|(https?|{'|'.join([*LIVE_PORTS, *B
 def is_uri_prefix(text: str) -> bool:
     """Say whether an operator may allow the URIs that begin with a text."""
     return _URI_PREFIX.fullmatch(text) is not None
+
+
+def is_bucket_prefix(text: str) -> bool:
+    """Return whether a text is a URI prefix of an object store."""
+    return is_uri_prefix(text) and text.partition(":")[0] in BUCKETS
 
 
 def is_network(text: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import io
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -9,10 +10,13 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import lru_cache
 from typing import BinaryIO, Final, cast
 
+from zoofleet._serving.storage.calls import progress
+from zoofleet._serving.storage.connections import Connections
 from zoofleet._serving.storage.local_files import LocalFiles
 from zoofleet._serving.storage.object_files import ObjectFiles
 from zoofleet._serving.storage.rtsp import LiveSources
 from zoofleet._serving.storage.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RULE, is_uri_prefix
+from zoofleet._serving.storage.throttle import Throttle
 from zoofleet._serving.storage.uris import redacted, shown, split
 from zoofleet._serving.storage.web_files import WebFiles
 from zoofleet.errors import (
@@ -32,11 +36,15 @@ _FOLDERS: Final = ", ".join(["file:///", *(f"{scheme}://" for scheme in BUCKETS 
 _TENANTS: Final = 256
 """Tenants whose own storage is kept at hand."""
 
+_CONNECTIONS: Final = 64
+
 _BUFFER_BYTES: Final = 1024 * 1024
 
 _REFUSED: Final = frozenset({errno.EROFS, errno.ELOOP})
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _WRONG: Final = frozenset({errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTEMPTY})
+
+_Stores = tuple[LocalFiles, WebFiles, ObjectFiles, LiveSources]
 
 
 class Storage:
@@ -50,33 +58,53 @@ class Storage:
 
     All methods but `relay` block; several threads may call them at once. Beside the errors that each names, they raise:
     PermissionDeniedError, no prefix allows the URI, or the other side refuses it; InvalidArgumentError, the URI is
-    malformed or names no file; UnavailableError, the other side cannot be reached, is too slow, or fails.
+    malformed or names no file; UnavailableError, the other side cannot be reached, is too slow, or fails. Within a
+    `calls.Call`, reads and listings report their progress and can be stopped.
 
     Args:
         prefixes: what URIs may begin with.
         networks: networks of private addresses in which web servers may be, such as `10.0.0.0/8`.
+        anonymous: prefixes of public buckets, which are accessed without credentials.
+        connections: the size of the connection pools; at least the number of threads that read at once.
 
     Raises:
         InvalidArgumentError: a prefix is malformed.
     """
 
-    def __init__(self, prefixes: Sequence[str], networks: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        prefixes: Sequence[str],
+        networks: Sequence[str] = (),
+        anonymous: Sequence[str] = (),
+        connections: int = _CONNECTIONS,
+    ) -> None:
         for prefix in prefixes:
             if not is_uri_prefix(prefix):
                 raise InvalidArgumentError(f"prefix {redacted(prefix)[:200]!r}; accepted: {URI_PREFIX_RULE}")
-        self._of = lru_cache(_TENANTS)(
-            lambda tenant: Storage([prefix.replace(TENANT, tenant) for prefix in prefixes], networks)
+        pool, throttle = Connections(connections), Throttle()  # shared by all tenants
+
+        def stores(allowed: Sequence[str]) -> _Stores:
+            return (
+                LocalFiles(allowed),
+                WebFiles(allowed, networks, pool, throttle),
+                ObjectFiles(allowed, anonymous, connections),
+                LiveSources(allowed, networks),
+            )
+
+        self._stores_of = lru_cache(_TENANTS)(
+            lambda tenant: stores([each.replace(TENANT, tenant) for each in prefixes])
         )
         self._differs = any(TENANT in prefix for prefix in prefixes)
-        shared = [prefix for prefix in prefixes if TENANT not in prefix]
-        self._files = LocalFiles(shared)
-        self._web = WebFiles(shared, networks)
-        self._objects = ObjectFiles(shared)
-        self._live = LiveSources(shared, networks)
+        self._files, self._web, self._objects, self._live = stores([each for each in prefixes if TENANT not in each])
 
     def of(self, tenant: str) -> Storage:
         """Return what a tenant may read and write. The tenant must be who it says it is; empty for none."""
-        return self._of(tenant) if tenant and self._differs else self
+        if not (tenant and self._differs):
+            return self
+        own = copy.copy(self)
+        own._differs = False
+        own._files, own._web, own._objects, own._live = self._stores_of(tenant)
+        return own
 
     def check(self, uri: str) -> None:
         """Check whether a URI is allowed, without reading anything or asking anyone."""
@@ -106,6 +134,7 @@ class Storage:
         Raises:
             NotFoundError: there is none.
             ItemTooLargeError: it has more than `max_bytes`.
+            ThrottledError: the web server limits the request rate, and the wait would be long.
         """
         with _errors(uri):
             return self._store(uri).read(uri, max_bytes)
@@ -189,6 +218,7 @@ class _Reader(io.RawIOBase):
         return self._file.fileno()
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+        progress()
         with _errors(self._uri):
             data = self._file.read(len(buffer))
         buffer[: len(data)] = data
@@ -218,9 +248,9 @@ def _errors(uri: str) -> Iterator[None]:
         number = error.errno if isinstance(error, OSError) else None
         reason = redacted(f"{type(error).__name__}: {error}".partition("\n")[0])[:200]
         if isinstance(error, PermissionError) or number in _REFUSED:
-            raise PermissionDeniedError(f"{shown(uri)} is refused: {reason}") from None
+            raise PermissionDeniedError(f"{shown(uri)}: access denied: {reason}") from None
         if number in _FULL:
-            raise ResourceExhaustedError(f"{shown(uri)}: no room: {reason}") from None
+            raise ResourceExhaustedError(f"{shown(uri)}: out of space: {reason}") from None
         if number in _WRONG or isinstance(error, UnicodeError):
             raise InvalidArgumentError(f"{shown(uri)}: {reason}") from None
         raise UnavailableError(f"{shown(uri)}: {reason}") from None

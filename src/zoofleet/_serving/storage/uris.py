@@ -9,9 +9,30 @@ from urllib.parse import SplitResult, urlsplit
 
 from fsspec.utils import glob_translate
 
-from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
+from zoofleet.errors import (
+    InvalidArgumentError,
+    ItemTooLargeError,
+    NotFoundError,
+    PermissionDeniedError,
+    UnavailableError,
+    ZoofleetError,
+)
 
-__all__ = ["denied", "redacted", "shown", "split", "split_pattern", "walk"]
+__all__ = [
+    "ITEM_LIMIT",
+    "denied",
+    "filters",
+    "not_a_file",
+    "redacted",
+    "shown",
+    "split",
+    "split_pattern",
+    "status_error",
+    "too_large",
+    "walk",
+]
+
+ITEM_LIMIT: Final = "the limit set by --max-item-bytes"
 
 _SHOWN: Final = 200
 """Most characters of a URI in a message."""
@@ -34,9 +55,33 @@ def shown(uri: str) -> str:
 def denied(uri: str) -> PermissionDeniedError:
     """Return the error for a URI that no prefix allows."""
     return PermissionDeniedError(
-        f"{shown(uri)} is outside the prefixes that the operator allows: --uri-prefix of the scheduler for manifests, "
-        "--uri-prefix of the workers for media, --output-prefix of the scheduler for results"
+        f"{shown(uri)} is outside the allowed prefixes; see --uri-prefix of the scheduler for manifests, "
+        "--uri-prefix of the workers for media, and --output-prefix of the scheduler for results"
     )
+
+
+def too_large(uri: str, max_bytes: int, limit: str = ITEM_LIMIT) -> ItemTooLargeError:
+    """Return the error for a file that is over a size limit."""
+    return ItemTooLargeError(f"{shown(uri)} has more than {max_bytes} bytes, {limit}")
+
+
+def not_a_file(uri: str) -> InvalidArgumentError:
+    """Return the error for a folder that is opened as a file."""
+    return InvalidArgumentError(
+        f"{shown(uri)} is a folder, not a regular file; to list its files, end the URI with '/'"
+    )
+
+
+def status_error(uri: str, status: int) -> ZoofleetError:
+    """Return the error for an HTTP status. A 4xx status is final unless it asks for another attempt."""
+    message = f"{shown(uri)}: HTTP status {status}"
+    if status in (404, 410):
+        return NotFoundError(message)
+    if status in (401, 402, 403, 407, 451):
+        return PermissionDeniedError(message)
+    if 400 <= status < 500 and status not in (408, 425, 429):
+        return InvalidArgumentError(message)
+    return UnavailableError(message)
 
 
 def split(uri: str) -> SplitResult:
@@ -46,7 +91,7 @@ def split(uri: str) -> SplitResult:
         InvalidArgumentError: it is malformed, or has control characters, which some parsers drop and others keep.
     """
     if _CONTROL.search(uri):
-        raise InvalidArgumentError(f"{shown(uri)} has control characters")
+        raise InvalidArgumentError(f"{shown(uri)} contains control characters")
     try:
         parts = urlsplit(uri)
         _ = parts.port  # malformed ports raise only when asked for
@@ -81,7 +126,7 @@ def walk(pattern: str, names: Callable[[str, str], Iterator[str]], after: str) -
     Raises:
         InvalidArgumentError: the pattern is malformed.
     """
-    is_listed, is_entered = _filters(pattern)
+    is_listed, is_entered = filters(pattern)
     # A list rather than recursion, which deep folders would exhaust.
     entered = [("", names("", after.partition("/")[0]))]
     while entered:
@@ -101,7 +146,7 @@ def walk(pattern: str, names: Callable[[str, str], Iterator[str]], after: str) -
                 entered.append((path, names(path, "")))
 
 
-def _filters(pattern: str) -> tuple[Callable[[str], object], Callable[[str], object]]:
+def filters(pattern: str) -> tuple[Callable[[str], object], Callable[[str], object]]:
     """Return what says whether the path of a file matches, and whether files that match may be in a folder."""
     if not pattern:
         return bool, bool

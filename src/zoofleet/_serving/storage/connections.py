@@ -1,0 +1,301 @@
+"""Keep-alive HTTP connections to checked addresses, directly or through the proxy that the environment names."""
+
+from __future__ import annotations
+
+import http.client
+import io
+import ipaddress
+import socket
+import ssl
+import threading
+import time
+import urllib.request
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import IO, Any, Final
+from urllib.parse import SplitResult, unquote
+
+import urllib3
+from urllib3.connection import HTTPConnection, HTTPSConnection, ProxyConfig
+from urllib3.exceptions import DecodeError, HTTPError
+
+from zoofleet._serving.storage.calls import progress
+from zoofleet._serving.storage.uris import shown, too_large
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
+
+__all__ = ["PORTS", "READ_SECONDS", "Connections", "Origin", "receive"]
+
+PORTS: Final = {"http": 80, "https": 443}
+
+READ_SECONDS: Final = 60.0
+"""Timeout for a whole file that is read into memory."""
+
+_IDLE_SECONDS: Final = 15.0
+"""Timeout for connecting, and for the next byte of a response."""
+
+_KEEP_SECONDS: Final = 30.0
+"""Maximum idle time of a connection that is reused. Firewalls drop idle connections without notice."""
+
+_BLOCK_BYTES: Final = 1024 * 1024
+_DRAIN_BYTES: Final = 64 * 1024
+"""Maximum size of an unwanted body, such as an error page, that is read to keep its connection."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """A server, and the rule for connecting to it. Only requests with equal origins share a connection.
+
+    Attributes:
+        scheme: `http` or `https`.
+        host: the name that the server's certificate must have.
+        port: its port.
+        resolve: returns the addresses that may be connected to for a host and port, at least one.
+    """
+
+    scheme: str
+    host: str
+    port: int
+    resolve: Callable[[str, int], Sequence[str]]
+
+    @classmethod
+    def of(cls, url: SplitResult, resolve: Callable[[str, int], Sequence[str]]) -> Origin:
+        """Return the origin of a URL."""
+        return cls(url.scheme, url.hostname or "", url.port or PORTS[url.scheme], resolve)
+
+    @property
+    def authority(self) -> str:
+        """The value of the Host header."""
+        host = f"[{self.host}]" if ":" in self.host else self.host.encode("idna").decode()
+        return host if self.port == PORTS[self.scheme] else f"{host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Idle:
+    origin: Origin
+    connection: HTTPConnection
+    since: float
+
+
+class Connections:
+    """A thread-safe pool of connections.
+
+    urllib3's own pools limit idle connections per host, so a job with URLs on many hosts could use up the process's
+    file descriptors. This one limits their total.
+
+    Args:
+        size: maximum idle connections.
+        ca_file: the CA certificates to trust; None for those of the system.
+    """
+
+    def __init__(self, size: int, ca_file: str | None = None) -> None:
+        self._size = size
+        self._ca_file = ca_file
+        self._idle: list[_Idle] = []
+        self._lock = threading.Lock()
+        self._tls: ssl.SSLContext | None = None
+        weakref.finalize(self, _close_all, self._idle)
+
+    @contextmanager
+    def get(
+        self, origin: Origin, target: str, headers: Mapping[str, str], deadline: float
+    ) -> Iterator[urllib3.HTTPResponse]:
+        """Send a GET request, and yield the response with its body unread. Redirects are not followed.
+
+        Args:
+            origin: the server.
+            target: the path and query, percent-encoded.
+            headers: request headers besides Host and User-Agent.
+            deadline: the `time.monotonic()` after which reading the response fails, however steadily bytes arrive.
+        """
+        headers = {"Host": origin.authority, "User-Agent": "zoofleet", **headers}
+        response = None
+        if (connection := self._take(origin)) is not None:
+            # The server may have closed the connection while the request was on its way.
+            with suppress(ConnectionError, ssl.SSLError):
+                response = _request(connection, target, headers, deadline)
+        if connection is None or response is None:
+            connection = self._connect(origin, deadline)
+            response = _request(connection, target, headers, deadline)
+        is_reusable = False
+        try:
+            yield response
+            with suppress(HTTPError):
+                if not (response.isclosed() or connection.is_closed):
+                    response.read(_DRAIN_BYTES, decode_content=False)
+                is_reusable = response.isclosed() and not connection.is_closed
+        finally:
+            response.close()
+            if is_reusable:
+                self._keep(origin, connection)
+            else:
+                connection.close()
+
+    def _take(self, origin: Origin) -> HTTPConnection | None:
+        """Return the most recently used idle connection to an origin that is still open."""
+        while True:
+            with self._lock:
+                places = reversed(range(len(self._idle)))
+                if (place := next((each for each in places if self._idle[each].origin == origin), None)) is None:
+                    return None
+                idle = self._idle.pop(place)
+            if time.monotonic() - idle.since < _KEEP_SECONDS and idle.connection.is_connected:
+                return idle.connection
+            idle.connection.close()
+
+    def _keep(self, origin: Origin, connection: HTTPConnection) -> None:
+        now = time.monotonic()
+        with self._lock:
+            self._idle.append(_Idle(origin, connection, now))
+            while len(self._idle) > self._size or now - self._idle[0].since > _KEEP_SECONDS:
+                self._idle.pop(0).connection.close()
+
+    def _connect(self, origin: Origin, deadline: float) -> HTTPConnection:
+        """Connect to an allowed address. Neither urllib3 nor a proxy gets the name, which they would resolve again."""
+        proxy = _proxy_for(origin)
+        failure: Exception = TimeoutError("timed out")
+        for address in origin.resolve(origin.host, origin.port):
+            progress()
+            if time.monotonic() > deadline:
+                break
+            connection = self._connection(origin, address, proxy)
+            _set_deadline(connection, deadline)
+            try:
+                connection.connect()
+            except (OSError, HTTPError) as error:
+                connection.close()
+                failure = ConnectionError(f"via proxy {proxy.host}: {error}") if proxy else error
+            except BaseException:
+                connection.close()
+                raise
+            else:
+                return connection
+        raise failure
+
+    def _connection(self, origin: Origin, address: str, proxy: urllib3.util.Url | None) -> HTTPConnection:
+        host, port = (address, origin.port) if proxy is None else ((proxy.host or "").strip("[]"), proxy.port)
+        if origin.scheme == "http":
+            connection = HTTPConnection(host, port, timeout=_IDLE_SECONDS)
+        else:
+            with self._lock:  # loading the certificates is slow, so only one thread does it
+                tls = self._tls = self._tls or ssl.create_default_context(cafile=self._ca_file)
+            connection = HTTPSConnection(
+                host,
+                port,
+                timeout=_IDLE_SECONDS,
+                server_hostname=origin.host,
+                ssl_context=tls,
+                proxy=proxy,
+                proxy_config=ProxyConfig(tls, False, None, None),
+            )
+        if proxy is not None:
+            login = urllib3.make_headers(proxy_basic_auth=unquote(proxy.auth)) if proxy.auth else None
+            connection.set_tunnel(address, origin.port, login, proxy.scheme or "http")
+        return connection
+
+
+def receive(
+    uri: str, response: urllib3.HTTPResponse, into: IO[bytes], max_bytes: int, limit: str, *, decode: bool
+) -> None:
+    """Copy the body of a response into a file.
+
+    Args:
+        uri: the file's URI, for errors.
+        response: the response.
+        into: the file to write.
+        max_bytes: maximum size of the body, after decoding.
+        limit: the name of that limit, for errors.
+        decode: whether to undo the Content-Encoding.
+
+    Raises:
+        ItemTooLargeError: the body is over the limit. It is not read if its Content-Length says so.
+        InvalidArgumentError: the body cannot be decoded.
+    """
+    encoding = response.headers.get("Content-Encoding", "").lower() if decode else ""
+    if encoding in ("br", "zstd") and encoding not in response.CONTENT_DECODERS:
+        raise InvalidArgumentError(f"{shown(uri)} has Content-Encoding {encoding!r}; accepted: gzip, deflate")
+    if encoding not in response.CONTENT_DECODERS and (response.length_remaining or 0) > max_bytes:
+        raise too_large(uri, max_bytes, limit)
+    left = max_bytes
+    try:
+        while data := response.read(min(left + 1, _BLOCK_BYTES), decode_content=decode):
+            left -= len(data)
+            if left < 0:
+                raise too_large(uri, max_bytes, limit)
+            into.write(data)
+            progress()
+    except DecodeError:
+        raise InvalidArgumentError(f"{shown(uri)}: the body does not match Content-Encoding {encoding!r}") from None
+
+
+def _request(
+    connection: HTTPConnection, target: str, headers: Mapping[str, str], deadline: float
+) -> urllib3.HTTPResponse:
+    _set_deadline(connection, deadline)
+    try:
+        connection.request("GET", target, headers=headers, preload_content=False)
+        return connection.getresponse()
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _set_deadline(connection: HTTPConnection, deadline: float) -> None:
+    def respond(sock: socket.socket, *args: Any, **options: Any) -> http.client.HTTPResponse:
+        response = http.client.HTTPResponse(sock, *args, **options)
+        response.fp = io.BufferedReader(_Timed(response.fp.detach(), sock, deadline))
+        return response
+
+    connection.response_class = respond  # type: ignore[assignment]
+
+
+class _Timed(io.RawIOBase):
+    """Reads from a socket until a deadline, or until the current call is stopped."""
+
+    def __init__(self, raw: io.RawIOBase, sock: socket.socket, deadline: float) -> None:
+        self._raw = raw
+        self._socket = sock
+        self._deadline = deadline
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int | None:
+        progress()
+        left = self._deadline - time.monotonic()
+        if left <= 0:
+            raise TimeoutError("timed out")
+        if left < _IDLE_SECONDS:
+            self._socket.settimeout(left)
+        return self._raw.readinto(buffer)
+
+    def close(self) -> None:
+        self._raw.close()
+        super().close()
+
+
+def _proxy_for(origin: Origin) -> urllib3.util.Url | None:
+    """Return the proxy that HTTP_PROXY or HTTPS_PROXY names for an origin, unless NO_PROXY exempts it."""
+    proxies = urllib.request.getproxies()
+    url = proxies.get(origin.scheme)
+    if not url or any(map(urllib.request.proxy_bypass, (origin.host, f"{origin.host}:{origin.port}"))):
+        return None
+    for network in proxies.get("no", "").split(","):
+        with suppress(ValueError):
+            if ipaddress.ip_address(origin.host) in ipaddress.ip_network(network.strip(), strict=False):
+                return None
+    accepted = ("http", origin.scheme)  # urllib3 has no TLS to the proxy for plain connections
+    with suppress(ValueError):
+        proxy = urllib3.util.parse_url(url if "://" in url else f"http://{url}")
+        if proxy.host and proxy.scheme in accepted:
+            return proxy._replace(port=proxy.port or PORTS[proxy.scheme])
+    raise FailedPreconditionError(
+        f"{origin.scheme.upper()}_PROXY is not a supported proxy URL; accepted: http://host:port, "
+        "and https://host:port in HTTPS_PROXY"
+    )
+
+
+def _close_all(idle: list[_Idle]) -> None:
+    for each in idle:
+        each.connection.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import pytest
@@ -175,13 +174,15 @@ async def test_a_new_ttl_holds_from_the_end(queue: Queue, controls: Controls) ->
     assert (job.spec.ttl.seconds, job.expire - job.end) == (3600, 3_600_000)
 
 
-async def test_a_deadline_ends_the_job_and_leaves_its_results(store: Store, queue: Queue, controls: Controls) -> None:
+async def test_a_deadline_ends_the_job_and_leaves_its_results(
+    store: Store, queue: Queue, controls: Controls, clock: TimedStore
+) -> None:
     job_id = await put(queue, 8)
     done, running = await claim(queue), await claim(queue, 2)
     await queue.commit(done, outcomes(done))
-    await controls.update(job_id, JobUpdate(deadline=in_seconds(0.1)))
+    await controls.update(job_id, JobUpdate(deadline=in_seconds(10)))
     assert (await queue.get(job_id)).state == jobs_pb2.Job.STATE_RUNNING
-    await asyncio.sleep(0.15)
+    await clock.advance(40_000)
     assert await try_claim(queue) is None  # and no sweep
     job = await queue.get(job_id)
     assert job.state == jobs_pb2.Job.STATE_FAILED
@@ -193,20 +194,20 @@ async def test_a_deadline_ends_the_job_and_leaves_its_results(store: Store, queu
         await queue.commit(running, outcomes(running))
 
 
-async def test_a_sweep_ends_a_job_that_nobody_claims(queue: Queue, controls: Controls) -> None:
+async def test_a_sweep_ends_a_job_that_nobody_claims(queue: Queue, controls: Controls, clock: TimedStore) -> None:
     job_id = await put(queue, 4)
-    await controls.update(job_id, JobUpdate(deadline=in_seconds(0.05)))
-    await asyncio.sleep(0.1)
+    await controls.update(job_id, JobUpdate(deadline=in_seconds(10)))
+    await clock.advance(40_000)
     await queue.reap()
     assert (await queue.get(job_id)).state == jobs_pb2.Job.STATE_FAILED
 
 
-async def test_a_deadline_can_be_taken_back(store: Store, queue: Queue, controls: Controls) -> None:
+async def test_a_deadline_can_be_taken_back(store: Store, queue: Queue, controls: Controls, clock: TimedStore) -> None:
     job_id = await put(queue, 4)
-    await controls.update(job_id, JobUpdate(deadline=in_seconds(0.05)))
+    await controls.update(job_id, JobUpdate(deadline=in_seconds(10)))
     assert (await queue.get(job_id)).spec.HasField("deadline")
     await controls.update(job_id, JobUpdate(deadline=0))
-    await asyncio.sleep(0.1)
+    await clock.advance(40_000)
     await queue.reap()
     assert not (await queue.get(job_id)).spec.HasField("deadline")
     assert await store.call("EXISTS", f"{keys.ROOT}:deadlines") == 0

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import grpc.aio
@@ -24,6 +25,7 @@ from zoofleet.scheduler import Scheduler, SchedulerConfig
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.api.item_stream import ItemStream
+from zoofleet.worker.engine import fair_queue
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.preprocess_pool import Decoders
@@ -139,15 +141,17 @@ def late_item(item_id: str, seconds: float) -> vision_pb2.Item:
     return late
 
 
-async def test_an_item_does_not_run_after_its_deadline(worker: Worker, device: Device) -> None:
+async def test_an_item_does_not_run_after_its_deadline(
+    worker: Worker, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
     broken = item(IMAGE, item_id="broken")
     broken.deadline.CopyFrom(Timestamp(nanos=-1))
     before = asyncio.create_task(run(worker.address, TaskKind.CLASSIFY, TASK, [item(IMAGE)]))
     await until(lambda: bool(device.batches))
-    items = [late_item("past", -1), late_item("soon", 1), late_item("far", 600), broken]
+    items = [late_item("past", -1), late_item("soon", 300), late_item("far", 900), broken]
     running = asyncio.create_task(run(worker.address, TaskKind.CLASSIFY, TASK, items))
     await until(lambda: device.prepared_count == 3)
-    await asyncio.sleep(1.1)
+    monkeypatch.setattr(fair_queue, "time", SimpleNamespace(**vars(time) | {"time": lambda: time.time() + 600}))
     device.let_go()
     await before
     found = {item_id: result.error for item_id, result in (await running).items()}

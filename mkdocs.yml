@@ -49,6 +49,7 @@ nav:
   - Start: index.md
   - Guides:
       - Bulk jobs: bulk.md
+      - Image formats: image-formats.md
       - Manifests: manifests.md
       - Results as files: outputs.md
       - Video streams and cameras: video-streams.md

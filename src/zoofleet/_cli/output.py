@@ -6,14 +6,14 @@ import fcntl
 import json
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
-from PIL import Image, ImageOps
-
 from zoofleet._cli.console import escape, stderr
+from zoofleet._media.images import decode_image
 from zoofleet._values.pictures import annotate
 from zoofleet._values.records import attachment_of, harmless_name, record_of
 from zoofleet._values.results import Outcome, Result
@@ -185,10 +185,10 @@ class ResultWriter:
 
     def _annotated(self, path: Path, outcome: Outcome, name: str) -> dict[str, str]:
         try:
-            with Image.open(path) as file:
-                image = ImageOps.exif_transpose(file).convert("RGB")  # results are in upright coordinates
+            # No pixel limit: a worker has accepted the image.
+            image = decode_image(path.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2)
             picture = annotate(outcome, image)
-        except (OSError, ValueError, Image.DecompressionBombError) as error:
+        except (OSError, ValueError, ZoofleetError) as error:
             return {"annotation_error": str(error)}
         picture.thumbnail((_MAX_PICTURE_SIDE, _MAX_PICTURE_SIDE))
         target = self._folder / name

@@ -87,6 +87,6 @@ def _one_media(path: Path) -> MediaSource:
         return path
     try:  # a format that no server reads, such as PPM: it travels as PNG
         with Image.open(path) as image:
-            return image.convert("RGB")
+            return image.copy()
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         raise InvalidMediaError(f"cannot read {path}: {error}") from None

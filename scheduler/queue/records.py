@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -30,11 +31,13 @@ class StagedItem:
         item_id: the item's id, unique in its job.
         data: the serialized `Item` without its id; empty where `status` is set.
         status: the serialized `google.rpc.Status` that stands for the item's results; empty where the item can run.
+        skipped: for a folder manifest, `Job.skipped` up to this item, as JSON; otherwise empty.
     """
 
     item_id: str
     data: bytes
     status: bytes = b""
+    skipped: str = ""
 
     @classmethod
     def of(cls, item_id: str, item: vision_pb2.Item | ZoofleetError, max_bytes: int) -> StagedItem:
@@ -49,9 +52,10 @@ class StagedItem:
             item.ClearField("item_id")
             item.ClearField("traceparent")
             data = item.SerializeToString(deterministic=True)
-            if len(data) <= max_bytes:
+            if len(data) <= max_bytes and not item.oversized_bytes:
                 return cls(item_id, data)
-            item = item_too_large(len(data), max_bytes)
+            size = item.oversized_bytes or len(data)
+            item = item_too_large(size, max_bytes)
         return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True))
 
 
@@ -106,6 +110,7 @@ class JobRecord:
         hindrance: what keeps its manifest from being read on; None where nothing does.
         paused: whether nothing of it is leased until it is resumed.
         output: how far its output is; None where it has none.
+        skipped: `Job.skipped` up to its last item, as JSON; empty unless it has items from a filtered folder manifest.
     """
 
     job_id: str
@@ -128,6 +133,7 @@ class JobRecord:
     hindrance: status_pb2.Status | None
     paused: bool
     output: OutputRecord | None = None
+    skipped: str = ""
 
     @classmethod
     def parse(cls, job_id: str, fields: Mapping[bytes, bytes]) -> JobRecord:
@@ -158,6 +164,7 @@ class JobRecord:
             hindrance=status_pb2.Status.FromString(hindrance) if hindrance else None,
             paused=b"paused" in fields,
             output=OutputRecord.parse(fields),
+            skipped=fields.get(b"skipped", b"").decode(),
         )
 
     @classmethod
@@ -209,6 +216,7 @@ class JobRecord:
             error=self.error,
             expanding=self.expanding,
             paused=self.paused,
+            skipped=json.loads(self.skipped) if self.skipped else None,
         )
         job.MergeFrom(self.spec)
         if self.output is not None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -169,18 +170,25 @@ class ItemReader:
 
     Args:
         sources: the items, or their messages.
+        limit: for a job, returns the scheduler's maximum item size, or None if it does not tell. It is called in a
+            thread, and only for large files. Files over the limit are not read.
 
     Raises:
         InvalidArgumentError: `sources` is a single item.
     """
 
-    def __init__(self, sources: Iterable[ItemSource | vision_pb2.Item] | AsyncIterable[ItemSource]) -> None:
+    def __init__(
+        self,
+        sources: Iterable[ItemSource | vision_pb2.Item] | AsyncIterable[ItemSource],
+        limit: Callable[[], int | None] | None = None,
+    ) -> None:
         if isinstance(sources, str | bytes | os.PathLike | Image.Image | np.ndarray | Item):
             raise InvalidArgumentError(f"a single {type(sources).__name__}; accepted: an iterable of items")
         self.ready: deque[tuple[str, vision_pb2.Item | ZoofleetError]] = deque()
         """Items that are read and not taken yet: the id, and the message or the error that says why there is none."""
         self._source = aiter(sources) if isinstance(sources, AsyncIterable) else iter(sources)
         self._loop = asyncio.get_running_loop()
+        self._limit = limit
         self._position = 0
         self._is_closed = False
         self._is_exhausted = False
@@ -250,7 +258,7 @@ class ItemReader:
             if _is_at_hand(item_source):
                 size += self._add(_read_one(item_source, self._position))
             else:
-                size += self._add(await asyncio.to_thread(_read_one, item_source, self._position))
+                size += self._add(await asyncio.to_thread(_read_one, item_source, self._position, self._limit))
             self._changed.set()
             most -= 1
 
@@ -263,7 +271,7 @@ class ItemReader:
             except StopIteration:
                 self._is_exhausted = True
                 return
-            size += self._add(_read_one(item_source, self._position))
+            size += self._add(_read_one(item_source, self._position, self._limit))
             if not self._is_waking:
                 self._is_waking = True
                 self._loop.call_soon_threadsafe(self._wake)
@@ -308,10 +316,25 @@ def _is_at_hand(source: ItemSource | vision_pb2.Item) -> bool:
     return isinstance(source.media if isinstance(source, Item) else source, bytes | Uri)
 
 
-def _read_one(source: ItemSource | vision_pb2.Item, position: int) -> tuple[str, vision_pb2.Item | ZoofleetError]:
+def _file_bytes(source: ItemSource) -> int:
+    """Return the total size of an item's files, without reading them."""
+    media = source.media if isinstance(source, Item) else source
+    size = 0
+    for one in media if isinstance(media, tuple) else (media,):
+        if isinstance(one, str | os.PathLike):
+            with suppress(OSError, ValueError):  # reading the file reports it
+                size += Path(one).stat().st_size
+    return size
+
+
+def _read_one(
+    source: ItemSource | vision_pb2.Item, position: int, limit: Callable[[], int | None] | None = None
+) -> tuple[str, vision_pb2.Item | ZoofleetError]:
     if isinstance(source, vision_pb2.Item):
         return source.item_id, source
     item_id = item_id_of(source, position)
+    if limit is not None and (size := _file_bytes(source)) > PART_BYTES and size > (limit() or size):
+        return item_id, vision_pb2.Item(item_id=item_id, oversized_bytes=size)
     try:
         return item_id, item_to_proto(source, position)
     except ZoofleetError as error:

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator, Sized
 from contextlib import aclosing
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, Final, Literal
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -79,9 +80,10 @@ class JobsCalls(Connection):
 
         Args:
             items: media, pairs of images (tuples) for optical flow, or `Item`s with ids of their own. A plain iterable
-                is read in a thread, one item at a time. An item that cannot be read fails the call. Or a `Manifest`, of
-                any length: this returns before the scheduler has read it, and an item that cannot be read has the error
-                as its result. Or `Videos`, whose results `read_video_results` gives frame by frame.
+                is read in a thread, one item at a time. An item that cannot be read fails the call; a file over the
+                scheduler's size limit is not read, and gets an error as its result. Or a `Manifest`, of any length:
+                this returns before the scheduler has read it, and an item that cannot be read has the error as its
+                result. Or `Videos`, whose results `read_video_results` gives frame by frame.
             tasks: 1 to 8 tasks; each runs on every item. For `Videos`, a `VideoTask` says which frames it takes.
             tenant: the name that quotas and fairness count the job under, 1 to 63 of a-z, 0-9 and '-'. Empty for
                 `default`.
@@ -176,7 +178,16 @@ class JobsCalls(Connection):
         resumption: Resumption,
         metadata: Carried,
     ) -> Job:
-        reader = ItemReader(items)
+        loop = asyncio.get_running_loop()
+
+        @cache
+        def limit() -> int | None:
+            try:
+                return asyncio.run_coroutine_threadsafe(self.get_upload_limits(), loop).result().max_item_bytes
+            except UnimplementedError:
+                return None
+
+        reader = ItemReader(items, limit)
         is_short = isinstance(items, Sized) and len(items) <= _FEW_ITEMS and not resumption.may_find
         if is_short and await reader.read_all(_FEW_ITEMS):
             batch = vision_pb2.ItemBatch(items=taken_from(reader))

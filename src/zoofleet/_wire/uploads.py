@@ -53,7 +53,7 @@ class Staged:
             item.ClearField("item_id")
             data = item.SerializeToString(deterministic=True)
             is_kept = len(data) <= self.max_item_bytes and (size <= PART_BYTES or size <= self.max_item_bytes)
-            digest = chained(digest, item_id, data if is_kept else b"")
+            digest = chained(digest, item_id, data if is_kept and not item.oversized_bytes else b"")
         return digest
 
 

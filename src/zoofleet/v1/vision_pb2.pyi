@@ -288,6 +288,7 @@ class Item(message.Message):
     DEADLINE_FIELD_NUMBER: builtins.int
     TRACEPARENT_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
+    OVERSIZED_BYTES_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal where empty."""
     traceparent: builtins.str
@@ -296,6 +297,10 @@ class Item(message.Message):
     """
     tenant: builtins.str
     """Whose item it is, which decides what its `uri` may be. Schedulers tell workers; what a client says counts for nothing."""
+    oversized_bytes: builtins.int
+    """In a job, instead of `media`: the size of files that the client did not send because they exceed
+    `UploadLimits.max_item_bytes`. The item's results are the error for an oversized item.
+    """
     @builtins.property
     def media(self) -> containers.RepeatedCompositeFieldContainer[Media]:
         """One image, two images for optical flow, or one encoded video for clip classification. Where the task has `video`, one
@@ -314,10 +319,11 @@ class Item(message.Message):
         deadline: timestamp_pb2.Timestamp | None = ...,
         traceparent: builtins.str = ...,
         tenant: builtins.str = ...,
+        oversized_bytes: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "oversized_bytes", b"oversized_bytes", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import signal
 from collections.abc import Iterator
@@ -16,6 +17,12 @@ from zoofleet.errors import UnavailableError
 
 pytest.register_assert_rewrite("tests.support.models", "tests.support.scheduler", "tests.support.worker")
 pytest_plugins = ["tests.support.tiers"]
+
+# gRPC's own threads log between tests, where pytest captures nothing. It reads the variable once, on import; the
+# programs that tests start must not inherit it.
+with pytest.MonkeyPatch.context() as patch:
+    patch.setenv("GRPC_VERBOSITY", os.environ.get("GRPC_VERBOSITY", "NONE"))
+    importlib.import_module("grpc")
 
 MEDIA = Path(__file__).parent / "data" / "media"
 

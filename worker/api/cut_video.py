@@ -14,6 +14,7 @@ from concurrent.futures import Executor, Future
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, BinaryIO, Final
 
+from zoofleet._serving.storage.calls import Call
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, segment_item, span_of
 from zoofleet._wire.backoff import backoff
@@ -80,10 +81,12 @@ class VideoCutting:
         media = request.item.media
         if len(media) != 1 or not media[0].uri:
             raise InvalidArgumentError(f"an item of a video job has {len(media)} media; accepted: one URI")
-        opening = self._threads.submit(self._storage.of(request.item.tenant).open, media[0].uri)
+        call, storage = Call(), self._storage.of(request.item.tenant)
+        opening = call.start(lambda: storage.open(media[0].uri), self._threads)
         try:
             yield await asyncio.wrap_future(opening)
         finally:
+            call.stop()
             if opening.done():
                 self._threads.submit(_close, opening)  # waits for a thread that reads
             else:

@@ -17,12 +17,12 @@ from typing import Any, Final
 from PIL import Image
 
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.ffmpeg.decode_file import Decoding, decode_file
 from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
+from zoofleet.worker.video.uri_reader import read_video
 
 __all__ = ["MAX_PIXELS", "STARTED_FRAMES", "DecodedFrames", "TakenFrame", "VideoFrames", "lookahead"]
 
@@ -174,14 +174,9 @@ class VideoFrames(DecodedFrames):
         """Read the video from a URI, as fast as it is decoded.
 
         Raises:
-            ZoofleetError: whatever `Storage.open` raises.
+            ZoofleetError: whatever `read_video` raises.
         """
-        file = await asyncio.to_thread(storage.open, uri)
-        try:
-            while data := await asyncio.to_thread(file.read, PART_BYTES):
-                await self._process.put(data)
-        finally:
-            await asyncio.shield(asyncio.to_thread(file.close))
+        await read_video(storage, uri, self._process.put)
 
     async def end(self, error: ZoofleetError | None = None) -> None:
         """Say that the video is complete, or why it will not be."""

@@ -120,7 +120,8 @@ class Codec:
             raise InvalidMediaError(f"a video's codec is {self.name[:80]!r}; accepted: {', '.join(sorted(_CODECS))}")
         if self.width * self.height > max_pixels:
             raise ItemTooLargeError(
-                f"a video of {self.width} x {self.height} pixels; accepted: at most {max_pixels} pixels a frame"
+                f"a video of {self.width} x {self.height} pixels; accepted: at most {max_pixels} pixels per frame "
+                "(the worker's --max-pixels)"
             )
         try:
             context = av.Codec(_DECODERS.get(self.name, self.name), "r").create("video")

@@ -42,7 +42,7 @@ _OPEN_OPTIONS: Final = {
 
 _NOT_LISTED: Final = (
     "the video cannot be decoded: unsupported container; accepted: MP4, MOV, Matroska, WebM, AVI, MPEG-TS, MPEG-PS, "
-    "MXF, FLV, Ogg, ASF, NUT, GIF, DV, Y4M, Motion JPEG, raw H.264 and raw HEVC"
+    "MXF, FLV, Ogg, ASF, NUT, GIF, DV, Y4M, multipart Motion JPEG, raw H.264 and raw HEVC"
 )
 _PLAYLIST: Final = (
     "the file is a playlist (HLS, DASH or similar), and playlists are not read; convert it to a video first, for "
@@ -353,7 +353,8 @@ class VideoReader:
     def _check_size(self, width: int, height: int) -> None:
         if width * height > self._max_pixels:
             raise ItemTooLargeError(
-                f"a video of {width} x {height} pixels; accepted: at most {self._max_pixels} pixels a frame"
+                f"a video of {width} x {height} pixels; accepted: at most {self._max_pixels} pixels per frame "
+                "(the worker's --max-pixels)"
             )
 
 

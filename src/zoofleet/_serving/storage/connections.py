@@ -219,7 +219,7 @@ def receive(
         raise too_large(uri, max_bytes, limit)
     left = max_bytes
     try:
-        while data := response.read(min(left + 1, _BLOCK_BYTES), decode_content=decode):
+        while data := response.read1(min(left + 1, _BLOCK_BYTES), decode_content=decode):
             left -= len(data)
             if left < 0:
                 raise too_large(uri, max_bytes, limit)

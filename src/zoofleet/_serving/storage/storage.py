@@ -148,6 +148,19 @@ class Storage:
         with _errors(uri):
             return cast(BinaryIO, io.BufferedReader(_Reader(uri, self._store(uri).open(uri)), _BUFFER_BYTES))
 
+    def is_web(self, uri: str) -> bool:
+        """Return whether a URI is on a web server, and so can be passed to `download`."""
+        return split(uri).scheme in ("http", "https")
+
+    def download(self, uri: str, into: BinaryIO) -> None:
+        """Write a web server's response into a file as it arrives. Unlike `open`, this accepts endless streams.
+
+        Raises:
+            NotFoundError: there is no such file.
+        """
+        with _errors(uri):
+            self._web.download(uri, into, allow_endless=True)
+
     def list(self, uri: str, after: str = "") -> Iterator[str]:
         """List the URIs of the files under a folder, or of those that match a glob, while they are asked for.
 
@@ -188,7 +201,7 @@ class Storage:
         scheme = split(uri).scheme
         if scheme == "file":
             return self._files
-        if scheme in ("http", "https"):
+        if self.is_web(uri):
             return self._web
         if scheme in BUCKETS:
             return self._objects

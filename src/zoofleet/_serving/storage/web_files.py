@@ -13,12 +13,13 @@ from zoofleet._serving.storage.connections import PORTS, READ_SECONDS, Connectio
 from zoofleet._serving.storage.hosts import Hosts, quoted
 from zoofleet._serving.storage.throttle import Throttle, retry_after
 from zoofleet._serving.storage.uris import ITEM_LIMIT, denied, shown, split, status_error
-from zoofleet.errors import ThrottledError, UnavailableError
+from zoofleet.errors import InvalidMediaError, ThrottledError, UnavailableError
 
 __all__ = ["WebFiles"]
 
 _MAX_REDIRECTS: Final = 10
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
+_ENDLESS: Final = "multipart/x-mixed-replace"
 
 _READ_PATIENCE: Final = 10.0
 """Longest wait for a throttling host within `read`. For longer waits, the item returns to the queue."""
@@ -65,14 +66,27 @@ class WebFiles:
         """Copy what a server has at a URI into a temporary file, whose reader may seek and take its time."""
         file = tempfile.TemporaryFile()  # noqa: SIM115 - the caller closes it
         try:
-            self._copy(uri, file, _COPY_BYTES, "the limit for downloads", _COPY_SECONDS, _COPY_PATIENCE)
+            self.download(uri, file, allow_endless=False)
             file.seek(0)
         except BaseException:
             file.close()
             raise
         return file
 
-    def _copy(self, uri: str, into: IO[bytes], max_bytes: int, limit: str, seconds: float, patience: float) -> None:
+    def download(self, uri: str, into: IO[bytes], *, allow_endless: bool) -> None:
+        """Write what a server has at a URI into a file, as it arrives."""
+        self._copy(uri, into, _COPY_BYTES, "the limit for downloads", _COPY_SECONDS, _COPY_PATIENCE, allow_endless)
+
+    def _copy(
+        self,
+        uri: str,
+        into: IO[bytes],
+        max_bytes: int,
+        limit: str,
+        seconds: float,
+        patience: float,
+        allow_endless: bool = False,
+    ) -> None:
         give_up = time.monotonic() + _WAITS * patience
         where, redirects = uri, 0
         while redirects <= _MAX_REDIRECTS:
@@ -87,6 +101,10 @@ class WebFiles:
             sent_at = time.monotonic()
             with self._connections.get(origin, target, {}, sent_at + seconds) as response:
                 if 200 <= response.status < 300:
+                    if not allow_endless and response.headers.get("Content-Type", "").lower().startswith(_ENDLESS):
+                        raise InvalidMediaError(
+                            f"{shown(uri)} is an endless stream (Motion JPEG), not a file; use 'zoofleet video'"
+                        )
                     receive(uri, response, into, max_bytes, limit, decode=True)
                     return
             seconds -= time.monotonic() - sent_at  # waits for the throttle do not count toward the timeout

@@ -1,0 +1,98 @@
+"""Videos from web servers: results come while the download runs, and the download ends with the call."""
+
+import asyncio
+import io
+from contextlib import suppress
+from types import SimpleNamespace
+
+import grpc.aio
+import pytest
+from PIL import Image
+from tests.support.video_files import KINDS
+
+from zoofleet import AsyncClient, Classify, Uri
+from zoofleet._client.video_segments import video_tasks
+from zoofleet.errors import InvalidMediaError, NotFoundError
+from zoofleet.v1 import vision_pb2, vision_pb2_grpc
+from zoofleet.worker import Worker, WorkerConfig
+
+TASKS = [Classify("squeezenet1_1@random")]
+PLAYLIST = b"#EXTM3U\n#EXT-X-TARGETDURATION:2\n#EXTINF:2,\nsegment0.ts\n"
+
+
+@pytest.fixture
+async def web():
+    """A web server with two files and two endless cameras, and a worker that may read from it."""
+    buffer = io.BytesIO()
+    Image.linear_gradient("L").convert("RGB").save(buffer, "JPEG")
+    jpeg = buffer.getvalue()
+    part = b"--frame\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n%s\r\n" % (len(jpeg), jpeg)
+    cameras = {
+        b"/multipart": (b"multipart/x-mixed-replace; boundary=frame", part),
+        b"/broadcast": (b"video/mp2t", KINDS["ts"]()),
+    }
+    files = {b"/live.m3u8": PLAYLIST, b"/clip.mp4": KINDS["mp4, index at the end"]()}
+    connected, disconnected = asyncio.Event(), asyncio.Event()
+
+    async def serve(reader, writer):
+        path = (await reader.readuntil(b"\r\n\r\n")).split()[1]
+        if path in cameras:
+            connected.set()
+            writer.write(b"HTTP/1.0 200 OK\r\nContent-Type: %s\r\n\r\n" % cameras[path][0])
+            with suppress(ConnectionError):
+                while True:
+                    writer.write(cameras[path][1])
+                    await writer.drain()
+                    await asyncio.sleep(0.04)
+            disconnected.set()
+        else:
+            writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + files[path] if path in files else b"HTTP/1.0 404 No\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        worker = Worker(WorkerConfig(schedulers=(), device="cpu", threads=1, uri_prefixes=(url,)))
+        await worker.start()
+        yield SimpleNamespace(url=url, address=worker.address, connected=connected, disconnected=disconnected)
+        await worker.stop()
+        if connected.is_set():
+            await asyncio.wait_for(disconnected.wait(), 30)
+
+
+async def indices(web, path, **options):
+    async with AsyncClient(web.address) as client:
+        return [frame.frame_index async for frame in client.analyze_video(Uri(web.url + path), TASKS, **options)]
+
+
+def cut(web, channel, path):
+    item = vision_pb2.Item(item_id="a", media=[vision_pb2.Media(uri=web.url + path)])
+    return vision_pb2_grpc.VisionStub(channel).CutVideo(vision_pb2.CutVideoRequest(item=item, tasks=video_tasks(TASKS)))
+
+
+@pytest.mark.parametrize("path", ["multipart", "broadcast"])
+async def test_an_endless_stream_gives_frames_and_ends_with_the_call(web, path):
+    assert await indices(web, path, max_frames=3) == [0, 1, 2]
+    await asyncio.wait_for(web.disconnected.wait(), 30)
+
+
+async def test_a_file_is_read_whole_and_errors_say_what_it_is(web):
+    assert await indices(web, "clip.mp4", frame_step=13) == [0, 13, 26, 39]
+    with pytest.raises(InvalidMediaError, match="playlists are not read"):
+        await indices(web, "live.m3u8")
+    with pytest.raises(NotFoundError):
+        await indices(web, "missing.mp4")
+
+
+async def test_a_job_refuses_cameras_and_playlists_at_once(web):
+    async with grpc.aio.insecure_channel(web.address) as channel:
+        for path, message in {"multipart": "endless stream", "live.m3u8": "playlists are not read"}.items():
+            (response,) = [response async for response in cut(web, channel, path)]
+            assert message in response.item.media[0].segment.error.message
+
+
+async def test_the_download_for_a_job_ends_with_the_call(web):
+    async with grpc.aio.insecure_channel(web.address) as channel:
+        call = cut(web, channel, "broadcast")
+        await web.connected.wait()
+        call.cancel()
+        await asyncio.wait_for(web.disconnected.wait(), 30)

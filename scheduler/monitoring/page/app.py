@@ -133,8 +133,7 @@ class _Guard:
             return Response("this page is served to this machine only, at localhost\n", 403, media_type="text/plain")
         try:
             if self._for_own_user:
-                address, port = request.client or ("", 0)
-                await asyncio.to_thread(check_own_user, f"ipv4:{address}:{port}")
+                await check_own_user(request.client, [request.scope["server"]])
             if self._revocations is not None:
                 self._revocations.check(request.state.certificate_pem)
         except (PermissionDeniedError, UnauthenticatedError) as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -12,8 +13,10 @@ import grpc.aio
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from zoofleet._serving.auth.local_peer import OwnUserOnly
+from zoofleet._serving.auth import local_peer
+from zoofleet._serving.auth.local_peer import OwnUserOnly, check_own_user, note_listening
 from zoofleet._serving.handlers import RequestCheck
+from zoofleet.errors import PermissionDeniedError
 
 RELAY = """
 import os, socket, sys, threading
@@ -32,13 +35,17 @@ pump(near, far)
 """Passes one connection on as another user."""
 
 
-@pytest.fixture
-async def port() -> AsyncIterator[int]:
-    """Of a server that takes the calls of its own user only, as our servers do."""
+@pytest.fixture(params=["sock_diag", "proc"])
+async def port(request, monkeypatch) -> AsyncIterator[int]:
+    """Of a server that takes the calls of its own user only, with each way to find a connection's owner."""
     server = grpc.aio.server(interceptors=(OwnUserOnly(), RequestCheck()))
     service = health.aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(service, server)
     port = server.add_insecure_port("127.0.0.1:0")
+    note_listening("127.0.0.1", port)
+    monkeypatch.setattr(
+        local_peer, "_search_tables" if request.param == "sock_diag" else "_ask_kernel", lambda *_: None
+    )
     await server.start()
     yield port
     await server.stop(None)
@@ -56,6 +63,15 @@ async def check(port: int) -> health_pb2.HealthCheckResponse:
 
 async def test_the_servers_own_user_is_served(port: int) -> None:
     assert (await check(port)).status == health_pb2.HealthCheckResponse.SERVING
+
+
+async def test_a_closed_connection_is_not_taken_for_roots():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as client:
+            peer = client.getsockname()
+            await check_own_user(peer, [server.getsockname()])
+        with pytest.raises(PermissionDeniedError):
+            await check_own_user(peer, [server.getsockname()])
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can call as another user")

@@ -9,6 +9,7 @@ from typing import Final
 import grpc
 import grpc.aio
 
+from zoofleet._serving.auth.local_peer import note_listening
 from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._serving.storage.schemes import TENANT
 from zoofleet._wire.credentials import Credentials, check_authorities, check_pair, is_loopback
@@ -53,7 +54,9 @@ def listen(server: grpc.aio.Server, address: str, config: SecuritySettings) -> s
             port = server.add_insecure_port(address)
     except RuntimeError as error:
         raise UnavailableError(f"cannot listen on {address}: {error}") from None
-    return f"{address.rpartition(':')[0]}:{port}"
+    host = address.rpartition(":")[0]
+    note_listening(host, port)
+    return f"{host}:{port}"
 
 
 def check_openness(address: str, config: SecuritySettings) -> None:

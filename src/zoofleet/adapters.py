@@ -18,7 +18,7 @@ import numpy as np
 
 from zoofleet._client.client import Client
 from zoofleet._client.items import Item
-from zoofleet._evaluate.coco import read_coco
+from zoofleet._evaluate.coco import find_images, read_coco
 from zoofleet._values.records import record_of
 from zoofleet._values.results import Detections, Flow, Segmentation
 from zoofleet._values.tasks import Task
@@ -98,10 +98,10 @@ def coco_items(annotations: str | PathLike[str], images: str | PathLike[str]) ->
         images: the folder that its `file_name`s are in.
 
     Raises:
-        InvalidArgumentError: the file cannot be read, or is no COCO annotation file.
+        InvalidArgumentError: the file cannot be read, or is not a valid COCO annotation file.
     """
-    for image in read_coco(Path(annotations)).images:
-        yield Item(Path(images) / image.file_name, str(image.image_id))
+    for _, path, image in find_images(read_coco(Path(annotations)), Path(images)):
+        yield Item(path, image.written_id)
 
 
 class Predictor:

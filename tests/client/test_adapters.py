@@ -90,5 +90,5 @@ def test_items_of_a_coco_dataset(tmp_path: Path) -> None:
     (item,) = coco_items(path, tmp_path)
     assert (item.media, item.item_id) == (tmp_path / "sub" / "a.jpg", "42")
     path.write_text("[]")
-    with pytest.raises(InvalidArgumentError, match="no COCO annotation file"):
+    with pytest.raises(InvalidArgumentError, match="not a valid COCO annotation file"):
         list(coco_items(path, tmp_path))

@@ -212,7 +212,11 @@ def test_images_and_categories_of_a_coco_file(tmp_path: Path) -> None:
     ("names", "changes", "message"),
     [
         (["dodo", "moa"], {}, "no category of .* is one of .*: dodo, moa"),
-        (["person", "Person"], {}, "several categories of .* are the same one"),
+        (
+            ["person", "Person"],
+            {"annotations": [{"image_id": 5, "category_id": number, "bbox": [1, 2, 3, 4]} for number in (10, 20)]},
+            "several categories of .* are the same one",
+        ),
         (["person"], {"images": [], "annotations": []}, "lists no images"),
         (
             ["person"],
@@ -222,17 +226,17 @@ def test_images_and_categories_of_a_coco_file(tmp_path: Path) -> None:
         (
             ["person"],
             {"images": [{"id": 5, "file_name": "../a.json", "height": 1, "width": 1}]},
-            r"'\.\./a\.json' leaves the folder",
+            r"are not in .*: a\.json",
         ),
         (
             ["person"],
             {
                 "images": [
                     {"id": 5, "file_name": "a.jpg", "height": 1, "width": 1},
-                    {"id": 6, "file_name": "./a.jpg", "height": 1, "width": 1},
+                    {"id": 6, "file_name": "/old/a.jpg", "height": 1, "width": 1},
                 ]
             },
-            "several annotations are of .*a.jpg",
+            "are the same file",
         ),
     ],
 )
@@ -266,12 +270,12 @@ def test_keypoints_are_those_of_the_model(tmp_path: Path, count: int, names: lis
 def test_missing_libraries_are_named_before_anything_is_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pycocotools.cocoeval", None)
     monkeypatch.setitem(sys.modules, "av", None)
-    with pytest.raises(FailedPreconditionError, match=r"pip install 'zoofleet\[evaluate\]'"):
+    with pytest.raises(FailedPreconditionError, match=r"pip install '.*\[evaluate\]'"):
         open_dataset(DETECTOR, tmp_path, coco(tmp_path, "person"))
-    with pytest.raises(FailedPreconditionError, match=r"pip install 'zoofleet\[evaluate\]'"):
+    with pytest.raises(FailedPreconditionError, match=r"pip install '.*\[evaluate\]'"):
         AveragePrecision(CocoFile((), (), ()), {})
     root = files(tmp_path, "images/1.png", "images/2.png", "kitti/1.png", "flo/1.flo")
-    with pytest.raises(FailedPreconditionError, match=r"pip install 'zoofleet\[evaluate\]'"):
+    with pytest.raises(FailedPreconditionError, match=r"pip install '.*\[evaluate\]'"):
         open_dataset(FLOW, root / "images", root / "kitti")
     field = Flow(np.zeros((2, 3, 4), np.float32))
     (root / "flo" / "1.flo").write_bytes(field.to_proto(vision_pb2.FLOW_ENCODING_FLO).data)

@@ -37,13 +37,16 @@ def require_pycocotools() -> None:
     try:
         import pycocotools.cocoeval  # noqa: F401
     except ImportError:
-        raise FailedPreconditionError("COCO's metrics need pycocotools: pip install 'zoofleet[evaluate]'") from None
+        raise FailedPreconditionError(
+            "COCO metrics require pycocotools: run pip install '.[evaluate]' in a clone of Zoofleet"
+        ) from None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Found:
     """The detections of one image, with COCO's category ids in place of the model's labels."""
 
+    size: tuple[int, int]  # (H, W)
     boxes: Float32  # (N, 4), x0, y0, x1, y1
     scores: Float32  # (N,)
     category_ids: Int64  # (N,)
@@ -90,7 +93,7 @@ class AveragePrecision:
         """
         found = expect(outcome, Detections)
         image = self._images[sample.index]
-        if found.image_size != image.size:
+        if image.size is not None and found.image_size != image.size:
             raise InvalidArgumentError(
                 f"the annotations are for {image.size[1]} x {image.size[0]} pixels; "
                 f"the upright image has {found.image_size[1]} x {found.image_size[0]}"
@@ -102,13 +105,15 @@ class AveragePrecision:
             )
         if not (np.isfinite(found.boxes).all() and np.isfinite(found.scores).all()):
             raise InvalidArgumentError("boxes or scores are no finite numbers")
-        pixels = image.size[0] * image.size[1]
+        pixels = found.image_size[0] * found.image_size[1]
         for mask in found.rles or ():  # pycocotools does not check them
             if (covered := int(rle.runs_of(mask).sum())) != pixels:
                 raise InvalidArgumentError(f"a mask describes {covered} pixels; the image has {pixels}")
         known = found.labels < self._category_ids.size
         category_ids = np.where(known, self._category_ids[np.where(known, found.labels, 0)], -1)
-        self._found[image.image_id] = _Found(found.boxes, found.scores, category_ids, found.rles, keypoints)
+        self._found[image.image_id] = _Found(
+            found.image_size, found.boxes, found.scores, category_ids, found.rles, keypoints
+        )
 
     def result(self) -> Scores:
         """Return the metrics over all images so far, and `box_AP`, `mask_AP` and `keypoint_AP` for each category."""
@@ -139,7 +144,7 @@ class AveragePrecision:
                 (
                     row
                     for image_id, found in self._found.items()
-                    for row in _rows(image_id, self._images[image_id].size, found, iou_type)
+                    for row in _rows(image_id, found, iou_type)
                     if row["category_id"] in category_ids
                 ),
                 start=1,
@@ -172,7 +177,7 @@ class AveragePrecision:
         """Return pycocotools' index of annotations, or of detections in their form, for the images so far."""
         from pycocotools.coco import COCO
 
-        sizes = ((image_id, self._images[image_id].size) for image_id in self._found)
+        sizes = ((image_id, found.size) for image_id, found in self._found.items())
         index = COCO()
         index.dataset = {
             "images": [{"id": image_id, "height": height, "width": width} for image_id, (height, width) in sizes],
@@ -196,9 +201,9 @@ def keypoints_of(truth: CocoFile, category_ids: set[int]) -> tuple[int, set[int]
     return max(counts, default=0), {row["category_id"] for row in marked if row["keypoints"]}
 
 
-def _rows(image_id: int, size: tuple[int, int], found: _Found, iou_type: str) -> Iterator[dict[str, Any]]:
+def _rows(image_id: int, found: _Found, iou_type: str) -> Iterator[dict[str, Any]]:
     """Yield the detections of an image as pycocotools takes them, without their ids."""
-    height, width = size
+    height, width = found.size
     for position in range(len(found.scores)):
         x0, y0, x1, y1 = found.boxes[position].tolist()
         row: dict[str, Any] = {

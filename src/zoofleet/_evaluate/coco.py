@@ -1,20 +1,32 @@
-"""COCO's annotation files, read and checked: `instances_*.json`, `person_keypoints_*.json` and others of their form."""
+"""Reads COCO annotation files. Whatever pycocotools evaluates is accepted; what it ignores is reported in notes."""
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+
+from zoofleet._client.items import item_ids
 from zoofleet._media import rle
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
-__all__ = ["CocoCategory", "CocoFile", "CocoImage", "read_coco"]
+__all__ = ["CocoCategory", "CocoFile", "CocoImage", "find_images", "read_coco", "without_keypoints"]
 
 _MAX_SIDE: Final = 1 << 16
+
+_MAX_OUTLINE: Final = 1 << 21
+"""Maximum length of a polygon's outline, in pixels. Rasterizing it takes about 80 bytes per pixel of outline."""
+
+_Row = dict[str, Any]
+_Size = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,14 +34,16 @@ class CocoImage:
     """An image of the file.
 
     Attributes:
-        image_id: the image's COCO id.
-        file_name: the path under the folder of images, without `..`.
-        size: (H, W) in pixels.
+        image_id: the image's id. If the file's ids are not all non-negative integers, its position in their order.
+        file_name: the path as written, which may be absolute or contain `..` or backslashes.
+        size: (H, W) in pixels. None if the file does not give it.
+        written_id: the id as the file has it.
     """
 
     image_id: int
     file_name: str
-    size: tuple[int, int]
+    size: _Size | None
+    written_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +51,7 @@ class CocoCategory:
     """A category of the file.
 
     Attributes:
-        category_id: the category's COCO id.
+        category_id: the category's id, renumbered like those of images.
         name: the category's name, such as `person`.
         keypoint_names: the names of its keypoints. Empty where the file has none.
     """
@@ -56,184 +70,283 @@ class CocoFile:
         categories: the categories, in the file's order.
         annotations: rows for pycocotools: `id` from 1, `image_id`, `category_id`, `bbox` (x, y, width, height in
             pixels), `area`, `iscrowd`, and where the file has them `segmentation`, or `keypoints` and `num_keypoints`.
+        notes: sentences about parts of the file that are not evaluated.
     """
 
     images: tuple[CocoImage, ...]
     categories: tuple[CocoCategory, ...]
     annotations: tuple[Mapping[str, Any], ...]
+    notes: tuple[str, ...] = ()
 
 
 def read_coco(path: Path) -> CocoFile:
-    """Read an annotation file. Keys that no metric needs are left out.
+    """Read an annotation file. Invalid masks or keypoints add a note, and do not prevent evaluating boxes.
 
     Raises:
-        InvalidArgumentError: the file cannot be read, is no annotation file, contradicts itself, or names files outside
-            of the folder of images.
+        InvalidArgumentError: the file cannot be read, or lacks what is needed to evaluate boxes.
     """
     try:
-        root = json.loads(path.read_bytes())
+        data = path.read_bytes()
+        try:
+            root = json.loads(data)
+        except UnicodeDecodeError:  # saved on Windows with the default encoding
+            root = json.loads(data.decode("cp1252"))
     except OSError as error:
         raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
-        raise InvalidArgumentError(f"{path} is no JSON: {error}") from None
+        raise InvalidArgumentError(f"{path} is not valid JSON: {error}") from None
     try:
-        images = tuple(_image(row) for row in _rows(root, "images"))
-        categories = tuple(_category(row) for row in _rows(root, "categories"))
-        sizes = {image.image_id: image.size for image in images}
-        _unique("image id", [image.image_id for image in images])
-        _unique("file_name", [image.file_name for image in images])
-        _unique("category id", [category.category_id for category in categories])
-        known = {category.category_id for category in categories}
-        annotations = tuple(
-            # pycocotools takes the id 0 for no match, so the rows get ids of ours.
-            _annotation(row, sizes, known) | {"id": number}
-            for number, row in enumerate(_rows(root, "annotations"), start=1)
-        )
+        return _Reader(root).read()
     except InvalidArgumentError as error:
-        raise InvalidArgumentError(f"{path} is no COCO annotation file: {error}") from None
-    return CocoFile(images, categories, annotations)
+        raise InvalidArgumentError(f"{path} is not a valid COCO annotation file: {error}") from None
 
 
-def _rows(root: Any, key: str) -> list[dict[str, Any]]:
-    rows = root.get(key) if isinstance(root, dict) else None
-    if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
-        raise InvalidArgumentError(f"it has no list of objects {key!r}")
-    return rows
+def without_keypoints(annotations: Iterable[Mapping[str, Any]]) -> tuple[Mapping[str, Any], ...]:
+    """Return annotations with their keypoints removed."""
+    return tuple({key: value for key, value in row.items() if "keypoints" not in key} for row in annotations)
 
 
-def _unique(what: str, values: Sequence[object]) -> None:
-    if len(set(values)) < len(values):
-        seen: set[object] = set()
-        twice = next(value for value in values if value in seen or seen.add(value))  # type: ignore[func-returns-value]
-        raise InvalidArgumentError(f"{what} {twice!r} stands twice")
+def find_images(truth: CocoFile, folder: Path) -> Iterator[tuple[str, Path, CocoImage]]:
+    """Yield a unique item id and a path inside the folder for each image. The file may not exist.
+
+    Raises:
+        InvalidArgumentError: different file names resolve to the same file.
+    """
+    names: dict[Path, str] = {}
+    for image in truth.images:
+        path = _relative(image.file_name, folder)
+        (item_id,) = item_ids([path])
+        if path in names:
+            if Path(names[path]) != Path(image.file_name):
+                raise InvalidArgumentError(f"{names[path]!r} and {image.file_name!r} are the same file in {folder}")
+            item_id = f"{item_id[-50:]}#{image.image_id}"
+        names[path] = image.file_name
+        yield item_id, folder / path, image
 
 
-def _integer(row: Mapping[str, Any], key: str) -> int:
+def _relative(name: str, folder: Path) -> Path:
+    """Return a path inside the folder. For a path of another machine, it is the longest tail that exists there."""
+    path = Path(name)
+    if not (path.is_absolute() or ".." in path.parts or "\\" in name or "://" in name or name[1:3] == ":/"):
+        return path
+    parts = [part for part in name.replace("\\", "/").rpartition("../")[2].split("/") if part not in ("", "..")]
+    tails = [Path(*parts[start:]) for start in range(len(parts))]
+    if not (path.is_absolute() or ".." in path.parts):
+        tails.insert(0, path)
+    return next((tail for tail in tails if os.path.isfile(folder / tail)), Path(*parts))  # noqa: PTH113 - never raises
+
+
+class _Reader:
+    """Converts a parsed file, and counts the entries that are not evaluated."""
+
+    def __init__(self, root: Any) -> None:
+        self._root = _lowercase(root) if isinstance(root, dict) else {}
+        self._counts: Counter[str] = Counter()
+        self._examples: dict[str, str] = {}
+        self._images = {key: _image(*found) for key, found in self._by_id("images").items()}
+        self._categories = {key: _category(*found) for key, found in self._by_id("categories").items()}
+        self._has_bad_keypoints = False
+
+    def read(self) -> CocoFile:
+        """Return the file's contents."""
+        rows = self._rows("annotations")
+        has_masks = any(row.get("segmentation") for row in rows)
+        annotations: list[_Row] = []
+        for row in rows:
+            image = self._images.get(_id(row, "image_id"))
+            category = self._categories.get(_id(row, "category_id"))
+            if image is None or category is None:
+                kind = "images" if image is None else "categories"
+                self._note(f"Annotations of {kind} that the file does not list are ignored", _short(row))
+                continue
+            # pycocotools takes the id 0 for "no match", so annotations are renumbered.
+            ids = {"id": len(annotations) + 1, "image_id": image.image_id, "category_id": category.category_id}
+            shapes = (self._mask(row, image.size) if has_masks else {}) | self._keypoints(row)
+            annotations.append(ids | shapes | self._box(row, shapes))
+        kept = without_keypoints(annotations) if self._has_bad_keypoints else tuple(annotations)
+        notes = tuple(f"{note}: {count}, such as {self._examples[note]}." for note, count in self._counts.items())
+        return CocoFile(tuple(self._images.values()), tuple(self._categories.values()), kept, notes)
+
+    def _note(self, note: str, example: object) -> None:
+        self._counts[note] += 1
+        self._examples.setdefault(note, str(example))
+
+    def _rows(self, key: str) -> list[_Row]:
+        rows = self._root.get(key)
+        if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
+            raise InvalidArgumentError(f"it has no list of objects {key!r}")
+        return [_lowercase(row) for row in rows]
+
+    def _by_id(self, key: str) -> dict[int | str, tuple[int, _Row]]:
+        """Return each row with its number, by id. As in pycocotools, the last row with an id wins."""
+        rows: dict[int | str, _Row] = {}
+        for row in self._rows(key):
+            name = _id(row, "id")
+            if rows.get(name, row) != row:
+                self._note(f"Entries of {key!r} whose id is used again later are ignored", _short(rows[name]))
+            rows[name] = row
+        if all(isinstance(name, int) and 0 <= name < 1 << 63 for name in rows):
+            return {name: (int(name), row) for name, row in rows.items()}
+        # The order of images breaks ties between equal scores.
+        order = sorted(rows, key=lambda name: (isinstance(name, str), name))
+        numbers = {name: number for number, name in enumerate(order)}
+        return {name: (numbers[name], row) for name, row in rows.items()}
+
+    def _mask(self, row: _Row, size: _Size | None) -> _Row:
+        value = row.get("segmentation")
+        try:
+            return {"segmentation": _runs(_lowercase(value), size) if isinstance(value, dict) else _polygons(value)}
+        except ValueError as error:
+            self._note("Annotations without a valid mask prevent evaluating masks", f"{_short(row)}, where {error}")
+            return {}
+
+    def _keypoints(self, row: _Row) -> _Row:
+        if not row.get("keypoints"):
+            return {}
+        points = _numbers(row["keypoints"])
+        if points is None or len(points) % 3:
+            self._has_bad_keypoints = True
+            self._note("Keypoints that are not x, y, visibility prevent evaluating keypoints", _short(row))
+            return {}
+        count = _number(row.get("num_keypoints"))
+        return {"keypoints": points, "num_keypoints": sum(v > 0 for v in points[2::3]) if count is None else count}
+
+    def _box(self, row: _Row, shapes: _Row) -> _Row:
+        box = _numbers(row["bbox"]) if row.get("bbox") else _extent(shapes)
+        if box is None or len(box) != 4:
+            raise _invalid(row, "bbox", "four numbers: x, y, width, height")
+        if box[2] < 0 or box[3] < 0:
+            self._note("Boxes with a negative width or height match no detection", _short(row))
+        area = box[2] * box[3] if row.get("area") in (None, "") else _number(row["area"])
+        if area is None:
+            raise _invalid(row, "area", "a number")
+        if area < 0:
+            self._note("Annotations with a negative area are ignored", _short(row))
+        crowd = row.get("iscrowd") or 0
+        crowd = {"true": 1, "false": 0}.get(str(crowd).lower(), _number(crowd))
+        if crowd is None:
+            raise _invalid(row, "iscrowd", "0 or 1")
+        return {"bbox": box, "area": area, "iscrowd": int(bool(crowd))}
+
+
+def _lowercase(row: _Row) -> _Row:
+    return {key.lower(): value for key, value in row.items()} | row if not "".join(row).islower() else row
+
+
+def _short(row: _Row) -> str:
+    return str({key: row[key] for key in ("id", "image_id", "category_id", "file_name", "name") if key in row})[:120]
+
+
+def _invalid(row: _Row, key: str, accepted: str) -> InvalidArgumentError:
+    return InvalidArgumentError(f"{key} is {row.get(key)!r:.60} in {_short(row)}; accepted: {accepted}")
+
+
+def _id(row: _Row, key: str) -> int | str:
+    """Return an id so that 7, 7.0 and "7" are equal."""
     value = row.get(key)
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 1 << 63:
-        raise InvalidArgumentError(f"{key} is {str(value)[:40]!r} in {_short(row)}; it must be a whole number from 0")
+    if isinstance(value, bool) or not isinstance(value, int | float | str):
+        raise _invalid(row, key, "a number or a string")
+    if isinstance(value, float):
+        return int(value) if value.is_integer() else str(value)
+    with suppress(ValueError):
+        if str(int(value)) == str(value):
+            return int(value)
     return value
 
 
-def _short(row: Mapping[str, Any]) -> str:
-    named = {key: row[key] for key in ("id", "image_id", "file_name", "name") if key in row}
-    return str(named)[:120]
-
-
-def _image(row: Mapping[str, Any]) -> CocoImage:
-    name = row.get("file_name")
-    if not isinstance(name, str) or not name or "\0" in name:
-        raise InvalidArgumentError(f"file_name is {str(name)[:80]!r} in {_short(row)}; it must be a file's name")
-    parts = PurePosixPath(name)
-    if parts.is_absolute() or ".." in parts.parts:
-        raise InvalidArgumentError(f"file_name {name[:80]!r} leaves the folder of images")
-    size = (_integer(row, "height"), _integer(row, "width"))
-    if not all(0 < side <= _MAX_SIDE for side in size):
-        raise InvalidArgumentError(f"{name[:80]!r} has {size[1]} x {size[0]} pixels; accepted: 1 to {_MAX_SIDE} a side")
-    return CocoImage(_integer(row, "id"), name, size)
-
-
-def _category(row: Mapping[str, Any]) -> CocoCategory:
-    name = row.get("name")
-    keypoints = row.get("keypoints", [])
-    if not isinstance(name, str):
-        raise InvalidArgumentError(f"name is {str(name)[:40]!r} in {_short(row)}; it must be text")
-    if not isinstance(keypoints, list) or not all(isinstance(keypoint, str) for keypoint in keypoints):
-        raise InvalidArgumentError(f"the category {name[:40]!r} has keypoints that are no list of names")
-    return CocoCategory(_integer(row, "id"), name, tuple(keypoints))
-
-
-def _annotation(row: Mapping[str, Any], sizes: Mapping[int, tuple[int, int]], categories: set[int]) -> dict[str, Any]:
-    image_id, category_id = _integer(row, "image_id"), _integer(row, "category_id")
-    if image_id not in sizes:
-        raise InvalidArgumentError(f"the annotation {_short(row)} is of an image that the file does not list")
-    if category_id not in categories:
-        raise InvalidArgumentError(
-            f"the annotation {_short(row)} has category_id {category_id}, which the file does not list"
-        )
-    box = _numbers(row, "bbox")
-    if len(box) != 4 or box[2] < 0 or box[3] < 0:
-        raise InvalidArgumentError(f"bbox is {box[:4]} in {_short(row)}; it must be x, y, width, height")
-    area = row.get("area", box[2] * box[3])
-    if not _is_number(area) or area < 0:
-        raise InvalidArgumentError(f"area is {str(area)[:40]!r} in {_short(row)}; it must be a number from 0")
-    result = {
-        "image_id": image_id,
-        "category_id": category_id,
-        "bbox": box,
-        "area": float(area),
-        "iscrowd": int(row.get("iscrowd") in (1, True)),
-    }
-    if "segmentation" in row:
-        result["segmentation"] = _segmentation(row, sizes[image_id])
-    if "keypoints" in row:
-        points = _numbers(row, "keypoints")
-        if len(points) % 3:
-            raise InvalidArgumentError(
-                f"{len(points)} numbers are keypoints in {_short(row)}; they must be x, y, visibility"
-            )
-        result |= {"keypoints": points, "num_keypoints": sum(visibility > 0 for visibility in points[2::3])}
-    return result
-
-
-def _is_number(value: Any) -> bool:
+def _number(value: Any) -> float | None:
+    """Return a finite number, which may be written as a string, or None."""
     try:
-        return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
-    except OverflowError:  # an integer that no float holds
-        return False
+        number = float(value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return number if math.isfinite(number) and not isinstance(value, bool) else None
 
 
-def _numbers(row: Mapping[str, Any], key: str) -> list[float]:
-    values = row.get(key)
-    if not isinstance(values, list) or not all(_is_number(value) for value in values):
-        raise InvalidArgumentError(f"{key} is no list of numbers in {_short(row)}")
-    return [float(value) for value in values]
+def _numbers(values: Any) -> list[float] | None:
+    if not isinstance(values, list):
+        return None
+    numbers = [number for value in values if (number := _number(value)) is not None]
+    return numbers if len(numbers) == len(values) else None
 
 
-def _segmentation(row: Mapping[str, Any], size: tuple[int, int]) -> Any:
-    """Return an annotation's polygons or run lengths, checked against the image's size; pycocotools checks nothing."""
-    value = row["segmentation"]
-    if isinstance(value, dict):
-        return {"size": list(size), "counts": _counts(value, row, size)}
-    if not isinstance(value, list) or not value:
-        raise InvalidArgumentError(f"segmentation is neither polygons nor run lengths in {_short(row)}")
-    height, width = size
-    polygons = [_numbers({"segmentation": polygon, **_named(row)}, "segmentation") for polygon in value]
-    for polygon in polygons:
-        if len(polygon) < 6 or len(polygon) % 2:
-            raise InvalidArgumentError(f"a polygon has {len(polygon)} numbers in {_short(row)}; accepted: 6, 8, 10, …")
-        # Rasterizing takes memory by the length of the edges, so they must stay near the image.
-        if not all(-width <= x <= 2 * width for x in polygon[::2]):
-            raise InvalidArgumentError(f"a polygon leaves its image of width {width} in {_short(row)}")
-        if not all(-height <= y <= 2 * height for y in polygon[1::2]):
-            raise InvalidArgumentError(f"a polygon leaves its image of height {height} in {_short(row)}")
+def _size(sides: Any) -> _Size | None:
+    numbers = _numbers(sides)
+    if numbers is None or len(numbers) != 2 or not all(1 <= side <= _MAX_SIDE for side in numbers):
+        return None
+    return round(numbers[0]), round(numbers[1])
+
+
+def _image(number: int, row: _Row) -> CocoImage:
+    # LVIS has only URLs.
+    name = row.get("file_name") or row.get("coco_url")
+    if not isinstance(name, str) or "\0" in name:
+        raise _invalid(row, "file_name", "a path")
+    return CocoImage(number, name, _size([row.get("height"), row.get("width")]), str(_id(row, "id")))
+
+
+def _category(number: int, row: _Row) -> CocoCategory:
+    keypoints = row.get("keypoints")
+    has_names = isinstance(keypoints, list) and all(isinstance(keypoint, str) for keypoint in keypoints)
+    return CocoCategory(number, str(row.get("name", row["id"])), tuple(row["keypoints"]) if has_names else ())
+
+
+def _polygons(value: Any) -> list[list[float]]:
+    """Return the polygons that have an area. pycocotools checks nothing, and may crash on invalid ones."""
+    if not isinstance(value, list):
+        raise ValueError("segmentation is neither polygons nor run lengths")
+    polygons = []
+    for given in value if value and isinstance(value[0], list) else [value]:
+        numbers = _numbers(given)
+        if numbers is None:
+            raise ValueError("a polygon is not a list of numbers")
+        if len(numbers) >= 6:
+            polygon = numbers[: len(numbers) // 2 * 2]
+            if _outline(polygon) > _MAX_OUTLINE:
+                raise ValueError(f"a polygon's outline is longer than {_MAX_OUTLINE} pixels")
+            polygons.append(polygon)
+    if not polygons:
+        raise ValueError("no polygon has three points")
     return polygons
 
 
-def _named(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: row[key] for key in ("id", "image_id") if key in row}
+def _outline(polygon: Sequence[float]) -> float:
+    """Return an upper bound for the length of a polygon's outline and for its distance from the origin."""
+    return sum(abs(end - start) for start, end in zip([0, 0, *polygon], [*polygon, 0, 0], strict=True))
 
 
-def _counts(value: Mapping[str, Any], row: Mapping[str, Any], size: tuple[int, int]) -> bytes | list[int]:
-    counts = value.get("counts")
-    if value.get("size") != list(size):
-        raise InvalidArgumentError(
-            f"run lengths of size {value.get('size')} in {_short(row)}; the image has {list(size)}"
-        )
-    if isinstance(counts, list):
-        if not all(isinstance(run, int) and not isinstance(run, bool) and run >= 0 for run in counts):
-            raise InvalidArgumentError(f"run lengths are no list of whole numbers from 0 in {_short(row)}")
-        total = sum(counts)
-    elif isinstance(counts, str):
+def _runs(value: _Row, size: _Size | None) -> _Row:
+    """Return a run-length encoded mask that covers its image exactly."""
+    own, counts = _size(value.get("size")), value.get("counts")
+    if own is None or own != (size or own):
+        raise ValueError(f"the mask's size is {value.get('size')!r:.40} and the image's is {size}")
+    if isinstance(counts, str):
         try:
             counts = counts.encode("ascii")
             total = int(rle.runs_of(counts).sum())
         except (ZoofleetError, UnicodeEncodeError) as error:
-            raise InvalidArgumentError(f"broken run lengths in {_short(row)}: {error}") from None
+            raise ValueError(f"the run lengths are invalid: {error}") from None
+    elif (numbers := _numbers(counts)) is not None and all(run >= 0 and run.is_integer() for run in numbers):
+        counts = [int(run) for run in numbers]
+        total = sum(counts)
     else:
-        raise InvalidArgumentError(f"run lengths are neither a list nor text in {_short(row)}")
-    if total != size[0] * size[1]:
-        raise InvalidArgumentError(
-            f"run lengths cover {total} pixels in {_short(row)}; the image has {size[0] * size[1]}"
-        )
-    return counts
+        raise ValueError("the run lengths are neither a string nor a list of non-negative integers")
+    if total != own[0] * own[1]:
+        raise ValueError(f"the run lengths cover {total} of {own[0] * own[1]} pixels")
+    return {"size": list(own), "counts": counts}
+
+
+def _extent(shapes: _Row) -> list[float] | None:
+    """Return the box around an annotation's mask or visible keypoints, or None if it has neither."""
+    mask = shapes.get("segmentation")
+    if isinstance(mask, dict):
+        from pycocotools import mask as masks
+
+        encoded = masks.frPyObjects(mask, *mask["size"]) if isinstance(mask["counts"], list) else mask
+        return [float(number) for number in masks.toBbox(encoded)]
+    if mask:
+        points = np.concatenate(mask).reshape(-1, 2)
+    else:
+        keypoints = np.reshape(shapes.get("keypoints", []), (-1, 3))
+        points = keypoints[keypoints[:, 2] > 0, :2]
+    return [*points.min(axis=0).tolist(), *np.ptp(points, axis=0).tolist()] if len(points) else None

@@ -14,7 +14,7 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._client.items import item_ids
 from zoofleet._evaluate.average_precision import AveragePrecision, keypoints_of, require_pycocotools
-from zoofleet._evaluate.coco import CocoFile, read_coco
+from zoofleet._evaluate.coco import CocoFile, find_images, read_coco, without_keypoints
 from zoofleet._evaluate.flow_files import require_png_reader
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, TopK
 from zoofleet._media.discovery import FileKind, discover, frame_pairs
@@ -228,20 +228,27 @@ def _read_coco(model: ModelName, images: Path, annotations: Path) -> _Contents:
     require_pycocotools()
     truth = read_coco(annotations)
     find = _finder(_categories(model))
-    labels = {row.category_id: find(row.name) for row in truth.categories}
-    category_ids = {label: category_id for category_id, label in labels.items() if label is not None}
-    unknown = [row.name for row in truth.categories if labels[row.category_id] is None]
+    annotated = {row["category_id"] for row in truth.annotations}
+    category_ids: dict[int, int] = {}
+    # Roboflow exports a parent category without annotations, which may have the name of a real one.
+    for row in sorted(truth.categories, key=lambda row: row.category_id not in annotated):
+        label = find(row.name)
+        if label in category_ids and row.category_id in annotated:
+            raise InvalidArgumentError(f"several categories of {annotations} are the same one of {model}")
+        if label is not None:
+            category_ids.setdefault(label, row.category_id)
+    unknown = [row.name for row in truth.categories if find(row.name) is None]
     if not category_ids:
         raise InvalidArgumentError(f"no category of {annotations} is one of {model}: {_listed(unknown)}")
-    if len(category_ids) + len(unknown) < len(labels):
-        raise InvalidArgumentError(f"several categories of {annotations} are the same one of {model}")
-    _check_keypoints(model, truth, category_ids)
-    rows = truth.images
-    if not rows:
+    if model.published and model.published.meta.get("keypoint_names"):
+        _check_keypoints(model, truth, category_ids)
+    else:
+        truth = replace(truth, annotations=without_keypoints(truth.annotations))
+    if not truth.images:
         raise InvalidArgumentError(f"{annotations} lists no images")
-    samples = _samples(images, [images / row.file_name for row in rows], [row.image_id for row in rows])
+    samples = [Sample(item_id, path, image.image_id) for item_id, path, image in find_images(truth, images)]
     notes = (f"{model} lacks these categories, which do not count: {', '.join(unknown)}.",) if unknown else ()
-    return samples, partial(AveragePrecision, truth, category_ids), notes
+    return samples, partial(AveragePrecision, truth, category_ids), notes + truth.notes
 
 
 def _check_keypoints(model: ModelName, truth: CocoFile, category_ids: Mapping[int, int]) -> None:

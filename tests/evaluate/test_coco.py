@@ -11,8 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from pycocotools.coco import COCO
+from pycocotools.cocoeval import COCOeval
 
-from zoofleet._evaluate import AveragePrecision, Sample
+from zoofleet._evaluate import AveragePrecision, Sample, open_dataset
 from zoofleet._evaluate.coco import CocoFile, read_coco
 from zoofleet._media.rle import encode
 from zoofleet._values.results import Bool, Detections, Float32
@@ -264,48 +266,157 @@ FIRST, SECOND = ("annotations", 0), ("annotations", 1)
         ([], "no list of objects 'images'"),
         ({"images": [], "categories": []}, "no list of objects 'annotations'"),
         (edited("images", 0, value=3), "no list of objects 'images'"),
-        (edited("images", 0, "file_name", value="../../etc/passwd"), "'../../etc/passwd' leaves the folder"),
-        (edited("images", 0, "file_name", value="/etc/passwd"), "'/etc/passwd' leaves the folder"),
-        (edited("images", 0, "file_name", value="a\0b"), "must be a file's name"),
-        (edited("images", 0, "file_name", value=None), "must be a file's name"),
-        (edited("images", 0, "file_name", value="9.png"), "file_name '9.png' stands twice"),
-        (edited("images", 0, "id", value=9), "image id 9 stands twice"),
-        (edited("images", 0, "id", value="7"), "id is '7'"),
-        (edited("images", 0, "height", value=0), "160 x 0 pixels; accepted: 1 to 65536"),
-        (edited("images", 0, "width", value=10**30), "must be a whole number"),
-        (edited("categories", 0, "id", value=5), "category id 5 stands twice"),
-        (edited("categories", 0, "name", value=5), "must be text"),
-        (edited("categories", 0, "keypoints", value=[1]), "no list of names"),
-        (edited(*FIRST, "image_id", value=8), "an image that the file does not list"),
-        (edited(*FIRST, "category_id", value=4), "category_id 4, which the file does not list"),
-        (edited(*FIRST, "bbox", value=[1, 2, 3]), "must be x, y, width, height"),
-        (edited(*FIRST, "bbox", value=[1, 2, -3, 4]), "must be x, y, width, height"),
-        (edited(*FIRST, "bbox", value=[1, 2, math.nan, 4]), "bbox is no list of numbers"),
-        (edited(*FIRST, "bbox", value=[10**400, 2, 3, 4]), "bbox is no list of numbers"),
+        (edited("images", 0, "file_name", value="a\0b"), "accepted: a path"),
+        (edited("images", 0, "file_name", value=None), "file_name is None"),
+        (edited("images", 0, "id", value=None), "id is None"),
+        (edited(*FIRST, "bbox", value=[1, 2, 3]), "x, y, width, height"),
+        (edited(*FIRST, "bbox", value=[1, 2, math.nan, 4]), "bbox is [1, 2, nan, 4]"),
+        (edited(*FIRST, "bbox", value=[10**400, 2, 3, 4]), "accepted: four numbers"),
         (edited(*FIRST, "area", value="big"), "area is 'big'"),
-        (edited(*FIRST, "keypoints", value=[1, 2]), "2 numbers are keypoints"),
-        (edited(*FIRST, "segmentation", value="x"), "neither polygons nor run lengths"),
-        (edited(*FIRST, "segmentation", value={"size": [1, 1], "counts": "0"}), "the image has [120, 160]"),
-        (edited(*FIRST, "segmentation", "counts", value="!!"), "broken run lengths"),
-        (edited(*FIRST, "segmentation", "counts", value="é"), "broken run lengths"),
-        (edited(*FIRST, "segmentation", "counts", value=[5, -1]), "no list of whole numbers"),
-        (edited(*FIRST, "segmentation", "counts", value=[5, 5]), "cover 10 pixels"),
-        (edited(*FIRST, "segmentation", "counts", value=7), "neither a list nor text"),
-        (edited(*SECOND, "segmentation", value=[[1, 2, 3, 4]]), "4 numbers"),
-        (edited(*SECOND, "segmentation", value=[[0, 0, 1e9, 0, 1, 1]]), "leaves its image of width 160"),
-        (edited(*SECOND, "segmentation", value=[[0, 0, 0, -1e9, 1, 1]]), "leaves its image of height 120"),
+        (edited(*FIRST, "iscrowd", value="yes"), "iscrowd is 'yes'"),
     ],
 )
 def test_malformed_annotations_are_said(tmp_path: Path, content: Any, message: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         read_coco(written(tmp_path, content))
-    assert message in str(caught.value) and "is no COCO annotation file" in str(caught.value)
+    assert message in str(caught.value) and "is not a valid COCO annotation file" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("content", "lost", "note"),
+    [
+        (edited(*FIRST, "keypoints", value=[1, 2]), "keypoint_AP", "not x, y, visibility"),
+        (edited(*FIRST, "segmentation", value="x"), "mask_AP", "neither polygons nor run lengths"),
+        (edited(*FIRST, "segmentation", value=[]), "mask_AP", "no polygon has three points"),
+        (edited(*FIRST, "segmentation", value={"size": [1, 1], "counts": "0"}), "mask_AP", "image's is (120, 160)"),
+        (edited(*FIRST, "segmentation", "counts", value="!!"), "mask_AP", "run lengths are invalid"),
+        (edited(*FIRST, "segmentation", "counts", value="é"), "mask_AP", "run lengths are invalid"),
+        (edited(*FIRST, "segmentation", "counts", value=[5, -1]), "mask_AP", "non-negative integers"),
+        (edited(*FIRST, "segmentation", "counts", value=[5, 5]), "mask_AP", "cover 10 of 19200 pixels"),
+        (edited(*SECOND, "segmentation", value=[[0, 0, 1e9, 0, 1, 1]]), "mask_AP", "outline is longer"),
+    ],
+)
+def test_invalid_masks_and_keypoints_cost_only_their_own_metrics(tmp_path, content, lost, note):
+    truth = read_coco(written(tmp_path, content))
+    scores = measured(truth, lambda i: detections(BOXES[i]))
+    assert {"box_AP", "mask_AP", "keypoint_AP"} - set(scores) == {lost}
+    assert scores["box_AP"] == pytest.approx(1) and note in truth.notes[0]
+
+
+def renamed(name):
+    """The annotations with other image ids."""
+    content = coco()
+    for row, key in [(row, "id") for row in content["images"]] + [(row, "image_id") for row in content["annotations"]]:
+        row[key] = name(row[key])
+    return content
+
+
+@pytest.mark.parametrize(
+    ("content", "kind", "notes"),
+    [
+        (renamed(lambda number: f"frame-{number}"), "segm", 0),
+        (renamed(str), "segm", 0),
+        (renamed(float), "segm", 0),
+        (renamed(lambda number: number - 8), "segm", 0),
+        (edited("images", 0, value={"id": 7, "file_name": "7.png"}), "bbox", 0),
+        (edited("images", 0, "height", value=str(HEIGHT)), "bbox", 0),
+        (edited("images", 0, "height", value=0), "bbox", 0),
+        (edited("images", value=coco()["images"] * 2), "segm", 0),
+        (edited("categories", 2, value={"id": 6, "keypoints": None}), "segm", 0),
+        (edited(*FIRST, "image_id", value=8), "segm", 1),
+        (edited(*FIRST, "category_id", value=4), "segm", 1),
+        (edited(*FIRST, "bbox", value=[70, 10, -60, 50]), "bbox", 1),
+        (edited(*FIRST, "bbox", value=["10", "10", "60.0", "50"]), "bbox", 0),
+        (edited(*FIRST, "area", value=-3000), "bbox", 1),
+        (edited(*FIRST, "iscrowd", value=True), "segm", 0),
+        (edited(*FIRST, "segmentation", value=None), "bbox", 1),
+        (edited(*FIRST, "keypoints", value=[]), "bbox", 0),
+        (edited(*SECOND, "segmentation", value=[[80, 20, 130, 20, 900, 100, 80, 100, 5], [1, 2]]), "segm", 0),
+    ],
+)
+def test_whatever_pycocotools_evaluates_gives_its_numbers(tmp_path, content, kind, notes):
+    truth = read_coco(written(tmp_path, content))
+    metric, results = AveragePrecision(truth, LABELS), []
+    for image, given, boxes in zip(truth.images, content["images"], BOXES.values(), strict=False):
+        found = detections(boxes, shift=8)
+        metric.add(Sample(image.file_name, Path("x"), image.image_id), found)
+        for (x, y, w, h), category, score, counts in zip(boxes, CATEGORIES, found.scores, found.rles, strict=False):
+            result = {"image_id": given["id"], "category_id": category, "score": score, "bbox": [x + 8, y, w, h]}
+            results.append(result | {"segmentation": {"size": [HEIGHT, WIDTH], "counts": counts}})
+    reference = COCO()
+    reference.dataset = copy.deepcopy(content) | {"info": {}}
+    for row in reference.dataset["annotations"]:
+        row["id"] += 1
+    reference.createIndex()
+    evaluation = COCOeval(reference, reference.loadRes(results), kind)
+    evaluation.evaluate()
+    evaluation.accumulate()
+    evaluation.summarize()
+    ours = metric.result().metrics["box_AP" if kind == "bbox" else "mask_AP"]
+    assert 0 < ours == pytest.approx(evaluation.stats[0]) and len(truth.notes) == notes
+
+
+def test_missing_boxes_come_from_masks(tmp_path):
+    content = coco()
+    for row in content["annotations"]:
+        del row["bbox"]
+    assert [row["bbox"] for row in read_coco(written(tmp_path, content)).annotations] == [*BOXES[7], *BOXES[9]]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_other_encodings_and_letter_case(tmp_path, encoding):
+    text = json.dumps(edited(*FIRST, "iscrowd", value=1)).replace("iscrowd", "IsCrowd").replace("7.png", "é.png")
+    (tmp_path / "a.json").write_text(text, encoding)
+    truth = read_coco(tmp_path / "a.json")
+    assert truth.images[0].file_name == "é.png" and [row["iscrowd"] for row in truth.annotations] == [1, 0, 0]
+
+
+def opened(folder, content, *files):
+    for name in files:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+    return open_dataset("ssdlite320_mobilenet_v3_large", folder, written(folder, content))
+
+
+@pytest.mark.parametrize(
+    "name", ["val\\7.png", "C:\\data\\val\\7.png", "/data/val/7.png", "../../val/7.png", "http://example.org/val/7.png"]
+)
+def test_paths_of_other_machines_are_found_in_the_image_folder(tmp_path, name):
+    dataset = opened(tmp_path, edited("images", 0, "file_name", value=name), "val/7.png", "7.png", "9.png")
+    assert [sample.media for sample in dataset.samples] == [tmp_path / "val/7.png", tmp_path / "9.png"]
+
+
+def test_files_outside_the_image_folder_are_not_used(tmp_path):
+    (tmp_path / "7.png").touch()
+    for name in ("../7.png", str(tmp_path / "7.png")):
+        with pytest.raises(InvalidArgumentError, match=r"1 images .* are not in"):
+            opened(tmp_path / "images", edited("images", 0, "file_name", value=name), "9.png")
+    with pytest.raises(InvalidArgumentError, match=r"'/a/9\.png' and '9\.png' are the same file"):
+        opened(tmp_path / "images", edited("images", 0, "file_name", value="/a/9.png"), "9.png")
+
+
+def test_repeated_files_and_category_names_and_unused_keypoints(tmp_path):
+    content = edited("images", 0, "file_name", value="9.png")
+    content["categories"].append({"id": 0, "name": "cat"})  # Roboflow's parent category
+    content["annotations"][0]["keypoints"] = [1, 2, 2]
+    dataset = opened(tmp_path, content, "9.png")
+    assert [(sample.item_id, sample.truth) for sample in dataset.samples] == [("9.png", 7), ("9.png#9", 9)]
+    metric = dataset.new_metric()
+    for sample in dataset.samples:
+        metric.add(sample, detections(BOXES[sample.truth], labels=[17, 18][: len(BOXES[sample.truth])]))
+    assert metric.result().metrics["box_AP"] == pytest.approx(1)
+
+
+def test_boxes_only_as_cvat_exports_them():
+    truth = read_coco(Path(__file__).parents[1] / "data" / "inputs" / "boxes-only.json")
+    assert [row["bbox"] for row in truth.annotations] == [[123, 0, 99, 65], [247, 11, 69, 84]]
+    assert not truth.notes and not any("segmentation" in row for row in truth.annotations)
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"\xff\xfe\xff", b"[" * 100_000, b'{"images": ' + b"1" * 5000 + b"}"])
 def test_what_is_no_json_is_said(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "a.json").write_bytes(data)
-    with pytest.raises(InvalidArgumentError, match="is no JSON"):
+    with pytest.raises(InvalidArgumentError, match="is not valid JSON"):
         read_coco(tmp_path / "a.json")
     with pytest.raises(InvalidArgumentError, match="No such file"):
         read_coco(tmp_path / "b.json")

@@ -6,7 +6,8 @@ import asyncio
 import functools
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from typing import Any
+from contextlib import asynccontextmanager
+from typing import Any, Final
 
 import grpc.aio
 from google.rpc import code_pb2
@@ -33,7 +34,12 @@ from zoofleet.worker.engine.fair_queue import Entry, is_late
 from zoofleet.worker.engine.items import EncodedItem
 from zoofleet.worker.engine.pipeline import Pipeline, Work
 
-__all__ = ["ItemStream"]
+__all__ = ["LARGE_FILE_ITEMS", "ItemStream"]
+
+_LARGE_FILE_BYTES: Final = 32 * 1024 * 1024
+LARGE_FILE_ITEMS: Final = 4
+"""Maximum items with files above `_LARGE_FILE_BYTES` that a worker has fetched and not yet answered. Senders bound
+the bytes that they send, but not those of the files that their URIs name."""
 
 
 class ItemStream:
@@ -41,7 +47,8 @@ class ItemStream:
 
     Args:
         config: the worker's settings, for its limits.
-        read: reads a file at a URI for an item that says it belongs to a tenant.
+        read: reads a file, given its URI, the tenant that its item names, and a size limit in bytes.
+        large_files: the worker's `LARGE_FILE_ITEMS` slots.
         pipeline: does the work; items of all streams share it.
         segments: does it for items that are segments of videos.
         task: what to do with each item.
@@ -52,7 +59,8 @@ class ItemStream:
     def __init__(
         self,
         config: WorkerConfig,
-        read: Callable[[str, str], Awaitable[bytes]],
+        read: Callable[[str, str, int], Awaitable[bytes]],
+        large_files: asyncio.Semaphore,
         pipeline: Pipeline,
         segments: Segments,
         task: VisionTask,
@@ -62,6 +70,7 @@ class ItemStream:
     ) -> None:
         self._config = config
         self._read_uri = read
+        self._large_files = large_files
         self._pipeline = pipeline
         self._segments = segments
         self._task = task
@@ -201,24 +210,41 @@ class ItemStream:
                 )
             if self._task.message.HasField("video"):
                 return await self._segments.run(self._task, item_id, item, deadline)
-            return await self._task.run(self._pipeline, item_id, await self._encoded(item), deadline, observe)
+            async with self._fetched(item) as encoded:
+                return await self._task.run(self._pipeline, item_id, encoded, deadline, observe)
         except ZoofleetError as error:
             return self._task.failed(item_id, error)
         except Exception:  # noqa: BLE001 - one item must not end the others
             return self._task.failed(item_id, fault("an item"))
 
-    async def _encoded(self, item: vision_pb2.Item) -> EncodedItem:
+    @asynccontextmanager
+    async def _fetched(self, item: vision_pb2.Item) -> AsyncIterator[EncodedItem]:
+        """Yield an item with its files. If one turns out to be large, it is fetched again once a slot is free."""
+        limit = self._config.max_item_bytes
+        encoded = None
+        try:
+            encoded = await self._encoded(item, min(limit, _LARGE_FILE_BYTES))
+        except ItemTooLargeError:
+            if limit <= _LARGE_FILE_BYTES:
+                raise
+        if encoded is not None:
+            yield encoded
+        else:
+            async with self._large_files:
+                yield await self._encoded(item, limit)
+
+    async def _encoded(self, item: vision_pb2.Item, max_file_bytes: int) -> EncodedItem:
         """Check an item, and fetch those of its media that are given by URI."""
         kind = self._task.kind
         if len(item.media) != kind.media_count:
             raise InvalidArgumentError(f"{len(item.media)} media in an item; {kind.method} takes {kind.media_count}")
-        return EncodedItem([await self._bytes_of(media, item.tenant) for media in item.media])
+        return EncodedItem([await self._bytes_of(media, item.tenant, max_file_bytes) for media in item.media])
 
-    async def _bytes_of(self, media: vision_pb2.Media, tenant: str) -> bytes:
+    async def _bytes_of(self, media: vision_pb2.Media, tenant: str, max_file_bytes: int) -> bytes:
         limit = self._config.max_item_bytes
         which = media.WhichOneof("source")
         if which == "uri":
-            return await self._read_uri(media.uri, tenant)
+            return await self._read_uri(media.uri, tenant, max_file_bytes)
         if which is None:
             raise InvalidArgumentError("a media without data or uri")
         if which == "segment":

@@ -26,7 +26,7 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.analyze_video import VideoCall
 from zoofleet.worker.api.cut_video import VideoCutting
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.item_stream import ItemStream
+from zoofleet.worker.api.item_stream import LARGE_FILE_ITEMS, ItemStream
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -54,6 +54,7 @@ class VisionService:
         self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
         # Threads of their own, one for each item there may be: slow servers must not keep models from being loaded.
         self._readers = ThreadPoolExecutor(window, "read")
+        self._large_files = asyncio.Semaphore(LARGE_FILE_ITEMS)
         self._pipeline = pipeline
         self._residency = residency
         self._segments = Segments(config, pipeline, residency)
@@ -118,6 +119,7 @@ class VisionService:
                 stream = ItemStream(
                     self._config,
                     functools.partial(self._read, _tenant(context)),
+                    self._large_files,
                     self._pipeline,
                     self._segments,
                     task,
@@ -141,10 +143,10 @@ class VisionService:
                 stream.cancel(request.positions)
             return vision_pb2.CancelItemsResponse()
 
-    async def _read(self, whose: str, uri: str, items: str) -> bytes:
+    async def _read(self, whose: str, uri: str, items: str, max_bytes: int) -> bytes:
         """Read a file for the tenant whose the stream is, or the item where the stream has items of several."""
         storage = self._storage.of(items if whose == EACH_ITEM else whose)
-        return await in_thread(lambda: storage.read(uri, self._config.max_item_bytes), self._readers)
+        return await in_thread(lambda: storage.read(uri, max_bytes), self._readers)
 
     async def _analyze_video(self, requests: AsyncIterator[Any], context: _Context) -> None:
         async with aborting(context):

@@ -40,4 +40,4 @@ def decode_bounded(data: bytes, config: WorkerConfig) -> Image.Image:
         large = _large_images.submit(decode_image, data, limit, drop_alpha=config.drop_alpha, reduce_to=_REDUCED_PIXELS)
         return large.result()
     except ItemTooLargeError as error:
-        raise ItemTooLargeError(f"{error} (worker setting --max-pixels)") from None
+        raise ItemTooLargeError(f"{error} (worker setting --max-pixels or ZOOFLEET_MAX_PIXELS)") from None

@@ -310,7 +310,7 @@ class _FlowRunner(Runner[_FlowOptions]):
         if height * width > self._config.max_flow_pixels:
             raise ItemTooLargeError(
                 f"the images have {width} x {height} pixels, which exceeds the limit of {self._config.max_flow_pixels} "
-                "pixels for optical flow (worker setting --max-flow-pixels)"
+                "pixels for optical flow (worker setting --max-flow-pixels or ZOOFLEET_MAX_FLOW_PIXELS)"
             )
 
     def _of(

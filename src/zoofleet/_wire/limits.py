@@ -60,5 +60,5 @@ def item_too_large(size: int, limit: int) -> ItemTooLargeError:
     """Return the error for an item of `size` bytes that exceeds a server's `max_item_bytes`."""
     return ItemTooLargeError(
         f"the item has {size} bytes, which exceeds the limit of {limit} bytes (scheduler and worker setting "
-        "--max-item-bytes)"
+        "--max-item-bytes or ZOOFLEET_MAX_ITEM_BYTES)"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import threading
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from tests.support.waiting import until
 from tests.support.worker.calls import item, run
 
 from zoofleet._media.images import decode_image
@@ -16,6 +18,8 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.api import item_stream
+from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.runtime import image_decoding
 
 INPUTS = Path(__file__).parents[2] / "data" / "inputs"
@@ -108,3 +112,23 @@ async def test_the_label_map_of_a_large_image_has_its_size():
     found = await outcomes([item(enlarged_scene()), *samples("scene.jpg")], TaskKind.SEGMENT, task)
     expected = found["scene.jpg"].label_map.repeat(3, axis=0).repeat(3, axis=1)
     assert expected.any() and (found["0"].label_map == expected).mean() > 0.999
+
+
+async def test_only_a_few_large_files_are_in_memory_while_small_ones_pass(monkeypatch):
+    monkeypatch.setattr(item_stream, "_LARGE_FILE_BYTES", 10_000)
+    started, proceed, run_item = [], asyncio.Event(), VisionTask.run
+
+    async def held(self, pipeline, item_id, *arguments):
+        started.append(item_id)
+        await proceed.wait()
+        return await run_item(self, pipeline, item_id, *arguments)
+
+    monkeypatch.setattr(VisionTask, "run", held)
+    names = [*["scene.jpg"] * 8, "black-on-clear.png"]
+    items = [vision_pb2.Item(media=[vision_pb2.Media(uri=(INPUTS / name).as_uri())]) for name in names]
+    running = asyncio.create_task(outcomes(items, uri_prefixes=(f"{INPUTS.as_uri()}/",)))
+    await until(lambda: "8" in started and len(started) > item_stream.LARGE_FILE_ITEMS)
+    waiting = len(names) - len(started)
+    proceed.set()
+    assert [len(found) for found in (await running).values()] == [2] * 9
+    assert waiting == 8 - item_stream.LARGE_FILE_ITEMS

@@ -97,7 +97,7 @@ async def test_each_bad_item_is_its_own_error_and_the_rest_goes_on(worker: Worke
         "unset": InvalidArgumentError,
         "outside": PermissionDeniedError,
     }
-    assert "50000 x 50000" in str(errors["huge"]) and "250000000 pixels (worker setting --max-pixels)" in str(
+    assert "50000 x 50000" in str(errors["huge"]) and "250000000 pixels (worker setting --max-pixels" in str(
         errors["huge"]
     )
     status = worker.status()

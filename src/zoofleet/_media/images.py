@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import math
+import subprocess
+import sys
 from contextlib import suppress
-from functools import cache
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -22,8 +24,12 @@ from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 __all__ = ["decode_image", "describe", "original_size"]
 
 _FORMATS: Final = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
-_CONTAINER_FORMATS: Final = ("AVIF", "HEIF")
-"""The formats that share the container of MP4."""
+
+_HEIF_BRANDS: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b"msf1")
+"""Major brands of HEIF files. The last two are generic: an AVIF file may have them and list `avif` next."""
+
+_HEIF_TIMEOUT: Final = 300
+"""Seconds after which the HEIC decoder counts as hung."""
 
 _RAW_SIGNATURES: Final = {
     "CR3": (4, b"ftypcrx "),
@@ -75,6 +81,8 @@ def decode_image(
     try:
         if data.startswith(tiffs.SIGNATURES):
             image, orientation = _load_tiff(data, max_pixels)
+        elif data[4:8] == b"ftyp" and data[8:12] in _HEIF_BRANDS and b"avif" not in data[16:48]:
+            image, orientation = _load_heif(data, max_pixels), 1
         else:
             image, orientation = _load(data, max_pixels, reduce_to)
         image = to_rgb(image, drop_alpha=drop_alpha)
@@ -122,17 +130,28 @@ def _load(data: bytes, max_pixels: int, reduce_to: int | None = None) -> tuple[I
 
 
 def _open(data: bytes) -> ImageFile.ImageFile:
-    if not data.startswith(b"ftyp", 4):
-        return Image.open(io.BytesIO(data), formats=_FORMATS)
-    _register_heif()
-    return Image.open(io.BytesIO(data), formats=_CONTAINER_FORMATS)
+    return Image.open(io.BytesIO(data), formats=("AVIF",) if data.startswith(b"ftyp", 4) else _FORMATS)
 
 
-@cache
-def _register_heif() -> None:
-    import pi_heif  # on first use: it loads libheif
-
-    pi_heif.register_heif_opener(thumbnails=False, depth_images=False, aux_images=False)
+def _load_heif(data: bytes, max_pixels: int) -> Image.Image:
+    """Return the upright pixels of a HEIC image, decoded by `heif_process.py`."""
+    child = subprocess.run(
+        [sys.executable, "-P", Path(__file__).with_name("heif_process.py"), str(max_pixels)],
+        input=data,
+        capture_output=True,
+        timeout=_HEIF_TIMEOUT,
+        start_new_session=True,  # Ctrl-C in a draining worker's terminal must not fail the item
+        check=False,
+    )
+    if child.returncode == -9:  # SIGKILL, which the kernel sends when it is out of memory
+        raise MemoryError
+    if child.returncode:
+        lines = child.stderr.decode(errors="replace").strip().splitlines()
+        raise ValueError(lines[-1] if child.returncode > 0 and lines else "the decoder crashed; the file is damaged")
+    mode, *numbers = child.stdout[child.stdout.rindex(b"\n") :].decode().split()
+    width, height, stride = map(int, numbers)
+    _check_size("the HEIC image", width, height, max_pixels)
+    return Image.frombytes(mode, (width, height), child.stdout, "raw", mode, stride)
 
 
 def _check_size(what: str, width: int, height: int, max_pixels: int) -> None:
@@ -248,7 +267,7 @@ def describe(data: bytes) -> str:
     if head[:4] == b"RIFF":
         what = {b"WEBP": "a WebP", b"AVI ": "an AVI video"}.get(head[8:12], "a RIFF file")
     if head[4:8] == b"ftyp":
-        what = "a HEIC or AVIF image" if head[8:12] in (b"heic", b"heix", b"mif1", b"avif") else "an MP4 video"
+        what = "a HEIC or AVIF image" if head[8:12] in (*_HEIF_BRANDS, b"avif") else "an MP4 video"
     if what is None:
         sample = data[:64]
         is_text = all(byte >= 32 or byte in b"\t\n\r" for byte in sample) and _is_utf8(data[:512])

@@ -109,7 +109,7 @@ class _LiveDecoding:
     def _take(self, reader: VideoReader, frame: Frame) -> None:
         is_first = frame.index == 0
         self._reconnection_count += is_first and self._next_index > 0
-        seconds = None if frame.ticks is None else frame.ticks * float(reader.time_base)
+        seconds = None if frame.ticks is None or not reader.has_timestamps else frame.ticks * float(reader.time_base)
         now = time.monotonic()
         index = self._first_index + frame.index
         step = (index + 1 - self._next_index) / (reader.frame_rate or 25)

@@ -190,7 +190,7 @@ def decode(codec: Codec, packets: Iterable[EncodedPacket], max_pixels: int) -> I
         packet.pts, packet.dts, packet.opaque = encoded.pts, encoded.dts, Position(position)
         packet.is_keyframe = encoded.is_key
         if position == 0 and len(codec.palette) == _PALETTE_BYTES:
-            palette = PacketSideData(packet_sidedata_type_from_literal("palette"), _PALETTE_BYTES)
+            palette = PacketSideData(packet_sidedata_type_from_literal("palette"), _PALETTE_BYTES)  # type: ignore[call-arg]
             palette.update(codec.palette)
             packet.set_sidedata(palette)
         yield from _frames(context, packet)

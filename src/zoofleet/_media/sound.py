@@ -13,7 +13,7 @@ from av.container import OutputContainer
 from av.format import Flags
 from av.packet import Packet
 
-from zoofleet._media.timeline import MAX_GAP_SECONDS, MAX_OVERLAP_SECONDS
+from zoofleet._media.timeline import MAX_GAP_SECONDS, MAX_OVERLAP_SECONDS, has_flag
 from zoofleet._media.videos import FFMPEG_ERRORS
 from zoofleet.errors import InvalidMediaError
 
@@ -51,7 +51,7 @@ class SoundCopy:
                 packet.pts, packet.dts, packet.time_base = 0, 0, self._next.time_base
                 trial.mux(packet)
         except FFMPEG_ERRORS:
-            codec = sound.codec_context.codec.canonical_name if sound.codec_context else "unknown"
+            codec = sound.codec_context.codec.canonical_name if sound.codec_context is not None else "unknown"
             self.close()
             raise InvalidMediaError(f"MP4 cannot hold its audio codec ({codec})") from None
         self._stream = target.add_stream_from_template(sound)
@@ -59,7 +59,7 @@ class SoundCopy:
     def _retimed(self, start: float) -> Iterator[Packet[Any]]:
         """Yield packets with increasing times from 0, across concatenated recordings, up to any unreadable part."""
         sound = self._source.streams.audio[0]
-        closes_gaps = self._source.format.flags & Flags.ts_discont.value
+        closes_gaps = has_flag(self._source, Flags.ts_discont)
         tick = float(sound.time_base or 1)
         offset, last = -round(start / tick), -1
         expected: int | None = None

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from fractions import Fraction
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from av.container import Container
 from av.format import Flags
 from av.packet import Packet
 from av.video.frame import PictureType, VideoFrame
 from av.video.stream import VideoStream
 
-__all__ = ["MAX_GAP_SECONDS", "MAX_OVERLAP_SECONDS", "Timeline", "frame_rate"]
+__all__ = ["MAX_GAP_SECONDS", "MAX_OVERLAP_SECONDS", "Timeline", "frame_rate", "has_flag"]
 
 MAX_GAP_SECONDS: Final = 10
 MAX_OVERLAP_SECONDS: Final = 0.1
@@ -19,10 +20,15 @@ MAX_OVERLAP_SECONDS: Final = 0.1
 _DEFAULT_RATE: Final = 25
 
 
+def has_flag(container: Container, flag: Flags) -> bool:
+    """Return whether a container's format has a flag."""
+    return bool(container.format.flags & cast(int, flag.value))
+
+
 def frame_rate(stream: VideoStream) -> Fraction:
     """Return a stream's average frames per second, or 0 if unknown."""
     # Raw streams state their rate in the bitstream; FFmpeg's demuxer reports 25 for all of them.
-    if stream.container.format.flags & Flags.no_timestamps.value and stream.codec_context.framerate:
+    if has_flag(stream.container, Flags.no_timestamps) and stream.codec_context.framerate:
         return stream.codec_context.framerate
     return stream.average_rate or Fraction(0)
 
@@ -47,7 +53,7 @@ class Timeline:
         self._default_duration = 1 / ((frame_rate(stream) or _DEFAULT_RATE) * time_base)
         self._max_gap = MAX_GAP_SECONDS / time_base
         # Only MPEG streams and the like can be concatenated. In other containers a gap is a real pause.
-        self._closes_gaps = bool(stream.container.format.flags & Flags.ts_discont.value)
+        self._closes_gaps = has_flag(stream.container, Flags.ts_discont)
         self._highest_pts: int | None = None
         self._is_reordered = False
         self._uses_dts = False

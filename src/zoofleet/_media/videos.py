@@ -17,6 +17,7 @@ import numpy.typing as npt
 from av.codec.hwaccel import HWAccel
 from av.container import InputContainer
 from av.filter import Graph
+from av.format import Flags
 from av.packet import Packet
 from av.sidedata.sidedata import SideDataContainer
 from av.stream import Disposition
@@ -28,7 +29,7 @@ from zoofleet._media import hdr
 from zoofleet._media.arriving import ArrivingVideo
 from zoofleet._media.containers import HEAD_BYTES, is_playlist, recognise
 from zoofleet._media.elements import FollowedFile
-from zoofleet._media.timeline import Timeline, frame_rate
+from zoofleet._media.timeline import Timeline, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
 __all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "cuda_decoder", "main_stream", "sampled"]
@@ -101,7 +102,7 @@ class Frame:
         """Return `rotation` and `mirrored`, from the frame's own display matrix if it has one."""
         try:
             # `source.side_data` creates a reference cycle, which keeps the pixels until the next garbage collection.
-            matrix = SideDataContainer(self.source).get("DISPLAYMATRIX")
+            matrix = SideDataContainer(self.source).get("DISPLAYMATRIX")  # type: ignore[call-arg]
         except ValueError:  # side data of a type that PyAV does not know
             return self.source.rotation or self.rotation, self.mirrored
         if matrix is None:
@@ -119,8 +120,8 @@ class Frame:
             source = self.source
             pixels: npt.NDArray[Any]
             if source.color_trc in hdr.TRANSFERS:
-                pixels = _in_rgb(source, "rgb48le").to_ndarray()
-                pixels = hdr.tone_map(pixels, source.color_trc, source.color_primaries)
+                deep = cast(npt.NDArray[np.uint16], _in_rgb(source, "rgb48le").to_ndarray())
+                pixels = hdr.tone_map(deep, source.color_trc, source.color_primaries)
             elif source.interlaced_frame or source.format.components[0].bits > _BYTE:
                 pixels = _in_rgb(source, "rgb24").to_ndarray()
             else:
@@ -227,6 +228,11 @@ class VideoReader:
     def frame_rate(self) -> float:
         """The average number of frames a second, as the video says. 0 where it does not say."""
         return float(frame_rate(self._stream))
+
+    @property
+    def has_timestamps(self) -> bool:
+        """Whether the container stores times. If not, as in Motion JPEG, FFmpeg derives ticks from a nominal rate."""
+        return not has_flag(self._container, Flags.no_timestamps)
 
     @property
     def duration(self) -> float:

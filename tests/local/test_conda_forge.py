@@ -41,7 +41,7 @@ def test_a_machine_without_any_is_told_what_to_do(tmp_path: Path) -> None:
     with finding(tmp_path, **NOWHERE) as process:
         _, errors = process.communicate(timeout=120)
     assert process.returncode == 1
-    assert "UnavailableError: no redis-server on PATH" in errors and "--redis-url" in errors
+    assert "UnavailableError: redis-server is not on PATH" in errors and "--redis-url" in errors
 
 
 def test_py_rattler_is_asked_for_where_it_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,7 +55,7 @@ def test_jobs_outlive_it_and_nothing_else_does(up: Up, media: Path, tmp_path: Pa
         assert client.wait_output(job.name, timeout=WAIT).state is JobState.SUCCEEDED
         assert (folder / "manifest.json").exists()
     assert list((up.data_dir / "blobs").glob("*/identity"))
-    (page,) = re.findall(r"(http://\S+) shows it in a browser", re.sub(r"\x1b\[[0-9;]*m", "", up.log.read_text()))
+    (page,) = re.findall(r"Status page: (http://\S+)", re.sub(r"\x1b\[[0-9;]*m", "", up.log.read_text()))
     with urllib.request.urlopen(page, timeout=WAIT) as answer:
         assert job.name.removeprefix("jobs/").encode() in answer.read()
     children = up.children()
@@ -76,7 +76,7 @@ def test_jobs_outlive_it_and_nothing_else_does(up: Up, media: Path, tmp_path: Pa
 
 def test_a_second_one_on_the_same_data_is_refused(up: Up) -> None:
     second = refused(data_dir=up.data_dir)
-    assert f"another 'zoofleet up' (pid {up.process.pid}) uses" in second.stderr
+    assert f"another 'zoofleet up' (pid {up.process.pid}) is using" in second.stderr
     port = up.address.rpartition(":")[2]
     third = refused(data_dir=up.data_dir.parent / "other", port=port)
     assert f"port {port} of 127.0.0.1: Address already in use" in third.stderr
@@ -98,8 +98,8 @@ def test_what_dies_is_started_again(up: Up, media: Path) -> None:
         job = client.create_job([media / "rocket.jpg"], [Task("mobilenet_v3_small@random")])
         assert client.wait_job(job.name, timeout=WAIT).state is JobState.SUCCEEDED
     log = up.log.read_text()
-    assert "worker ended (killed by SIGKILL); starting it again" in log
-    assert "redis-server ended; starting it again" in log
+    assert "worker exited (killed by SIGKILL); restarting" in log
+    assert "redis-server exited; restarting" in log
 
 
 def test_no_process_is_left_when_it_is_killed(up: Up) -> None:
@@ -155,7 +155,7 @@ def test_a_variable_that_its_programs_refuse_is_named(tmp_path: Path, monkeypatc
     monkeypatch.setenv("ZOOFLEET_LEASE", "-1")
     run = refused("--device", "cpu", data_dir=tmp_path / "data")
     assert "ZOOFLEET_LEASE is -1.0; accepted: more than 0 seconds" in run.stdout
-    assert "scheduler ended before all was ready (exit code 1)" in run.stdout
+    assert "scheduler exited during startup (exit code 1)" in run.stdout
 
 
 def test_each_program_has_a_port_for_its_metrics(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ def test_a_program_is_killed_only_after_its_own_grace(monkeypatch: pytest.Monkey
 def test_what_cannot_start_ends_it(tmp_path: Path) -> None:
     run = refused("--device", "toaster", data_dir=tmp_path / "data")
     assert "device is 'toaster'" in run.stdout
-    assert "worker ended before all was ready (exit code 1)" in run.stdout
+    assert "worker exited during startup (exit code 1)" in run.stdout
 
 
 async def test_a_program_that_gives_up_by_itself_is_started_again() -> None:
@@ -183,7 +183,7 @@ async def test_a_program_that_gives_up_by_itself_is_started_again() -> None:
     ready.set()
     running = asyncio.create_task(program.run(ready))
     async with asyncio.timeout(WAIT):
-        while output.getvalue().count("worker ended (exit code 2); starting it again") < 2:  # noqa: ASYNC110
+        while output.getvalue().count("worker exited (exit code 2); restarting") < 2:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         program.signal(signal.SIGTERM)
         await running

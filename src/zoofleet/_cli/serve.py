@@ -19,7 +19,9 @@ from zoofleet.worker.config import WorkerConfig
 
 def _missing(extra: str, error: ModuleNotFoundError) -> FailedPreconditionError:
     """Return the error that says which extra to install for a module that is missing."""
-    return FailedPreconditionError(f"{error.name or error} is not installed: pip install 'zoofleet[{extra}]'")
+    return FailedPreconditionError(
+        f"{error.name or error} is not installed: run pip install '.[{extra}]' in a clone of Zoofleet"
+    )
 
 
 def _serve(main: Coroutine[Any, Any, None], log_format: str) -> None:
@@ -41,7 +43,7 @@ def scheduler(
     ] = None,
     **options: Any,
 ) -> None:
-    """Run a scheduler until SIGTERM: it queues jobs in Redis and hands them to workers."""
+    """Run a scheduler, which queues jobs in Redis and dispatches them to workers."""
     if max_queued_bytes is not None:
         old, new = "--max-queued-bytes (ZOOFLEET_MAX_QUEUED_BYTES)", "--max-stored-bytes and --max-tenant-bytes"
         warn(old, new)
@@ -61,13 +63,14 @@ def worker(
     *,
     context: typer.Context,
     standalone: Annotated[
-        bool, typer.Option("--standalone", envvar="ZOOFLEET_STANDALONE", help="Serve alone, without a scheduler.")
+        bool,
+        typer.Option("--standalone", envvar="ZOOFLEET_STANDALONE", help="Serve clients directly, without a scheduler."),
     ] = False,
     **options: Any,
 ) -> None:
-    """Run a worker until SIGTERM: it hosts models on one device.
+    """Run a worker, which hosts models on one device.
 
-    It ends with exit code 70 where the device hangs, and must then be started again.
+    If the device hangs, the worker exits with code 70 and must be restarted.
     """
     if standalone and options["schedulers"]:
         raise InvalidArgumentError(
@@ -85,12 +88,14 @@ def worker(
 def up(
     context: typer.Context,
     port: Annotated[
-        int, typer.Option(min=0, max=65535, help="The scheduler's port on 127.0.0.1; 0 for a free one.")
+        int, typer.Option(min=0, max=65535, help="Scheduler port on 127.0.0.1. Use 0 for a free port.")
     ] = DEFAULT_PORT,
     data_dir: Annotated[
         Path | None,
         typer.Option(
-            envvar="ZOOFLEET_DATA_DIR", help="Where jobs are kept; ~/.local/share/zoofleet by default.", file_okay=False
+            envvar="ZOOFLEET_DATA_DIR",
+            help="Directory for job data. Default: ~/.local/share/zoofleet.",
+            file_okay=False,
         ),
     ] = None,
     redis_url: Annotated[
@@ -98,22 +103,22 @@ def up(
         typer.Option(
             envvar="ZOOFLEET_REDIS_URL",
             metavar="URL",
-            help="Use this Redis and start none. Give a URL with a password by the variable.",
+            help="Use an existing Redis. If the URL contains a password, use the environment variable.",
         ),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option(min=1, help="Number of workers; one for each GPU, else one, by default.")
+        int | None, typer.Option(min=1, help="Number of workers. Default: one per GPU, or one without GPUs.")
     ] = None,
     device: Annotated[
         str | None,
-        typer.Option(envvar="ZOOFLEET_DEVICE", help="cpu, or cuda:0 and so on; all GPUs, else cpu, by default."),
+        typer.Option(envvar="ZOOFLEET_DEVICE", help="Device, such as cpu or cuda:0. Default: all GPUs, or cpu."),
     ] = None,
     threads: Annotated[
         int | None,
         typer.Option(
             envvar="ZOOFLEET_THREADS",
             min=1,
-            help="CPU threads of each worker's forward pass; workers on the CPU share the cores by default.",
+            help="CPU threads per worker for inference. Default: the cores are split between CPU workers.",
         ),
     ] = None,
     status_port: Annotated[
@@ -121,43 +126,40 @@ def up(
         typer.Option(
             min=0,
             max=65535,
-            help="The port of the status page on 127.0.0.1; 50080, or a free one where that is taken, by default.",
+            help="Status page port on 127.0.0.1. Default: 50080, or a free port if that is in use.",
         ),
     ] = None,
     metrics_address: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Serve metrics for Prometheus: the scheduler's there, each worker's on one of the next ports.",
+            help="Serve the scheduler's Prometheus metrics at this address, and the workers' on the following ports.",
         ),
     ] = None,
     allow_output: Annotated[
         list[Path] | None,
         typer.Option(
             metavar="DIR",
-            help="Let jobs have their results written only to this folder and those below. Repeatable; by default, "
-            "wherever you may write.",
+            help="Allow job outputs only under this directory. Repeatable. Default: anywhere you can write.",
             file_okay=False,
             resolve_path=True,
         ),
     ] = None,
     ready_file: Annotated[
-        Path | None, typer.Option(help="Write the address there once all is ready.", dir_okay=False)
+        Path | None, typer.Option(help="Write the address to this file when the cluster is ready.", dir_okay=False)
     ] = None,
 ) -> None:
-    """Run everything on this machine: Redis, a scheduler, and a worker for each device. Ctrl-C ends it.
+    """Run a cluster on this machine: Redis, a scheduler and a worker per device.
 
-    Jobs are kept in the data directory and go on at the next start.
+    Press Ctrl-C to stop. Unfinished jobs resume at the next start.
 
-    Only your own programs on this machine are served, so jobs may read and
-    write whatever you may: files, web pages and buckets. ZOOFLEET_CALLERS=any
-    serves this machine's other users too; like --redis-url, it closes your
-    files to jobs but for those that you allow by the variables of --uri-prefix
-    and --output-prefix.
+    Only your own user on this machine can connect, so jobs may read and write
+    any file, URL or bucket that you can. Set ZOOFLEET_CALLERS=any to serve
+    other local users too. With that or with --redis-url, jobs can only access
+    what the environment variables of --uri-prefix and --output-prefix allow.
 
-    The scheduler and the workers take all other settings from their
-    environment variables, which [bold]zoofleet scheduler --help[/] and
-    [bold]zoofleet worker --help[/] name.
+    All other settings come from environment variables; see
+    [bold]zoofleet scheduler --help[/] and [bold]zoofleet worker --help[/].
     """
     import asyncio
 

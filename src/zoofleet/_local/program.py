@@ -17,7 +17,7 @@ from rich.text import Text
 from zoofleet._local import child
 from zoofleet._wire.backoff import backoff
 
-__all__ = ["Program", "say"]
+__all__ = ["Program", "RestartDelays", "say"]
 
 _FIRST_PAUSE: Final = 0.5
 _LONGEST_PAUSE: Final = 10.0
@@ -31,6 +31,19 @@ _LINE_BYTES: Final = 64 * 1024
 def say(console: Console, text: str, style: str = "dim") -> None:
     """Write a line of our own to the terminal."""
     console.print(Text(text, style=style), soft_wrap=True)
+
+
+class RestartDelays:
+    """The delays before the restarts of a process, which grow while it keeps exiting soon after its start."""
+
+    def __init__(self) -> None:
+        self._delays = backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
+
+    def after(self, started: float) -> float:
+        """Return the seconds to wait, for a process that was started at this `time.monotonic` and has just exited."""
+        if time.monotonic() - started > _STEADY:
+            self._delays = backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
+        return next(self._delays)
 
 
 class Program:
@@ -62,7 +75,7 @@ class Program:
 
     async def run(self, ready: asyncio.Event) -> None:
         """Start it, and start it again whenever it dies, until `signal` is called or it dies before `ready` is set."""
-        pauses = backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
+        delays = RestartDelays()
         while not self._ending.is_set():
             started = time.monotonic()
             code = await self._run_once()
@@ -70,12 +83,10 @@ class Program:
                 return
             how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
             if not ready.is_set():
-                say(self._console, f"{self.name} ended before all was ready ({how})", "red")
+                say(self._console, f"{self.name} exited during startup ({how})", "red")
                 return
-            if time.monotonic() - started > _STEADY:
-                pauses = backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
-            pause = next(pauses)
-            say(self._console, f"{self.name} ended ({how}); starting it again in {pause:g} s", "yellow")
+            pause = delays.after(started)
+            say(self._console, f"{self.name} exited ({how}); restarting in {pause:g} s", "yellow")
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ending.wait(), pause)
 

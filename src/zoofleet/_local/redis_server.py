@@ -14,13 +14,17 @@ from types import TracebackType
 from typing import Final, Self
 
 from zoofleet._local import child, conda_forge
+from zoofleet._serving.storage.disk_space import is_full
 from zoofleet.errors import UnavailableError
 
 _PACKAGE: Final = "redis-server=8"
 """What conda-forge is asked for."""
 
+_SILENCE: Final = 30.0
+"""Seconds for which a starting server may answer nothing. While it loads its data, it answers LOADING."""
+
 _MAX_SOCKET_PATH: Final = 100
-"""Most bytes of the socket's path; Linux takes 107 (unix(7))."""
+"""Maximum bytes in the socket's path; Linux takes 107 (unix(7))."""
 
 
 def find_redis_server() -> Path:
@@ -36,7 +40,7 @@ def find_redis_server() -> Path:
         return conda_forge.program("redis-server", _PACKAGE)
     except UnavailableError as error:
         raise UnavailableError(
-            f"no redis-server on PATH, and {error}; install one, or name a running one with --redis-url"
+            f"redis-server is not on PATH, and {error}; install it, or pass --redis-url to use a running Redis"
         ) from error
 
 
@@ -53,8 +57,10 @@ class RedisServer:
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
+        self._log = data_dir / "redis-server.log"
         self._socket_dir: Path | None = None
         self._process: subprocess.Popen[bytes] | None = None
+        self._heard_at = 0.0
 
     @property
     def url(self) -> str:
@@ -77,15 +83,28 @@ class RedisServer:
         """Whether its process runs."""
         return self._process is not None and self._process.poll() is None
 
-    def start(self, timeout: float = 10.0) -> None:
-        """Start the server and wait until it has loaded its data.
+    def start(self, timeout: float = _SILENCE) -> None:
+        """Start the server and wait until it has loaded its data, however long that takes.
 
         Raises:
-            UnavailableError: there is no redis-server, or it exited or did not answer within `timeout` seconds.
+            UnavailableError: there is no redis-server, or it exited, or it was silent for `timeout` seconds.
+        """
+        self.spawn()
+        try:
+            while not self.is_ready(timeout):
+                time.sleep(0.02)
+        except BaseException:
+            self.stop()
+            raise
+
+    def spawn(self) -> None:
+        """Start the process without waiting for it. The URL stays the same as before it died.
+
+        Raises:
+            UnavailableError: there is no redis-server.
         """
         data_dir = self._data_dir.resolve()
         data_dir.mkdir(parents=True, exist_ok=True)
-        log = data_dir / "redis-server.log"
         options = {
             "port": "0",
             "unixsocket": str(self._socket_path()),
@@ -97,7 +116,7 @@ class RedisServer:
             "maxmemory-policy": "noeviction",
         }
         arguments = [text for name, value in options.items() for text in (f"--{name}", value)]
-        with log.open("ab") as output:
+        with self._log.open("ab") as output:
             self._process = subprocess.Popen(
                 child.command(signal.SIGTERM, [str(find_redis_server()), *arguments]),
                 stdin=subprocess.DEVNULL,
@@ -105,12 +124,26 @@ class RedisServer:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
-        deadline = time.monotonic() + timeout
-        while not self._answers():
-            if self._process.poll() is not None or time.monotonic() > deadline:
-                self.stop()
-                raise UnavailableError(f"redis-server did not start; see {log}")
-            time.sleep(0.02)
+        self._heard_at = time.monotonic()
+
+    def is_ready(self, timeout: float = _SILENCE) -> bool:
+        """Return whether the spawned server has loaded its data.
+
+        Raises:
+            UnavailableError: it exited, or it has been silent for `timeout` seconds.
+        """
+        reply = self._ping()
+        if reply.startswith(b"+PONG") and self.alive:
+            return True
+        if reply.startswith(b"-LOADING"):
+            self._heard_at = time.monotonic()
+        if not self.alive or time.monotonic() - self._heard_at > timeout:
+            raise UnavailableError(f"redis-server did not start: {self.disk_trouble() or f'see {self._log}'}")
+        return False
+
+    def disk_trouble(self) -> str | None:
+        """Return a message if the data directory's disk is full, on which Redis exits at its next write."""
+        return f"the disk that holds {self._data_dir} is full" if is_full(self._data_dir) else None
 
     def stop(self) -> None:
         """Stop the server with its data safe on disk; do nothing where it does not run."""
@@ -127,24 +160,25 @@ class RedisServer:
             self._socket_dir = None
 
     def _socket_path(self) -> Path:
-        """Return the path of the socket: in the data directory, or in a temporary one where that path is too long."""
+        """Return the path of the socket: in the data directory, through a short link if that path is too long."""
         path = self._data_dir.resolve() / "redis.sock"
         if len(os.fsencode(path)) <= _MAX_SOCKET_PATH:
             return path
         if self._socket_dir is None:
             self._socket_dir = Path(tempfile.mkdtemp(prefix="zoofleet-"))
-        return self._socket_dir / "redis.sock"
+            (self._socket_dir / "data").symlink_to(path.parent)
+        return self._socket_dir / "data" / path.name
 
-    def _answers(self) -> bool:
-        """Return whether the server answers a PING, which it does once it has loaded its data."""
+    def _ping(self) -> bytes:
+        """Return the start of the server's reply to a PING; empty if there is none."""
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(1.0)
             try:
                 client.connect(str(self._socket_path()))
                 client.sendall(b"PING\r\n")
-                return client.recv(16).startswith(b"+PONG")  # -LOADING while it reads its file
+                return client.recv(16)
             except OSError:
-                return False
+                return b""
 
     def __enter__(self) -> Self:
         self.start()

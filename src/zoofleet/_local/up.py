@@ -33,6 +33,7 @@ from rich.text import Text
 from zoofleet._client.async_client import AsyncClient
 from zoofleet._local.program import Program, say
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._local.redis_supervisor import keep_redis, start_redis
 from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._serving.settings import Setting, settings_of
 from zoofleet._values.resources import WorkerState
@@ -119,7 +120,7 @@ async def up(config: UpConfig) -> int:
         The exit code: 0, or 1 where a program ended before all was ready.
 
     Raises:
-        FailedPreconditionError: the data directory or the port is in use.
+        FailedPreconditionError: the data directory or the port is in use, or the disk is full.
         UnavailableError: redis-server does not start.
     """
     console = Console(highlight=False)
@@ -132,7 +133,9 @@ async def up(config: UpConfig) -> int:
         scheduler = {_REDIS_URL: config.redis_url or ""}
         if config.redis_url is None:
             say(console, "Starting Redis …")
-            redis = stack.enter_context(RedisServer(config.data_dir / "redis"))
+            redis = RedisServer(config.data_dir / "redis")
+            stack.callback(redis.stop)
+            await start_redis(console, redis)
             # Schedulers elsewhere that share another Redis would not see this directory.
             blobs = str(config.data_dir.absolute() / "blobs")
             scheduler = {_REDIS_URL: redis.url, _BLOB_URI: os.environ.get(_BLOB_URI, blobs)}
@@ -144,18 +147,22 @@ async def up(config: UpConfig) -> int:
 def _locked(data_dir: Path) -> Iterator[None]:
     """Make the data directory and keep other `zoofleet up` from it."""
     data_dir.mkdir(parents=True, exist_ok=True)
-    with (data_dir / "up.lock").open("a+") as lock:
+    with (data_dir / "up.lock").open("a+b", buffering=0) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             lock.seek(0)
             raise FailedPreconditionError(
-                f"another 'zoofleet up' (pid {lock.read(20).strip() or 'unknown'}) uses {data_dir}; "
-                "end it, or name another directory with --data-dir"
+                f"another 'zoofleet up' (pid {lock.read(20).decode().strip() or 'unknown'}) is using {data_dir}; "
+                "stop it, or choose another directory with --data-dir"
             ) from None
         lock.truncate(0)
-        lock.write(str(os.getpid()))
-        lock.flush()
+        try:
+            lock.write(b"%d" % os.getpid())
+        except OSError as error:
+            raise FailedPreconditionError(
+                f"cannot write to {data_dir}: {error.strerror}; free disk space, or choose another --data-dir"
+            ) from None
         yield
 
 
@@ -167,7 +174,7 @@ def _free_port(port: int, option: str = "--port") -> int:
             probe.bind(("127.0.0.1", port))
         except OSError as error:
             raise FailedPreconditionError(
-                f"port {port} of 127.0.0.1: {error.strerror}; name another one with {option}, or 0 for any"
+                f"port {port} of 127.0.0.1: {error.strerror}; choose another with {option}, or 0 for a free port"
             ) from None
         name: tuple[str, int] = probe.getsockname()
         return name[1]
@@ -261,7 +268,7 @@ class _Cluster:
             program: asyncio.create_task(program.run(self._ready)) for program in (self._scheduler, *self._workers)
         }
         watch = asyncio.create_task(self._announce(config))
-        guard = asyncio.create_task(self._keep_redis(redis))
+        guard = asyncio.create_task(keep_redis(self._console, redis) if redis else asyncio.Event().wait())
         stop = asyncio.create_task(self._stop.wait())
         try:
             done, _ = await asyncio.wait({stop, guard, *running.values()}, return_when=asyncio.FIRST_COMPLETED)
@@ -286,7 +293,7 @@ class _Cluster:
         self._interrupts += 1
         self._stop.set()
         if self._interrupts == 1:
-            say(self._console, "Stopping: workers finish what they have. Again to stop at once.")
+            say(self._console, "Stopping: workers are finishing their current items. Press Ctrl-C again to force.")
         else:
             for program in (*self._workers, self._scheduler):
                 program.signal(signal.SIGKILL)
@@ -326,15 +333,6 @@ class _Cluster:
             return False
         return len(ready) >= len(self._workers)
 
-    async def _keep_redis(self, redis: RedisServer | None) -> None:
-        """Start redis-server again whenever it dies; nothing happens where it is not ours."""
-        while True:
-            await asyncio.sleep(0.5)
-            if redis is not None and not redis.alive:
-                say(self._console, "redis-server ended; starting it again", "yellow")
-                redis.stop()
-                redis.start()
-
     def _worker_words(self) -> str:
         count = len(self._devices)
         kinds = ", ".join(dict.fromkeys(self._devices))
@@ -354,9 +352,9 @@ class _Cluster:
             Text.assemble(("✓ ready ", "bold green"), (self._address, "bold"), f"  {self._worker_words()}, {where}"),
             soft_wrap=True,
         )
-        self._console.print(Text(f"  http://{self._status_address} shows it in a browser"), soft_wrap=True)
+        self._console.print(Text(f"  Status page: http://{self._status_address}"), soft_wrap=True)
         self._console.print(examples)
-        self._console.print("  Ctrl-C ends everything; unfinished jobs go on at the next start.", style="dim")
+        self._console.print("  Press Ctrl-C to stop. Unfinished jobs resume at the next start.", style="dim")
         self._console.print()
 
 

@@ -66,7 +66,9 @@ def _weights() -> Finding:
     folder = cache_dir()
     there = next(path for path in (folder, *folder.parents) if path.exists())
     if not os.access(there, os.W_OK | os.X_OK):
-        return Finding("weights", Verdict.BROKEN, f"{folder} cannot be written to", "name another one by TORCH_HOME")
-    files = [path for path in folder.glob("*") if path.is_file()] if folder.exists() else []
+        return Finding("weights", Verdict.BROKEN, f"{folder} is not writable", "set TORCH_HOME to another folder")
+    # Locks and partial downloads are hidden files.
+    files = [path for path in folder.glob("[!.]*") if path.is_file()]
     size = sum(path.stat().st_size for path in files)
-    return Finding("weights", Verdict.GOOD, f"{len(files)} files, {size / 1e9:.1f} GB in {folder}")
+    count = "1 file" if len(files) == 1 else f"{len(files)} files"
+    return Finding("weights", Verdict.GOOD, f"{count}, {size / 1e9:.1f} GB in {folder}")

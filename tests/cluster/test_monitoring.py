@@ -133,12 +133,13 @@ def test_top_prints_the_cluster_once_where_there_is_no_terminal(watched: Watched
     while run.returncode == 0 and MODEL not in run.stdout:  # until the worker's next heartbeat says that it has it
         run = zoofleet("top", "--address", watched.address)
     assert run.returncode == 0, run.stderr
-    assert "1 of 1 worker ready, 1 unfinished job, 2 results to come" in run.stdout
+    assert "1 of 1 worker ready, 1 unfinished job, 2 results pending" in run.stdout
     assert "\x1b" not in run.stdout
     assert re.search(rf"{watched.paused} +queued, paused +─+ +0/2 .* resnet18@random", run.stdout)
 
 
-def test_top_is_live_in_a_terminal_until_it_is_interrupted(watched: Watched) -> None:
+@pytest.mark.parametrize("is_interrupted", [True, False], ids=["ctrl-c", "q"])
+def test_top_is_live_in_a_terminal_until_it_is_interrupted(watched: Watched, is_interrupted: bool) -> None:
     ours, theirs = pty.openpty()
     command = [PYTHON, "-m", "zoofleet", "top", "--interval", "0.2", "--address", watched.address]
     variables = {"TERM": "xterm-256color", "COLUMNS": "200", "LINES": "50"}
@@ -148,8 +149,11 @@ def test_top_is_live_in_a_terminal_until_it_is_interrupted(watched: Watched) -> 
     try:
         while seen.count(watched.paused.encode()) < 3:  # pytest's time-out ends it where it does not come
             seen += os.read(ours, 65536)
-        process.send_signal(signal.SIGINT)
-        while b"the cluster goes on" not in seen:
+        if is_interrupted:
+            process.send_signal(signal.SIGINT)
+        else:
+            os.write(ours, b"q")
+        while b"the cluster is still running" not in seen:
             seen += os.read(ours, 65536)
         assert process.wait(60) == 0
     finally:
@@ -173,7 +177,7 @@ def test_doctor_finds_nothing_in_a_cluster_that_is_well_and_says_what_to_do_othe
         variables = os.environ | {"ZOOFLEET_REDIS_URL": watched.redis_url}
         ill = subprocess.run(command, capture_output=True, text=True, timeout=120, env=variables)
     assert ill.returncode == 1 and "Traceback" not in ill.stderr
-    assert "– worker: av is not installed: no worker can run here" in ill.stdout
+    assert "– worker: av is not installed, so workers cannot run" in ill.stdout
     assert re.search(r"^✗ Redis: .*allkeys-lru.*\n  → set 'maxmemory-policy noeviction'$", ill.stdout, re.MULTILINE)
     assert re.search(r"^! Redis: .*\n  → set 'appendonly yes'$", ill.stdout, re.MULTILINE)
     assert re.search(r"^✗ scheduler: .*127.0.0.1:1\n  → start one with 'zoofleet up'", ill.stdout, re.MULTILINE)

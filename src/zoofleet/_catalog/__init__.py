@@ -95,8 +95,8 @@ class ModelName:
                 "'builder@random'"
             )
         if builder not in builders():
-            near = difflib.get_close_matches(builder, builders(), n=3)
-            hint = f"; did you mean {', '.join(near)}?" if near else ""
+            near = _similar_builders(builder)
+            hint = f"; did you mean {', '.join(near)}?" if near else "; see 'zoofleet models list'"
             raise UnknownModelError(f"no model is named {builder[:80]!r}{hint}", f"models/{builder[:80]}")
         if member == RANDOM:
             return cls(builder, RANDOM)
@@ -181,3 +181,15 @@ def categories(model: ModelName) -> tuple[str, ...]:
     info = model.published
     name = info.meta.get("categories") if info else None
     return category_lists()[name] if name else ()
+
+
+def _similar_builders(text: str) -> list[str]:
+    """Return up to three builders that contain a text, ignoring case and punctuation, or else are spelled like it."""
+
+    def plain(name: str) -> str:
+        return "".join(filter(str.isalnum, name.lower()))
+
+    wanted = plain(text)
+    containing = [name for name in builders() if len(wanted) >= 3 and wanted in plain(name)]
+    containing.sort(key=lambda name: (plain(name) != wanted, not plain(name).startswith(wanted)))
+    return containing[:3] or difflib.get_close_matches(text.lower(), builders(), n=3)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Annotated
+from collections.abc import Callable
+from functools import partial
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from zoofleet._cli import bench, dead_letters, doctor, evaluate, jobs, models, serve, submit, top, video, workers
 from zoofleet._cli.console import fail
@@ -19,7 +22,28 @@ __all__ = ["app"]
 
 _SECURITY = "Security, for all commands"
 
+
+class _Root(TyperGroup):
+    """The root command. Keeps typer from showing `<bool>` after flags, which take no value."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        commands: list[Any] = [self]
+        for command in commands:
+            commands += getattr(command, "commands", {}).values()
+            command.get_params = partial(_without_flag_types, command.get_params)
+
+
+def _without_flag_types(get_params: Callable[[Any], list[Any]], context: Any) -> list[Any]:
+    parameters = get_params(context)  # includes --help, which is created on demand
+    for parameter in parameters:
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    return parameters
+
+
 _commands = typer.Typer(
+    cls=_Root,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",

@@ -152,7 +152,9 @@ def state(name: str) -> str:
 
 
 def job_state(job: Job) -> str:
-    """Return a job's state in its colour, and whether it is paused, as markup."""
+    """Return a job's state and whether it is paused, as markup. A job with errors is never green."""
+    if job.state.name == "SUCCEEDED" and job.error_count:
+        return "[red]all failed[/]" if job.error_count == job.committed_count else "[yellow]succeeded[/]"
     return state(job.state.name) + (", [yellow]paused[/]" if job.paused else "")
 
 

@@ -6,21 +6,26 @@ import os
 import platform
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from importlib import metadata
+from itertools import islice
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import escape, stdout
+from zoofleet._cli.console import counted, escape, stdout
 from zoofleet._cli.options import Address
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet._wire.address import DEFAULT_ADDRESS
-from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, PermissionDeniedError, WeightsUnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
+
+if TYPE_CHECKING:
+    from zoofleet import Client
 
 _MARKS: Final = {
     Verdict.GOOD: "[green]✓[/]",
@@ -35,6 +40,9 @@ _FREE_BYTES: Final = 2 * 2**30
 _RENEWAL: Final = timedelta(days=3)
 """Time left of a certificate by which it should have been renewed."""
 
+_JOBS: Final = 500
+"""Number of recent jobs that are checked for a wait reason."""
+
 _LATE_SECONDS: Final = 15.0
 """Age that no heartbeat of a live worker has."""
 
@@ -45,14 +53,14 @@ def doctor(
         typer.Option(
             envvar=SchedulerConfig.describe("redis_url").variable,
             metavar="URL",
-            help="Look at this Redis, too. Give a URL with a password by the variable.",
+            help="Also check this Redis. If the URL contains a password, use the environment variable.",
         ),
     ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Check this machine's installation, and say what to do about what is wrong.
+    """Check the installation and the cluster, and suggest fixes.
 
-    The exit code is 1 where something is broken.
+    The exit code is 1 if a check fails.
     """
     broken = False
     for finding in _findings(address, redis_url):
@@ -72,7 +80,10 @@ def _findings(address: str, redis_url: str | None) -> Iterator[Finding]:
         from zoofleet.worker.doctor import look_at_devices
     except ModuleNotFoundError as error:
         yield Finding(
-            "worker", Verdict.ABSENT, f"{error.name} is not installed: no worker can run here", _install("worker")
+            "worker",
+            Verdict.ABSENT,
+            f"{error.name} is not installed, so workers cannot run on this machine",
+            _install("worker"),
         )
     else:
         yield from look_at_devices()
@@ -84,7 +95,7 @@ def _findings(address: str, redis_url: str | None) -> Iterator[Finding]:
 
 
 def _install(extra: str) -> str:
-    return f"if one should: pip install 'zoofleet[{extra}]'"
+    return f"if you need it, run pip install '.[{extra}]' in a clone of Zoofleet"
 
 
 def _disks() -> Iterator[Finding]:
@@ -100,7 +111,7 @@ def _disks() -> Iterator[Finding]:
         free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
         text = f"{free / 1e9:.1f} GB free in {folder}, for {what}"
         if free < _FREE_BYTES:
-            yield Finding("disk", Verdict.BROKEN, text, "make room there")
+            yield Finding("disk", Verdict.BROKEN, text, "free disk space")
         else:
             yield Finding("disk", Verdict.GOOD, text)
 
@@ -112,7 +123,7 @@ def _certificate() -> Iterator[Finding]:
         return
     from zoofleet._wire.credentials import check_pair
 
-    remedy = "renew it; programs that run read the file again by themselves"
+    remedy = "renew it; running servers reload the file automatically"
     try:
         check_pair(certificate, key)
         from cryptography import x509
@@ -122,7 +133,7 @@ def _certificate() -> Iterator[Finding]:
         text, _, remedy = str(error).rpartition("; ")
         yield Finding("certificate", Verdict.BROKEN, text, remedy)
     except ModuleNotFoundError:
-        yield Finding("certificate", Verdict.GOOD, f"{certificate} goes with its key")
+        yield Finding("certificate", Verdict.GOOD, f"{certificate} matches its key")
     else:
         left = ends - datetime.now(UTC)
         verdict = Verdict.BROKEN if left < timedelta() else Verdict.RISK if left < _RENEWAL else Verdict.GOOD
@@ -136,7 +147,9 @@ def _redis(url: str) -> Iterator[Finding]:
     try:
         from zoofleet.scheduler.doctor import look_at_redis
     except ModuleNotFoundError as error:
-        yield Finding("Redis", Verdict.ABSENT, f"{error.name} is not installed to ask it", _install("scheduler"))
+        yield Finding(
+            "Redis", Verdict.ABSENT, f"{error.name} is not installed, so Redis was not checked", _install("scheduler")
+        )
         return
     settings = (SchedulerConfig.describe(name).variable for name in ("redis_password", "redis_password_file"))
     yield from asyncio.run(look_at_redis(url, *(os.environ.get(name) or None for name in settings)))
@@ -148,21 +161,39 @@ def _cluster(address: str) -> Iterator[Finding]:
     try:
         with connect(address) as client:
             workers = list(client.list_workers())
+            waiting = list(_waiting_jobs(client))
     except ZoofleetError as error:
         text, _, remedy = str(error).rpartition("; ")
-        yield Finding("scheduler", Verdict.BROKEN, text, remedy)
+        yield Finding("scheduler", Verdict.BROKEN, text or remedy, remedy if text else "")
         return
     ready = [worker for worker in workers if worker.state.name == "READY"]
     if ready:
-        yield Finding("scheduler", Verdict.GOOD, f"{address} answers, and has {len(ready)} workers that take work")
+        yield Finding("scheduler", Verdict.GOOD, f"{address} is reachable, with {counted(len(ready), 'ready worker')}")
+        yield from waiting
     else:
-        text = f"{address} answers, but has no worker that takes work"
+        text = f"{address} is reachable, but no worker is ready"
         yield Finding("scheduler", Verdict.BROKEN, text, f"start one: zoofleet worker --scheduler {address}")
     for version in sorted({worker.version for worker in workers} - {own}):
-        text = f"workers of version {version}, this is {own}"
-        yield Finding("versions", Verdict.RISK, text, "end the upgrade that has begun")
+        text = f"some workers run version {version}; this client is {own}"
+        yield Finding("versions", Verdict.RISK, text, "finish the upgrade")
     # Redis says when a worker was last heard of, so that this compares our clock with Redis's.
     beats = [worker.heartbeat_time for worker in workers if worker.heartbeat_time is not None]
     if beats and not -1 <= (age := (datetime.now(UTC) - max(beats)).total_seconds()) <= _LATE_SECONDS:
-        text = f"the last heartbeat of a live worker is {age:.0f} s old by this machine's clock, which is wrong"
-        yield Finding("clock", Verdict.BROKEN, text, "synchronize it, as with chrony or systemd-timesyncd")
+        text = f"this machine's clock is wrong: it makes the latest worker heartbeat {age:.0f} s old"
+        yield Finding("clock", Verdict.BROKEN, text, "synchronize it with chrony or systemd-timesyncd")
+
+
+def _waiting_jobs(client: Client) -> Iterator[Finding]:
+    """Yield a finding for each reason that keeps jobs from running, such as weights that cannot be downloaded."""
+    try:
+        jobs = list(islice(client.list_jobs(), _JOBS))
+    except PermissionDeniedError:  # the caller's role may not list jobs
+        return
+    reasons = [job.wait_reason for job in jobs if job.wait_reason is not None and not job.paused]
+    for (kind, reason), count in Counter((type(reason), str(reason)) for reason in reasons).items():
+        text = f"{counted(count, 'job')} waiting: {reason}"
+        if issubclass(kind, WeightsUnavailableError):
+            remedy = "run 'zoofleet models pull MODEL' on the workers, or set ZOOFLEET_WEIGHTS_MIRROR there"
+            yield Finding("weights", Verdict.BROKEN, text, remedy)
+        else:
+            yield Finding("jobs", Verdict.RISK, text)

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, state, stderr, stdout
+from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stderr, stdout
 from zoofleet._cli.options import Address, JobName, deadline_at
 from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -63,7 +63,7 @@ def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
                 bar.show(job.committed_count, total=job.result_count, errors=job.error_count)
                 notices.show(job)
     done, errors = counted(job.committed_count, "result"), counted(job.error_count, "error")
-    stdout().print(f"{job.name} {state(job.state.name)}: {done}, {errors}")
+    stdout().print(f"{job.name} {job_state(job)}: {done}, {errors}")
     print_details(job)
     raise typer.Exit(1 if job.error_count or job.state.name != "SUCCEEDED" else 0)
 
@@ -122,7 +122,7 @@ def cancel(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
     """Stop a job. Items that have not run yet do not run."""
     with connect(address) as client:
         job = client.cancel_job(name)
-    stdout().print(f"{job.name} {state(job.state.name)}")
+    stdout().print(f"{job.name} {job_state(job)}")
 
 
 @app.command()

@@ -16,8 +16,10 @@ from urllib.parse import quote
 
 import typer
 
+from zoofleet._cli.connection import connect
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
+from zoofleet.errors import InvalidArgumentError, NotFoundError
 
 if TYPE_CHECKING:
     pass
@@ -31,6 +33,7 @@ Address: TypeAlias = Annotated[
         metavar="HOST:PORT",
         help="The address of the scheduler.",
         show_default=True,
+        is_eager=True,  # parsed before `JobName`, which needs it
     ),
 ]
 
@@ -80,12 +83,29 @@ Track: TypeAlias = Annotated[
     bool,
     typer.Option("--track", help="Follow objects from frame to frame: each detection gets its track's number."),
 ]
+
+
+def _resolve_job(context: typer.Context, name: str) -> str:
+    """Return the full name of a job that is given by its name, its id, or a unique prefix of its id."""
+    job_id = name.removeprefix("jobs/")
+    prefix = job_name(job_id)
+    if context.resilient_parsing or not re.fullmatch(r"[0-9a-f]{4,31}", job_id):
+        return prefix
+    with connect(context.params["address"]) as client:
+        names = [job.name for job in client.list_jobs() if job.name.startswith(prefix)]
+    if not names:
+        raise NotFoundError(f"no job id starts with {job_id!r}; see 'zoofleet jobs list'")
+    if len(names) > 1:
+        raise InvalidArgumentError(f"{len(names)} job ids start with {job_id!r}: {', '.join(names[:5])}")
+    return names[0]
+
+
 JobName: TypeAlias = Annotated[
     str,
     typer.Argument(
         metavar="NAME",
-        help="The job: [bold]jobs/ID[/], or the ID alone.",
-        callback=lambda name: job_name(name.removeprefix("jobs/")),
+        help="The job: [bold]jobs/ID[/], the ID alone, or at least its first 4 characters.",
+        callback=_resolve_job,
     ),
 ]
 

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import select
+import sys
+import threading
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -19,6 +24,7 @@ from zoofleet.errors import UnavailableError
 if TYPE_CHECKING:
     from rich.console import Group, RenderableType
     from rich.table import Table
+    from rich.text import Text
 
     from zoofleet import Client, Job
     from zoofleet._values.resources import Worker
@@ -27,7 +33,10 @@ _JOBS: Final = 500
 """Jobs, the newest ones, among which the unfinished ones are looked for."""
 
 _BAR: Final = 20
-"""Characters of a progress bar."""
+"""Characters of a progress bar; half as many on a narrow screen."""
+
+_WIDE: Final = 150
+"""Columns from which job names are shown in full. Below that, ids are shortened, which commands accept."""
 
 
 class _Rates:
@@ -46,12 +55,12 @@ class _Rates:
 
 
 def top(
-    interval: Annotated[float, typer.Option(min=0.2, help="Seconds between two looks at the cluster.")] = 2.0,
+    interval: Annotated[float, typer.Option(min=0.2, help="Refresh interval, in seconds.")] = 2.0,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Watch workers, queues and jobs, live. Ctrl-C ends it.
+    """Show workers, queues and jobs live. Press q or Ctrl-C to quit.
 
-    Where the output is no terminal, it is written once.
+    If the output is not a terminal, the view is printed once.
     """
     rates = _Rates()
     with connect(address) as client:
@@ -61,17 +70,36 @@ def top(
         from rich.live import Live
         from rich.text import Text
 
-        try:
-            with Live(_look(client, address, rates), console=stdout(), screen=True, auto_refresh=False) as live:
-                while True:
-                    time.sleep(interval)
-                    try:
-                        view: RenderableType = _look(client, address, rates)
-                    except UnavailableError as error:
-                        view = Text(printable(f"{address} does not answer; trying again: {error}"), "yellow")
-                    live.update(view, refresh=True)
-        except KeyboardInterrupt:
-            stderr().print("Stopped watching; the cluster goes on.")
+        screen = Live(_look(client, address, rates), console=stdout(), screen=True, auto_refresh=False)
+        with suppress(KeyboardInterrupt), _keyboard() as wait_for_quit, screen:
+            while not wait_for_quit(interval):
+                try:
+                    view: RenderableType = _look(client, address, rates)
+                except UnavailableError as error:
+                    view = Text(printable(f"{address} is unavailable; retrying: {error}"), "yellow")
+                screen.update(view, refresh=True)
+        stderr().print("Stopped watching; the cluster is still running.")
+
+
+@contextmanager
+def _keyboard() -> Iterator[Callable[[float], bool]]:
+    """Yield a function that waits some seconds, or until a key is pressed, and returns whether the key was `q`."""
+    if sys.platform == "win32" or not sys.stdin.isatty():
+        yield threading.Event().wait
+        return
+    import termios
+    import tty
+
+    def wait(seconds: float) -> bool:
+        is_readable = bool(select.select([sys.stdin], [], [], seconds)[0])
+        return is_readable and b"q" in (os.read(sys.stdin.fileno(), 1024).lower() or b"q")  # empty after a hangup
+
+    settings = termios.tcgetattr(sys.stdin)
+    tty.setcbreak(sys.stdin)
+    try:
+        yield wait
+    finally:
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, settings)
 
 
 def _look(client: Client, address: str, rates: _Rates) -> Group:
@@ -84,12 +112,27 @@ def _look(client: Client, address: str, rates: _Rates) -> Group:
     left = sum(job.result_count - job.committed_count for job in jobs)
     head = (
         f"[bold]{escape(address)}[/]  {ready} of {counted(len(workers), 'worker')} ready, "
-        f"{counted(len(jobs), 'unfinished job')}, {counted(left, 'result')} to come"
+        f"{counted(len(jobs), 'unfinished job')}, {counted(left, 'result')} pending"
     )
-    views: list[RenderableType] = [head, _workers(workers, rates)]
+    views: list[RenderableType] = [head]
+    # Jobs that are stuck come first, so that they are never pushed off the screen.
+    jobs.sort(key=lambda job: job.wait_reason is None or job.paused)
+    reasons = Counter(str(job.wait_reason) for job in jobs if job.wait_reason and not job.paused)
+    views += [f"[yellow]{counted(count, 'job')} waiting: {escape(text)}[/]" for text, count in reasons.most_common(3)]
+    rows = max(1, stdout().height // 5) if stdout().is_terminal and jobs else None
+    views.append(_workers(workers[:rows], rates))
+    if hidden := len(workers) - len(workers[:rows]):
+        views.append(f"[dim]{hidden} more: zoofleet workers list[/]")
     if jobs:
-        views += [_queues(jobs), _jobs(jobs, rates)]
+        views += [_queues(jobs, rows), _jobs(jobs, rates)]
     return Group(*views)
+
+
+def _one_line(text: str) -> Text:
+    """Return a cell that is cut off rather than wrapped."""
+    from rich.text import Text
+
+    return Text(printable(text), no_wrap=True, overflow="ellipsis")
 
 
 def _workers(workers: Iterable[Worker], rates: _Rates) -> Table:
@@ -99,48 +142,50 @@ def _workers(workers: Iterable[Worker], rates: _Rates) -> Table:
         if worker.device_bytes_total:
             memory = f"{gib(worker.device_bytes_used)} of {gib(worker.device_bytes_total)}"
         view.add_row(
-            escape(worker.name.removeprefix("workers/")),
+            _one_line(worker.name.removeprefix("workers/")),
             state(worker.state.name),
-            escape(worker.device),
+            _one_line(worker.device),
             f"{worker.inflight_items}/{worker.max_inflight_items}",
             _rate(rates.of(worker.name, worker.item_count)),
             f"[red]{worker.error_count}[/]" if worker.error_count else "0",
             memory,
-            escape(", ".join(loaded.model for loaded in worker.loaded_models)),
+            _one_line(", ".join(loaded.model for loaded in worker.loaded_models)),
         )
     return view
 
 
-def _queues(jobs: Sequence[Job]) -> Table:
+def _queues(jobs: Sequence[Job], limit: int | None) -> Table:
     """Return what each tenant has in the queue, those with most first."""
     by_tenant: dict[str, list[Job]] = defaultdict(list)
     for job in jobs:
         by_tenant[job.tenant].append(job)
-    view = table("tenant", ">jobs", ">running", ">results to come")
+    view = table("tenant", ">jobs", ">running", ">results pending")
     rows = [
         (sum(job.result_count - job.committed_count for job in own), tenant, own) for tenant, own in by_tenant.items()
     ]
-    for left, tenant, own in sorted(rows, key=lambda row: (-row[0], row[1])):
+    for left, tenant, own in sorted(rows, key=lambda row: (-row[0], row[1]))[:limit]:
         running = sum(job.state.name == "RUNNING" for job in own)
         view.add_row(escape(tenant), str(len(own)), str(running), str(left))
     return view
 
 
 def _jobs(jobs: Iterable[Job], rates: _Rates) -> Table:
-    view = table("job", "state", "progress", ">results", ">a second", ">errors", "models")
-    view.columns[0].no_wrap = True  # names are there to be copied
+    view = table("job", "state", "progress", ">results", ">results/s", ">errors", "models")
+    for column in view.columns[:3]:
+        column.no_wrap = True
+    is_wide = stdout().width >= _WIDE
+    bar = _BAR if is_wide else _BAR // 2
     for job in jobs:
         share = job.committed_count / job.result_count if job.result_count else 0.0
-        full = round(share * _BAR)
-        models = ", ".join(task.model for task in job.tasks)
+        full = round(share * bar)
         view.add_row(
-            escape(job.name),
+            escape(job.name if is_wide else job.name.removeprefix("jobs/")[:8]),
             job_state(job),
-            f"[cyan]{'━' * full}[/][dim]{'─' * (_BAR - full)}[/]",
+            f"[cyan]{'━' * full}[/][dim]{'─' * (bar - full)}[/]",
             f"{job.committed_count}/{job.result_count}{'+' if job.expanding else ''}",
             _rate(rates.of(job.name, job.committed_count)),
             f"[red]{job.error_count}[/]" if job.error_count else "0",
-            escape(f"{models}; waits: {job.wait_reason}" if job.wait_reason else models),
+            _one_line(", ".join(task.model for task in job.tasks)),
         )
     return view
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import aclosing
@@ -21,6 +22,7 @@ from zoofleet.errors import (
     InvalidModelNameError,
     NotFoundError,
     ResourceExhaustedError,
+    WeightsUnavailableError,
     ZoofleetError,
 )
 from zoofleet.inference import open_inference_pb2 as pb
@@ -39,6 +41,9 @@ _STREAM_BYTES: Final = 64 * 1024 * 1024
 
 _MAX_BYTES: Final = 1024 * 1024 * 1024
 """Bytes of all requests that a server holds; further ones are refused until some are answered."""
+
+_UNREADY_SECONDS: Final = 600.0
+"""Seconds for which a model is not ready after its weights could not be fetched, unless it is loaded meanwhile."""
 
 _FINAL: Final = pb.ModelInferResponse(
     parameters={"triton_final_response": pb.InferParameter(bool_param=True)}
@@ -72,10 +77,15 @@ class InferenceService(GRPCInferenceServiceServicer):
     def __init__(self, models: Models) -> None:
         self._models = models
         self._bytes = 0
+        self._unready_until: dict[str, float] = {}
 
     @abstractmethod
     def takes(self, *models: ModelName) -> bool:
         """Return whether requests for these models can be served now."""
+
+    async def has_failed_to_load(self, model: ModelName) -> bool:
+        """Return whether a recent attempt to load a model has failed."""
+        return time.monotonic() < self._unready_until.get(str(model), 0.0)
 
     @abstractmethod
     async def infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
@@ -102,6 +112,10 @@ class InferenceService(GRPCInferenceServiceServicer):
         self._bytes += size
         try:
             return await self.infer(request, context)
+        except WeightsUnavailableError:
+            model = model_of(request.model_name, request.model_version)
+            self._unready_until[str(model)] = time.monotonic() + _UNREADY_SECONDS
+            raise
         finally:
             self._bytes -= size
 
@@ -120,9 +134,12 @@ class InferenceService(GRPCInferenceServiceServicer):
     async def ModelReady(self, request: pb.ModelReadyRequest, context: _Context) -> pb.ModelReadyResponse:  # noqa: N802
         async with aborting(context):
             try:
-                return pb.ModelReadyResponse(ready=self.takes(model_of(request.name, request.version)))
+                model = model_of(request.name, request.version)
             except (NotFoundError, InvalidModelNameError):
                 return pb.ModelReadyResponse(ready=False)
+            is_loaded = any(loaded.model == str(model) for loaded in self._models.loaded())
+            ready = self.takes(model) and (is_loaded or not await self.has_failed_to_load(model))
+            return pb.ModelReadyResponse(ready=ready)
 
     async def ModelMetadata(self, request: pb.ModelMetadataRequest, context: _Context) -> pb.ModelMetadataResponse:  # noqa: N802
         async with aborting(context):
@@ -196,6 +213,7 @@ class _Stream:
         self._answers: asyncio.Queue[tuple[asyncio.Task[bytes], int] | None] = asyncio.Queue()
         """The requests that are worked on with their sizes, in order; None after the last one."""
         self._bytes = 0
+        self._unready_until: dict[str, float] = {}
         self._answered = asyncio.Event()
 
     async def run(self, requests: AsyncIterator[pb.ModelInferRequest]) -> AsyncGenerator[bytes]:

@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
+from google.rpc import error_details_pb2
 from grpc_channelz.v1 import channelz, channelz_pb2
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
@@ -33,6 +34,7 @@ _FILES: Final = (
     health_pb2,
     reflection_pb2,
     channelz_pb2,
+    error_details_pb2,  # packed into the details of errors, so no service imports it
 )
 
 

@@ -1,0 +1,99 @@
+"""How commands show and find jobs: states, short ids, `top`, `doctor`, and help."""
+
+from __future__ import annotations
+
+import io
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
+from typer.testing import CliRunner
+
+from zoofleet import Job
+from zoofleet._catalog import ModelName
+from zoofleet._cli import _commands, doctor, jobs, options, top
+from zoofleet._cli.console import job_state
+from zoofleet._serving.findings import Verdict
+from zoofleet._wire.status import to_status
+from zoofleet.errors import InvalidArgumentError, NotFoundError, UnknownModelError, WeightsUnavailableError
+from zoofleet.v1 import jobs_pb2
+
+NO_WEIGHTS = to_status(WeightsUnavailableError("the mirror has no alexnet.pth"))
+
+
+def job(job_id, state="STATE_RUNNING", **fields):
+    message = jobs_pb2.Job(name=f"jobs/{job_id:0<32}", state=state, tenant="default", result_count=3, **fields)
+    for model in ("maskrcnn_resnet50_fpn@COCO_V1", "keypointrcnn_resnet50_fpn@COCO_V1", "retinanet_resnet50_fpn"):
+        message.tasks.add(model=model).detect.SetInParent()
+    return Job.from_proto(message)
+
+
+def cluster(*listed):
+    by_name = {each.name: each for each in listed}
+    return SimpleNamespace(list_jobs=lambda: iter(listed), list_workers=list, pause_job=by_name.get)
+
+
+def test_only_a_job_without_errors_is_green():
+    states = [job_state(job("a", "STATE_SUCCEEDED", committed_count=3, error_count=count)) for count in (0, 1, 3)]
+    assert states == ["[green]succeeded[/]", "[yellow]succeeded[/]", "[red]all failed[/]"]
+
+
+def test_a_job_is_found_by_a_prefix_of_its_id(monkeypatch):
+    addresses = []
+
+    def connect(address):
+        addresses.append(address)
+        return nullcontext(cluster(job("d472fbf"), job("d472a")))
+
+    monkeypatch.setattr(options, "connect", connect)
+    monkeypatch.setattr(jobs, "connect", connect)
+    monkeypatch.setattr(jobs, "stdout", lambda: Console(width=200))
+
+    def pause(name):
+        return CliRunner().invoke(_commands, ["jobs", "pause", name, "--address", "localhost:7"])
+
+    assert job("d472fbf").name in pause("d472f").output and job("d472a").name in pause("jobs/d472a").output
+    ambiguous, missing = pause("d472").exception, pause("ffff").exception
+    assert isinstance(ambiguous, InvalidArgumentError) and "2 job ids start with 'd472'" in str(ambiguous)
+    assert isinstance(missing, NotFoundError) and set(addresses) == {"localhost:7"}
+
+
+def test_top_shows_a_job_per_line_and_stuck_jobs_first(monkeypatch):
+    screen = Console(file=io.StringIO(), width=110, height=30)
+    monkeypatch.setattr(top, "stdout", lambda: screen)
+    running = [job(f"a{number:07}") for number in range(40)]
+    screen.print(top._look(cluster(*running, job("d472fbf1", wait_reason=NO_WEIGHTS)), "here", top._Rates()))
+    lines = screen.file.getvalue().splitlines()
+    assert lines[1] == "1 job waiting: the mirror has no alexnet.pth"
+    first = next(number for number, line in enumerate(lines) if "d472fbf1" in line)
+    assert first < 20 and [line.split()[0] for line in lines[first + 1 : first + 41]] == [
+        each.name[5:13] for each in running
+    ]
+
+
+def test_doctor_reports_weights_that_jobs_wait_for():
+    waiting = [job(name, wait_reason=NO_WEIGHTS, paused=name == "c") for name in "abc"]
+    (finding,) = doctor._waiting_jobs(cluster(*waiting, job("d")))
+    assert (finding.verdict, finding.text) == (Verdict.BROKEN, "2 jobs waiting: the mirror has no alexnet.pth")
+    assert "zoofleet models pull" in finding.remedy
+
+
+@pytest.mark.parametrize(
+    ("typed", "hint"),
+    [
+        ("maskrcnn", "did you mean maskrcnn_resnet50_fpn,"),
+        ("Mask-RCNN", "did you mean maskrcnn_resnet50_fpn,"),
+        ("ResNet-50", "did you mean resnet50,"),
+        ("yolov8n", "see 'zoofleet models list'"),
+    ],
+)
+def test_unknown_models_get_a_suggestion(typed, hint):
+    with pytest.raises(UnknownModelError, match=hint):
+        ModelName.parse(typed)
+
+
+@pytest.mark.parametrize("command", [[], ["submit"], ["worker"], ["jobs", "results"]])
+def test_help_shows_no_type_after_flags(command):
+    run = CliRunner().invoke(_commands, [*command, "--help"])
+    assert run.exit_code == 0 and "--help" in run.output and "<bool>" not in run.output

@@ -51,7 +51,7 @@ class SoundCopy:
                 packet.pts, packet.dts, packet.time_base = 0, 0, self._next.time_base
                 trial.mux(packet)
         except FFMPEG_ERRORS:
-            codec = sound.codec_context.codec.canonical_name if sound.codec_context is not None else "unknown"
+            codec = getattr(sound, "name", "unknown")  # PyAV has no name for a codec that it cannot decode
             self.close()
             raise InvalidMediaError(f"MP4 cannot hold its audio codec ({codec})") from None
         self._stream = target.add_stream_from_template(sound)

@@ -65,12 +65,12 @@ def error_of(job: JobRecord) -> ZoofleetError:
     return from_status(job.error)
 
 
-async def test_a_job_is_made_with_a_deadline(queue: Queue, store: Store) -> None:
+async def test_a_job_is_made_with_a_deadline(queue: Queue, store: Store, clock: TimedStore) -> None:
     deadline = Timestamp()
-    deadline.FromMilliseconds(round((time.time() + 0.1) * 1000))
+    deadline.FromMilliseconds(round((time.time() + 10) * 1000))
     job_id = await put(queue, 4, deadline=deadline)
     assert (await queue.get(job_id)).spec.deadline == deadline
-    await asyncio.sleep(0.15)
+    await clock.advance(40_000)
     assert await try_claim(queue) is None
     assert isinstance(error_of(await queue.get(job_id)), errors.DeadlineExceededError)
 

@@ -32,7 +32,13 @@ def too_many_items(config: SchedulerConfig, tenant: str, held: int, count: int) 
 def too_many_bytes(config: SchedulerConfig, which: bytes, tenant: str) -> ResourceExhaustedError:
     """Return the error for a full tenant (`which` is TENANT) or a full store."""
     if which == b"TENANT":
-        held = f"tenant {tenant!r} has more than its limit of {config.max_tenant_bytes} bytes"
+        limit = f"tenant {tenant!r} has more than its limit of {config.max_tenant_bytes} bytes"
+        setting = "--max-tenant-bytes"
     else:
-        held = f"the store has more than its limit of {config.max_stored_bytes} bytes"
-    return ResourceExhaustedError(f"{held} of items and results; delete finished jobs, or try later", _QUOTA_RETRY)
+        limit = f"the store has more than its limit of {config.max_stored_bytes} bytes"
+        setting = "--max-stored-bytes"
+    return ResourceExhaustedError(
+        f"{limit} of items and results ({setting}); submit with --manifest, which reads files in place, wait for "
+        "running jobs, or delete finished ones",
+        _QUOTA_RETRY,
+    )

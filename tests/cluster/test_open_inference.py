@@ -396,6 +396,7 @@ def test_health_and_reflection_know_every_service(servers: Servers, server: str)
         names = set(reflected.get_services())
         pool = DescriptorPool(reflected)
         assert pool.FindServiceByName("inference.GRPCInferenceService").methods_by_name["ModelInfer"].input_type.fields
+        assert pool.FindMessageTypeByName("google.rpc.ErrorInfo").fields
         tools = {"grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection", "grpc.channelz.v1.Channelz"}
         assert names >= tools
         own = names - tools

@@ -42,7 +42,7 @@ def read_json(head: str, blocks: Iterator[str], *, prefer_lines: bool) -> Entrie
 def _is_document(head: str, *, prefer_lines: bool) -> bool:
     first, _, rest = head.partition("\n")
     if not first.startswith(("[", "{")):
-        return False
+        return rest.partition("\n")[0].strip() == "["  # below a comment, which is one error and not one per line
     try:
         value, end = _DECODER.raw_decode(head)
     except json.JSONDecodeError as error:

@@ -183,6 +183,7 @@ NOT_MANIFESTS = {
     "columns.json": (b'{"uri": {"0": "a.jpg", "1": "b.jpg"}}', "orient='records'"),
     "cut.json": (b'[\n"a.jpg",\n"b.jpg"', "line 3, at '': the array is not closed"),
     "comma.json": (b'[\n"a.jpg"\n"b.jpg"]', "line 3, at '\"b.jpg\"]': expected ','"),
+    "comment.json": (b'// exported\n[\n"a.jpg"\n]', "line 1, at '// exported"),
     "long.json": (b'["' + b"a" * 3_000_000 + b'"]', "more than 1048576 characters"),
 }
 

@@ -9,12 +9,13 @@ import os
 import random
 import re
 import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.disks import disk
 from tests.support.forked import PYTHON
 from tests.support.s3 import s3
 from tests.support.scheduler.cluster import Client, Cluster, job_of, messages
@@ -264,19 +265,6 @@ async def test_a_writer_that_was_only_slow_moves_nothing_on(cluster: Cluster, tm
     assert record is not None and (record.parts, record.end, record.error) == (0, 0, None)
     assert await progress.finish_part(quick, "1", 1, {"name": "a"})
     assert await progress.parts(slow.job_id) == [{"name": "a"}]
-
-
-@contextmanager
-def disk(path: Path, size: str) -> Iterator[None]:
-    """A small file system of its own, which fails as real ones do; root is no exception there."""
-    path.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(path)]
-    if subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("this user may not mount a file system")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
 def remount(path: Path, options: str) -> None:

@@ -93,7 +93,7 @@ def test_a_truncated_video_gives_the_frames_before_the_cut(client: Client, media
 
     analysis = client.analyze_video(half, [Task("ssdlite320_mobilenet_v3_large@random")], frame_step=10)
     frames: list[FrameResults] = []
-    with pytest.raises(InvalidMediaError, match="bytes are missing at its end"):
+    with pytest.raises(InvalidMediaError, match="the end of the file is missing"):
         frames.extend(analysis)
 
     assert 1 <= len(frames) < 11

@@ -86,7 +86,7 @@ spec:
                 seconds: 5 # until clients and proxies know that it goes
           resources:
             requests: {cpu: 500m, memory: 512Mi}
-            limits: {cpu: "2", memory: 1Gi}
+            limits: {cpu: "2", memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -147,7 +147,7 @@ def _encoded(media: str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[n
             f"media of type {type(media).__name__}; accepted: a path, bytes, a PIL image, a uint8 array or a Uri"
         )
     if len(data) > _MAX_MEDIA_BYTES:
-        raise ItemTooLargeError(f"{len(data)} bytes; accepted: at most {_MAX_MEDIA_BYTES}")
+        raise ItemTooLargeError(f"the item has {len(data)} bytes, which exceeds the fixed limit of {_MAX_MEDIA_BYTES}")
     return data
 
 
@@ -159,7 +159,7 @@ def read_file(path: Path) -> bytes:
             return path.read_bytes()
     except (OSError, ValueError) as error:
         raise read_error(path, error) from None
-    raise ItemTooLargeError(f"{path} has {size} bytes; accepted: at most {_MAX_MEDIA_BYTES}")
+    raise ItemTooLargeError(f"{path} has {size} bytes, which exceeds the fixed limit of {_MAX_MEDIA_BYTES}")
 
 
 class ItemReader:

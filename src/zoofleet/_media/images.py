@@ -31,7 +31,7 @@ _HEIF_BRANDS: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"m
 _HEIF_TIMEOUT: Final = 300
 """Seconds after which the HEIC decoder counts as hung."""
 
-_RAW_SIGNATURES: Final = {
+_RAW_SIGNATURES: Final[dict[str, tuple[int, bytes | tuple[bytes, ...]]]] = {
     "CR3": (4, b"ftypcrx "),
     "CRW": (6, b"HEAPCCDR"),
     "MRW": (0, b"\0MRM"),
@@ -48,8 +48,8 @@ _MAX_PIXEL_BYTES: Final = 8
 _GRAY_STEPS: Final[dict[object, int]] = {"L;2": 85, "L;4": 17}
 """The factors by which Pillow scales the pixels of 2-bit and 4-bit grayscale PNGs, but not their color key."""
 
-_ORIGINAL_SIZE: Final = ("zoofleet", "original_size")
-"""A key of `Image.info`. It is not a string, because a file can choose any string as a key."""
+_ORIGINAL_SIZE: Final = "zoofleet.original_size"
+"""A key of `Image.info`. A PNG's text chunks can set any key there, but never to a tuple."""
 
 # Pillow warns of large images, and refuses larger ones without saying how large. `decode_image` checks the size itself.
 Image.MAX_IMAGE_PIXELS = None
@@ -102,8 +102,8 @@ def decode_image(
 
 def original_size(image: Image.Image) -> tuple[int, int]:
     """Return the (H, W) that an upright image had before `decode_image` reduced it, or else its own size."""
-    size: tuple[int, int] = image.info.get(_ORIGINAL_SIZE, (image.height, image.width))
-    return size
+    size = image.info.get(_ORIGINAL_SIZE)
+    return size if isinstance(size, tuple) else (image.height, image.width)
 
 
 def _load(data: bytes, max_pixels: int, reduce_to: int | None = None) -> tuple[Image.Image, int]:

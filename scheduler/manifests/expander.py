@@ -245,7 +245,8 @@ class _Expansion:
         except ZoofleetError as error:
             return error
         if reader.is_complete and not reader.first + len(reader.page):
-            return InvalidArgumentError(f"{reader.uri} lists no items; accepted: 1 or more")
+            skipped = reader.listing.describe_skipped() if reader.listing else ""
+            return InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more")
         if reader.first + len(reader.page) > limit:
             return ResourceExhaustedError(f"{reader.uri} lists more than {limit} items; split it")
         return None
@@ -253,6 +254,9 @@ class _Expansion:
     async def _extend(self, items: Sequence[StagedItem]) -> Extension:
         reader = self._reader
         complete = reader.is_complete and len(items) == len(reader.page)
-        state = await self._window.extend(self._job, reader.first, items, window=self._size(), complete=complete)
+        skipped = reader.listing.total if reader.listing and complete else ""
+        state = await self._window.extend(
+            self._job, reader.first, items, window=self._size(), complete=complete, skipped=skipped
+        )
         reader.drop(state.items - reader.first)
         return state

@@ -8,6 +8,7 @@ import hashlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from zoofleet._serving.faults import fault
@@ -17,6 +18,7 @@ from zoofleet._serving.storage.uris import shown
 from zoofleet.errors import DataLossError, DeadlineExceededError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.formats import is_listing
+from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2
@@ -64,6 +66,11 @@ class ManifestReader:
         """The items from there on that have been read."""
         self.is_complete = False
         """Whether the manifest ends with them."""
+        # Older schedulers take every file and count none. A job that one of them began must keep its items' positions.
+        is_filtered = is_listing(job.spec.manifest_uri) and bool(job.skipped or not job.items)
+        self.listing = Listing(storage, job.spec) if is_filtered else None
+        """Selects the items of a folder or pattern; None for other manifests."""
+        self._skipped = job.skipped if is_filtered else ""
         self._storage = storage
         self._manifest_uri = job.spec.manifest_uri
         self._tail = job.tail
@@ -88,7 +95,8 @@ class ManifestReader:
             if self._batch is None:
                 if self._items is None:
                     last = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
-                    self._items = self._after(self.first + len(self.page), *last)
+                    skipped = self.page[-1].skipped if self.page else self._skipped
+                    self._items = self._after(self.first + len(self.page), *last, skipped)
                 room = PAGE_BYTES - sum(len(item.data) for item in self.page)
                 self._batch = _Batch(functools.partial(self._next, self._items), most - len(self.page), room)
             batch = self._batch
@@ -115,7 +123,7 @@ class ManifestReader:
         """Take items off the page that the job has now."""
         if count:
             last = self.page[count - 1]
-            self._tail, self._last = digest(last), last.item_id
+            self._tail, self._last, self._skipped = digest(last), last.item_id, last.skipped
             del self.page[:count]
             self.first += count
 
@@ -128,8 +136,10 @@ class ManifestReader:
 
     def _next(self, items: Iterator[ManifestItem]) -> StagedItem | None:
         try:
-            entry = next(items, None)
-            return None if entry is None else StagedItem.of(entry.item_id, entry.item, self._max_item_bytes)
+            if (entry := next(items, None)) is None:
+                return None
+            item = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes)
+            return replace(item, skipped=entry.skipped) if entry.skipped else item
         except ZoofleetError as error:
             if self.uri in str(error):
                 raise
@@ -137,17 +147,24 @@ class ManifestReader:
         except Exception:  # noqa: BLE001 - logged as a fault
             raise fault(f"reading the manifest at {self.uri}") from None
 
-    def _after(self, start: int, name: str, tail: str) -> Iterator[ManifestItem]:
-        """Yield the items after the first `start`, the last of which has this id and digest."""
+    def _open(self, start: int, after: str = "", skipped: str = "") -> Iterator[ManifestItem]:
+        if self.listing is not None:
+            return self.listing.items(start, after, skipped)
+        if after:
+            return read_manifest(self._storage, self._manifest_uri, start, after)
+        return read_manifest(self._storage, self._manifest_uri, start)
+
+    def _after(self, start: int, name: str, tail: str, skipped: str) -> Iterator[ManifestItem]:
+        """Yield the items after the first `start`, the last of which has this id, digest and skipped counts."""
         if not start:
-            yield from read_manifest(self._storage, self._manifest_uri, 0)
+            yield from self._open(0)
             return
         # The id of a file in a folder is its URI, unless that is too long.
         file = vision_pb2.Item(media=[vision_pb2.Media(uri=name)])
         if is_listing(self._manifest_uri) and digest(StagedItem.of(name, file, self._max_item_bytes)) == tail:
-            yield from read_manifest(self._storage, self._manifest_uri, start, name)
+            yield from self._open(start, name, skipped)
             return
-        items = read_manifest(self._storage, self._manifest_uri, start - 1)
+        items = self._open(start - 1)
         last = next(items, None)
         if last is None or digest(StagedItem.of(last.item_id, last.item, self._max_item_bytes)) != tail:
             raise DataLossError(f"{self.uri} has changed since the job started: item {start - 1} is different")

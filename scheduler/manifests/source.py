@@ -16,7 +16,7 @@ from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.scheduler.manifests.formats import Row, is_listing, read_rows
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["ManifestItem", "read_manifest"]
+__all__ = ["ManifestItem", "read_manifest", "to_item"]
 
 _BLOCK_ITEMS: Final = 8192
 """Items whose ids are compared at once with those of all items before."""
@@ -30,10 +30,12 @@ class ManifestItem:
         item_id: its id, unique in the manifest; `line N` where the line has an error.
         item: the item without its id, or an error that says the line and what is wrong with it, and that becomes the
             item's result.
+        skipped: for a `Listing`, `Job.skipped` up to this item, as JSON; otherwise empty.
     """
 
     item_id: str
     item: vision_pb2.Item | ZoofleetError
+    skipped: str = ""
 
 
 def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> Iterator[ManifestItem]:
@@ -44,7 +46,7 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
 
     Args:
         storage: reads the manifest. Whether the items' own URIs are allowed is the workers' matter.
-        uri: a file, or a folder (it ends with `/`) or a pattern, whose files are the items.
+        uri: a file, or a folder (it ends with `/`) or a pattern, whose files are all items; `Listing` filters them.
         start: number of items to leave out.
         after: the last one of these, where it is a file of a folder or pattern. These have no two files of one name, so
             that they are listed from there on.
@@ -56,7 +58,7 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
     rows = read_rows(storage, uri, start if after else 0, after)
     start = 0 if after else start
     if is_listing(uri):  # paths are unique, so items need not wait for a block of ids to be compared
-        yield from (_to_item(row, None) for row in islice(rows, start, None))
+        yield from (to_item(row) for row in islice(rows, start, None))
         return
     ids = _Ids()
     while True:
@@ -69,7 +71,7 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
             failure = error
         earlier = ids.add([row.item_id for row in block], [row.line for row in block])
         for position in range(min(start, len(block)), len(block)):
-            yield _to_item(block[position], earlier.get(position))
+            yield to_item(block[position], earlier.get(position))
         start -= min(start, len(block))
         if failure is not None:
             raise failure
@@ -77,9 +79,10 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
             return
 
 
-def _to_item(row: Row, earlier_line: int | None) -> ManifestItem:
+def to_item(row: Row, earlier_line: int | None = None, skipped: str = "") -> ManifestItem:
+    """Return the item of a row. It is an error if the row is one, or if `earlier_line` has the same id."""
     if row.error is not None:
-        return ManifestItem(row.item_id, row.error)
+        return ManifestItem(row.item_id, row.error, skipped)
     if earlier_line is not None:
         said = f"line {row.line}: item_id {redacted(row.item_id)!r} is that of line {earlier_line} already"
         return ManifestItem(f"line {row.line}", InvalidArgumentError(said))
@@ -88,7 +91,7 @@ def _to_item(row: Row, earlier_line: int | None) -> ManifestItem:
         item.media.add().uri = uri
     if row.deadline is not None:
         item.deadline.CopyFrom(row.deadline)
-    return ManifestItem(row.item_id, item)
+    return ManifestItem(row.item_id, item, skipped)
 
 
 class _Ids:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -73,7 +74,7 @@ class Window:
         return frozenset(job.decode() for job in jobs)
 
     async def extend(
-        self, job: JobRecord, first: int, items: Sequence[StagedItem], *, window: int, complete: bool
+        self, job: JobRecord, first: int, items: Sequence[StagedItem], *, window: int, complete: bool, skipped: str = ""
     ) -> Extension:
         """Add the next items to a job, as many as it has room for, and drop those that are done.
 
@@ -83,6 +84,7 @@ class Window:
             items: the items; none to learn how much room there is.
             window: the most items that the job may have from the first one on that lacks a result.
             complete: whether the manifest ends with these items.
+            skipped: `Job.skipped` at the end of a folder manifest, as JSON, if `complete`.
 
         Raises:
             JobNotFoundError: there is no such job, or it expects no items.
@@ -91,6 +93,7 @@ class Window:
         """
         config = self._config
         fields = [field for item in items for field in (item.item_id, item.data, item.status)]
+        counts = [*(item.skipped for item in items), skipped]
         outcome, *numbers = await self._store.run(
             "extend",
             job.job_id,
@@ -100,6 +103,7 @@ class Window:
             _share(config.max_tenant_bytes),
             _share(config.max_stored_bytes),
             *fields,
+            json.dumps(counts) if any(counts) else "",
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":

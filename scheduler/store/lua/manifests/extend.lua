@@ -9,6 +9,7 @@
 -- ARGV[6]  most bytes of items and results over all tenants
 -- ARGV[7.. in threes]  item id; serialized item without its id; '' or the serialized status that stands for its results;
 --          STEP of them at most
+-- last     '' or, for a folder manifest, a JSON list of texts: its skipped files up to each of the items, and to its end
 --
 -- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0}; the same with TENANT or
 -- ALL, where that limit keeps further ones out, and with 1 in the end where nothing else of the tenant will make room; MOVED: the job has another number of items; LOST: Redis has lost some of the job; GONE: there is no
@@ -18,6 +19,7 @@
 local STEP = 1024
 
 local job, first, window = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[4])
+local given, skipped = (#ARGV - 7) / 3, ARGV[#ARGV] ~= '' and cjson.decode(ARGV[#ARGV])
 local name = key('job', job)
 local expanding, tenant, items, tasks, base, score =
   unpack(redis.call('HMGET', name, 'expanding', 'tenant', 'items', 'tasks', 'base', 'score'))
@@ -63,7 +65,7 @@ end
 -- one out. Who reads the manifest anew knows by the last one whether it is still the same.
 local function store()
   local ids, fields, failed, bytes, id_bytes, over = {}, {}, {}, 0, 0, nil
-  for place = 7, math.min(#ARGV, 6 + 3 * (window - items + base)), 3 do
+  for place = 7, 6 + 3 * math.min(given, window - items + base), 3 do
     local id, data, status = ARGV[place], ARGV[place + 1], ARGV[place + 2]
     over = exceeded(tenant, bytes + id_bytes + #id + #data + tasks * #status, ARGV[5], ARGV[6])
     if over then
@@ -126,6 +128,9 @@ items = items + taken
 if taken > 0 then
   redis.call('HSET', name, 'items', items, 'results', items * tasks)
   redis.call('HDEL', name, 'hindrance')
+  if skipped then -- with the items, so that a scheduler that takes over counts each file once
+    redis.call('HSET', name, 'skipped', skipped[taken])
+  end
   for task = 0, tasks - 1 do
     redis.call('HINCRBY', name, 'left:' .. task, taken)
     put_up(task, taken)
@@ -142,7 +147,10 @@ for task = 0, #failed > 0 and tasks - 1 or -1 do
     return {'GONE'}
   end
 end
-if ARGV[3] == '1' and taken * 3 == #ARGV - 6 then
+if ARGV[3] == '1' and taken == given then
+  if skipped then
+    redis.call('HSET', name, 'skipped', skipped[given + 1])
+  end
   redis.call('HDEL', name, 'expanding', 'hindrance')
   redis.call('ZREM', key('expanding'), job)
   count_results(job, 0, 0, 0, 0) -- they may all be in

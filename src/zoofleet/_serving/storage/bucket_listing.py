@@ -21,7 +21,7 @@ _LAST_CHARACTER: Final = "\U0010ffff"
 _MAX_KEY_BYTES: Final = 1024
 
 
-def list_objects(files: Any, folder: str, pattern: str, after: str) -> Iterator[str]:
+def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: bool) -> Iterator[str]:
     """List the objects under a folder, with the same paths and order as `uris.walk`.
 
     Args:
@@ -29,6 +29,7 @@ def list_objects(files: Any, folder: str, pattern: str, after: str) -> Iterator[
         folder: the folder's URI, which ends with `/`.
         pattern: a glob of paths below the folder; empty for all.
         after: only paths after this one are listed.
+        hidden: whether to list names that begin with a dot.
 
     Raises:
         FileNotFoundError: no object is under the folder.
@@ -50,9 +51,9 @@ def list_objects(files: Any, folder: str, pattern: str, after: str) -> Iterator[
             for key in page:
                 exists = True
                 name = key.removeprefix(top)
-                excluded = _excluded_folder(name, is_entered)
+                excluded = _excluded_folder(name, is_entered, hidden=hidden)
                 last = name.rpartition("/")[2]  # empty for the marker object of a folder
-                if last and not last.startswith(".") and not excluded and name > after and is_listed(name):
+                if last and (hidden or not last.startswith(".")) and not excluded and name > after and is_listed(name):
                     yield name
             # A whole page in a folder that cannot match: jump over the rest of it, if the store can.
             if excluded and len(page) > 1 and page[0].startswith(top + excluded) and pages in (_s3_pages, _gcs_pages):
@@ -66,12 +67,12 @@ def list_objects(files: Any, folder: str, pattern: str, after: str) -> Iterator[
         raise FileNotFoundError(folder)  # buckets have no empty folders
 
 
-def _excluded_folder(path: str, is_entered: Callable[[str], object]) -> str:
+def _excluded_folder(path: str, is_entered: Callable[[str], object], *, hidden: bool) -> str:
     """Return the outermost folder of a path that is hidden or cannot hold a match; empty if there is none."""
     folder = ""
     for name in path.split("/")[:-1]:
         folder += f"{name}/"
-        if name.startswith(".") or not is_entered(folder):
+        if (name.startswith(".") and not hidden) or not is_entered(folder):
             return folder
     return ""
 

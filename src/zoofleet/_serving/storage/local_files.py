@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.uris import denied, not_a_file, shown, split, split_pattern, too_large, walk
+from zoofleet._serving.storage.uris import LINK_MARK, denied, not_a_file, shown, split, split_pattern, too_large, walk
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["LocalFiles"]
@@ -61,7 +61,7 @@ class LocalFiles:
             raise InvalidArgumentError(f"{shown(uri)} is not a regular file")
         return os.fdopen(descriptor, "rb")
 
-    def list(self, uri: str, after: str) -> Iterator[str]:
+    def list(self, uri: str, after: str, *, everything: bool) -> Iterator[str]:
         """List the files under a folder, or those that match a glob."""
         folder, pattern = split_pattern(uri)
         # What is percent-encoded stands for itself.
@@ -76,8 +76,9 @@ class LocalFiles:
                 if not below:  # those below may go while their neighbours are listed
                     raise
 
-        for path in walk(_decoded(pattern), names, _decoded(after.removeprefix(folder))):
-            yield folder + quote(os.fsencode(path))
+        for path in walk(_decoded(pattern), names, _decoded(after.removeprefix(folder)), hidden=everything):
+            if everything or not path.endswith(LINK_MARK):
+                yield folder + quote(os.fsencode(path))
 
     def write(self, uri: str, data: bytes, root: str) -> None:
         """Write a file whole, and make the folders that it needs, but not `root`, where that names one of them."""
@@ -182,7 +183,9 @@ def _entries(folder: int) -> Iterator[str]:
                     # A folder that may not be read is listed like a file, whose reader then learns why.
                     is_open = os.access(entry.name, os.R_OK | os.X_OK, dir_fd=readable)
                     yield f"{entry.name}/" if is_open else entry.name
-                elif entry.is_file() or (entry.is_symlink() and not entry.is_dir()):
+                elif entry.is_dir():
+                    yield entry.name + LINK_MARK
+                elif entry.is_file() or entry.is_symlink():
                     yield entry.name
     finally:
         os.close(readable)

@@ -76,11 +76,11 @@ class ObjectFiles:
                 raise not_a_file(uri)
             return cast(BinaryIO, file)
 
-    def list(self, uri: str, after: str) -> Iterator[str]:
+    def list(self, uri: str, after: str, *, everything: bool) -> Iterator[str]:
         """List the objects under a folder, or those that match a glob."""
         folder, pattern = split_pattern(uri)
         with self._files(folder) as files:
-            for path in list_objects(files, folder, pattern, after.removeprefix(folder)):
+            for path in list_objects(files, folder, pattern, after.removeprefix(folder), hidden=everything):
                 yield folder + path
 
     def write(self, uri: str, data: bytes, _: str) -> None:

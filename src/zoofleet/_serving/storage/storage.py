@@ -161,7 +161,7 @@ class Storage:
         with _errors(uri):
             self._web.download(uri, into, allow_endless=True)
 
-    def list(self, uri: str, after: str = "") -> Iterator[str]:
+    def list(self, uri: str, after: str = "", *, everything: bool = False) -> Iterator[str]:
         """List the URIs of the files under a folder, or of those that match a glob, while they are asked for.
 
         They come in the order of their paths' code points, which stays the same while files come and go. Names that
@@ -170,12 +170,13 @@ class Storage:
         Args:
             uri: ends with `/`, or has `*`, `?`, `[...]` or `**` in its path. `*` stops at a `/`, `**` does not.
             after: a URI from an earlier listing, whose file need not exist any more; the list begins after it.
+            everything: also list names that begin with a dot, and each linked folder with `LINK_MARK` at its end.
 
         Raises:
             NotFoundError: there is no such folder.
         """
         with _errors(uri):
-            yield from self._folders(uri).list(uri, after)
+            yield from self._folders(uri).list(uri, after, everything=everything)
 
     def write(self, uri: str, data: bytes, *, root: str = "") -> None:
         """Write a file, and the folders that it needs. Whatever happens, it is there whole, or as it was before.

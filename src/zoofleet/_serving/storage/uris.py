@@ -20,6 +20,7 @@ from zoofleet.errors import (
 
 __all__ = [
     "ITEM_LIMIT",
+    "LINK_MARK",
     "denied",
     "filters",
     "not_a_file",
@@ -33,6 +34,9 @@ __all__ = [
 ]
 
 ITEM_LIMIT: Final = "the limit set by --max-item-bytes"
+
+LINK_MARK: Final = "/."
+"""Ends the URI of a link to a folder in a listing, which does not follow it."""
 
 _SHOWN: Final = 200
 """Most characters of a URI in a message."""
@@ -112,16 +116,15 @@ def split_pattern(path: str) -> tuple[str, str]:
     return path[:end], path[end:]
 
 
-def walk(pattern: str, names: Callable[[str, str], Iterator[str]], after: str) -> Iterator[str]:
+def walk(pattern: str, names: Callable[[str, str], Iterator[str]], after: str, *, hidden: bool) -> Iterator[str]:
     """List the files under a folder at any depth, in the order of their paths' code points.
-
-    Names that begin with a dot are left out, as `ls` does.
 
     Args:
         pattern: which files, as a glob of their paths below the folder; all where empty. `**` stands for any folders.
         names: returns the names in a folder in order, those of its folders with `/` at their end. It is given the
             folder's path, empty or with `/` at its end, and the name to begin with.
         after: only files after this path are listed.
+        hidden: whether to list names that begin with a dot.
 
     Raises:
         InvalidArgumentError: the pattern is malformed.
@@ -134,10 +137,10 @@ def walk(pattern: str, names: Callable[[str, str], Iterator[str]], after: str) -
         name = next(rest, None)
         if name is None:
             entered.pop()
-        elif name.startswith("."):
+        elif name.startswith(".") and not hidden:
             continue
         elif not name.endswith("/"):
-            if folder + name > after and is_listed(folder + name):
+            if folder + name > after and is_listed(folder + name.removesuffix(LINK_MARK)):
                 yield folder + name
         elif is_entered(path := folder + name):
             if after.startswith(path):

@@ -24,6 +24,7 @@ from zoofleet.errors import (
     ResourceExhaustedError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.reader import check_manifest
@@ -76,7 +77,8 @@ class Upload:
         )
         if any(task.HasField("video") for task, _, _ in tasks):
             _check_videos(spec.job)
-        self._spec.ttl.FromMilliseconds(round(check_ttl(spec.job, config) * 1000))
+        self._ttl = check_ttl(spec.job, config)
+        self._spec.ttl.FromMilliseconds(round(self._ttl * 1000))
         self._request_id = check_request_id(spec.request_id)
         set_terms(self._spec, spec.job)
         if spec.job.HasField("output"):
@@ -98,7 +100,7 @@ class Upload:
         self._staging: asyncio.Task[JobRecord | None] | None = None
         self._spec_digest = hashlib.sha256(self._spec.SerializeToString(deterministic=True)).hexdigest()
         self._items_digest = ""
-        self._old_digest: _OldDigest | None = None
+        self._old_digest: LegacyDigest | None = None
 
     async def begin(self, *, is_short: bool = False) -> Staged | None:
         """Check whether the job is welcome before its items come.
@@ -133,7 +135,7 @@ class Upload:
         elif " " in made:
             found = Progress.parse(made)
         else:
-            found, self._old_digest = None, _OldDigest(self._spec)
+            found, self._old_digest = None, LegacyDigest(self._spec, self._ttl)
         if self._may_resume and found is not None and found.spec == self._spec_digest:
             self._offer = found
             return Staged(found.item_count, found.items, self._config.max_item_bytes)
@@ -281,28 +283,3 @@ def _check_videos(job: jobs_pb2.Job) -> None:
         raise InvalidArgumentError("some tasks have 'video' and some have not; accepted: all of a job's, or none")
     if job.HasField("output"):
         FramesInOrder(job.tasks)
-
-
-class _OldDigest:
-    """The digest that earlier versions have stored with the jobs that they made, for requests that come again.
-
-    Args:
-        spec: what the client asks for.
-    """
-
-    def __init__(self, spec: jobs_pb2.Job) -> None:
-        self._hash = hashlib.sha256()
-        self._add(spec.SerializeToString(deterministic=True))
-
-    def add(self, item: StagedItem) -> None:
-        """Take the next item."""
-        for field in (item.item_id.encode(), item.data, item.status):
-            self._add(field)
-
-    def hexdigest(self) -> str:
-        """Return the digest."""
-        return self._hash.hexdigest()
-
-    def _add(self, field: bytes) -> None:
-        self._hash.update(len(field).to_bytes(8, "big"))
-        self._hash.update(field)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -13,6 +14,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AlreadyExistsError,
+    FailedPreconditionError,
     InvalidArgumentError,
     NotFoundError,
     UnavailableError,
@@ -20,11 +22,15 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs import parquet
 from zoofleet.scheduler.outputs.formats import SUFFIXES, part_names
+from zoofleet.scheduler.store.versions import OUTPUT_FORMAT, too_new
 from zoofleet.v1 import jobs_pb2
 
 MANIFEST: Final = "manifest.json"
 _OWNER: Final = "_job.json"
 """Names the job that writes to the folder. Readers of data sets pass over names that begin with an underscore."""
+
+_VERSION: Final = re.compile(rb'"format_version":\s*(\d+)')
+"""The first field of a manifest, which may be too large to parse."""
 
 _PROBE: Final = "_probe"
 _OWNER_BYTES: Final = 4096
@@ -64,7 +70,9 @@ class Folder:
 
         Raises:
             AlreadyExistsError: it has the output of a job.
+            FailedPreconditionError: it has an output in a newer format.
         """
+        self._check_format()
         for name in (_OWNER, MANIFEST, *(f"part-00000.{suffix}" for suffix in SUFFIXES.values())):
             if self._read(name) is not None:
                 raise AlreadyExistsError(
@@ -83,11 +91,19 @@ class Folder:
 
         Raises:
             AlreadyExistsError: another job does, or has done so.
+            FailedPreconditionError: it has an output in a newer format.
         """
         owner = json.dumps({"job": job_name(job_id)}).encode() + b"\n"
         if self._read(_OWNER) != owner:
             self.check()
             self.write(_OWNER, owner)
+        else:
+            self._check_format()
+
+    def _check_format(self) -> None:
+        found = _VERSION.search(self._read(MANIFEST) or b"")
+        if found and int(found[1]) > OUTPUT_FORMAT:
+            raise FailedPreconditionError(too_new(f"the output in {self._uri[:200]!r}", int(found[1]), OUTPUT_FORMAT))
 
     def _read(self, name: str) -> bytes | None:
         """Return the beginning of a file, or None where there is none."""

@@ -24,6 +24,7 @@ from zoofleet._values.results import Result
 from zoofleet.errors import DataLossError, ZoofleetError
 from zoofleet.scheduler.outputs import parquet
 from zoofleet.scheduler.outputs.videos import BREATH, coco_data_set, read_frames
+from zoofleet.scheduler.store.versions import OUTPUT_FORMAT
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 Format = jobs_pb2.Output
@@ -230,6 +231,7 @@ def _json_line(record: Mapping[str, Any]) -> bytes:
 def encode_manifest(job: jobs_pb2.Job, parts: Sequence[Mapping[str, Any]]) -> bytes:
     """Return `manifest.json` of an output whose parts are all written."""
     manifest = {
+        "format_version": OUTPUT_FORMAT,
         "job": job.name,
         "state": jobs_pb2.Job.State.Name(job.state).removeprefix("STATE_"),
         "format": jobs_pb2.Output.Format.Name(job.output.format).removeprefix("FORMAT_"),

@@ -4,6 +4,7 @@ All replicas of one Redis keep their files in one folder of the store, whose nam
 may share a store, and replicas that see different stores notice. The files, under that folder:
 
     identity                              its name; there as long as this is the right store
+    format                                its format version; 1 if the file is missing
     used                                  when its schedulers were last there, in seconds since the epoch
     items/{job}/{index}-{random}          a serialized Item without its id
     results/{job}/{first}-{last}-{hash}   a segment: a run of results
@@ -42,6 +43,7 @@ from zoofleet.scheduler.queue.records import StagedItem, StoredResult
 from zoofleet.scheduler.queue.retention import make_room_for_blobs
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.store.versions import BLOB_FORMAT, too_new
 
 _T = TypeVar("_T")
 
@@ -97,7 +99,7 @@ class Blobs:
         """Compare the store with the one that the other replicas use. Call it again and again: either may change.
 
         Raises:
-            FailedPreconditionError: they use another one, or this replica has none.
+            FailedPreconditionError: they use another one, this replica has none, or its format is newer.
             UnavailableError: the store that this replica has used is away.
         """
         name = await self._store.call("GET", keys.BLOB_STORE)
@@ -119,7 +121,15 @@ class Blobs:
                 f"{name.decode()}/identity. Give all of them the same. If what it held is lost for good, stop all of "
                 f"them and delete the key '{keys.BLOB_STORE}'"
             )
+        if home != self._home:
+            await self._check_format(home)
         self._home = home
+
+    async def _check_format(self, home: str) -> None:
+        with suppress(NotFoundError):
+            found = (await self._run(lambda: self._storage.read(f"{home}/format", 1024))).strip()
+            if not found.isdigit() or int(found) > BLOB_FORMAT:
+                raise FailedPreconditionError(too_new("the blob store", found.decode(errors="replace"), BLOB_FORMAT))
 
     async def check(self) -> None:
         """Raise UnavailableError where the folder is another one, such as the one below a disk that is not mounted."""
@@ -132,6 +142,7 @@ class Blobs:
         home = self._home or f"{self._root}/{secrets.token_hex(16)}"
         name = home.rpartition("/")[2].encode()
         if is_new:
+            await self._run(lambda: self._storage.write(f"{home}/format", b"%d" % BLOB_FORMAT))
             await self._run(lambda: self._storage.write(f"{home}/identity", name))
             # Known before anybody hears of it, so that a store that goes away from now on is one that was there.
             self._home = home
@@ -141,6 +152,7 @@ class Blobs:
         chosen: bytes = await self._store.call("GET", keys.BLOB_STORE) or name
         if is_new and chosen != name:  # another replica, or another call here, was faster
             await self._run(lambda: self._storage.delete(f"{home}/identity"))
+            await self._run(lambda: self._storage.delete(f"{home}/format"))
             if self._home == home:
                 self._home = ""
         return chosen

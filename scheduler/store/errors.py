@@ -9,6 +9,7 @@ from redis.exceptions import MaxConnectionsError, RedisClusterException, RedisEr
 
 from zoofleet._serving.faults import fault
 from zoofleet.errors import ResourceExhaustedError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.store.versions import REDIS_FORMAT, too_new
 
 ERRORS: Final = (RedisError, RedisClusterException, OSError, IndexError, AttributeError)
 """What redis-py raises where Redis refuses something or cannot be reached.
@@ -54,6 +55,12 @@ _WORDS: Final = {
 
 # Within a script's error the code stands behind others, as in "ERR Error running script ...: -OOM command not allowed".
 _CODE: Final = re.compile(rf"(?:^|[\s-])({'|'.join([_FULL, *_STATES])})(?=\s)")
+_NEW_FORMAT: Final = re.compile(r"NEWFORMAT (\d+)")
+
+
+def is_new_format(error: BaseException | None) -> bool:
+    """Return whether a script refused to run because a newer release wrote the data."""
+    return isinstance(error, ResponseError) and _NEW_FORMAT.search(str(error)) is not None
 
 
 def code_of(error: Exception) -> str:
@@ -74,6 +81,8 @@ def explain(error: Exception) -> ZoofleetError:
         includes what only an operator can change, so that work goes on afterwards; else InternalError, which the log
         explains.
     """
+    if found := _NEW_FORMAT.search(str(error)):
+        return UnavailableError(too_new("the data in Redis", found[1], REDIS_FORMAT))
     code = code_of(error)
     if code == _FULL:
         return ResourceExhaustedError(

@@ -140,6 +140,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
     costs               hash    device:model -> microseconds of device time that an     never, one field for each
                                 item has taken the workers of late                      model that has run
 
+    format              string  the format version of all keys (versions.py)    never
     mending             hash    process: id of the Redis process whose data    never, two fields
                                 were last looked through after a loss; cursor
     rights              any     tried at the start of a scheduler               at once
@@ -178,6 +179,7 @@ ROOT: Final = "{zoofleet}"
 EVENTS: Final = f"{ROOT}:events"
 NONE: Final = f"{ROOT}:none"
 """A key that never exists. Scripts get it as `KEYS[2]`, so that a cluster refuses them while it moves our slot."""
+FORMAT: Final = f"{ROOT}:format"
 JOBS: Final = f"{ROOT}:jobs"
 BLOB_STORE: Final = f"{ROOT}:blobs:store"
 BLOB_BYTES: Final = f"{ROOT}:blobs:bytes"

@@ -12,11 +12,19 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from zoofleet.scheduler.store.versions import REDIS_FORMAT
+
 _LUA: Final = Path(__file__).parent / "lua"
 _DEFINITION: Final = re.compile(r"^(?=local )", re.MULTILINE)
 _HEAD: Final = re.compile(r"local (?:function )?([\w, ]+)")
 _COMMENT: Final = re.compile(r"--.*")
 _WORD: Final = re.compile(r"\w+")
+
+_GUARD: Final = (
+    f"local FORMAT = {REDIS_FORMAT} do local found = tonumber((redis.pcall('GET', KEYS[1] .. ':format'))) "
+    "if found and found > FORMAT then return redis.error_reply('NEWFORMAT ' .. found) end end "
+)
+"""Starts every script, so that none touches data of a newer release. It has no line break, to keep line numbers."""
 
 
 @cache
@@ -35,7 +43,7 @@ def sources() -> dict[str, str]:
 @cache
 def linked(name: str) -> tuple[str, str]:
     """Return a script as Redis receives it, and its SHA-1 digest for EVALSHA."""
-    source = link(prelude(), sources()[name])
+    source = _GUARD + link(prelude(), sources()[name])
     return source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
 
 

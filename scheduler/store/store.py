@@ -12,7 +12,7 @@ from redis.exceptions import MovedError, NoScriptError, RedisClusterException, R
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.store import keys, scripts
 from zoofleet.scheduler.store.client import MAX_CONNECTIONS, Cancellable, connect, disconnect
-from zoofleet.scheduler.store.errors import ERRORS, explain
+from zoofleet.scheduler.store.errors import ERRORS, explain, is_new_format
 from zoofleet.scheduler.store.events import Events
 from zoofleet.scheduler.store.health import Health, weaknesses
 from zoofleet.scheduler.store.url import Setup, parse_redis_url
@@ -127,16 +127,23 @@ class Store:
 
     async def call(self, *command: Any) -> Any:
         """Run one command, and return its reply."""
+        self._check_format()
         async with _Reaching(self):
             return await self._client.execute_command(*command)
 
     async def call_many(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Run commands in one round trip, and return their replies."""
+        self._check_format()
         async with _Reaching(self), self._client.pipeline(transaction=False) as pipeline:
             for command in commands:
                 pipeline.execute_command(*command)
             replies: list[Any] = await pipeline.execute()
             return replies
+
+    def _check_format(self) -> None:
+        """Refuse plain commands if the last `check` found a newer format. Scripts check it themselves."""
+        if (trouble := self.trouble) is not None and is_new_format(trouble.__cause__):
+            raise UnavailableError(str(trouble))
 
     async def run(self, name: str, *arguments: Any) -> Any:
         """Run the Lua script of this name as one atomic step, and return its reply.

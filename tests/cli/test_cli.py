@@ -28,7 +28,7 @@ from zoofleet._media.sources import read_error
 from zoofleet._values.records import record_of
 from zoofleet._values.results import Flow, Result, Segmentation
 from zoofleet._wire.status import to_status
-from zoofleet.errors import DeadlineExceededError, InvalidMediaError, PermissionDeniedError
+from zoofleet.errors import DeadlineExceededError, InvalidMediaError, MediaPermissionError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 
@@ -61,7 +61,7 @@ def test_shells_complete_the_names_of_models(monkeypatch: pytest.MonkeyPatch, ty
 
 def test_a_file_that_may_not_be_read_is_said_to_be_so() -> None:
     error = read_error("secret.jpg", PermissionError(13, "Permission denied"))
-    assert type(error) is PermissionDeniedError and str(error) == "cannot read 'secret.jpg': Permission denied"
+    assert type(error) is MediaPermissionError and str(error) == "cannot read 'secret.jpg': Permission denied"
 
 
 def test_item_ids_are_valid_and_unique() -> None:

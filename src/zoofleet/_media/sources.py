@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from zoofleet.errors import InvalidMediaError, MediaNotFoundError, PermissionDeniedError, ZoofleetError
+from zoofleet.errors import InvalidMediaError, MediaNotFoundError, MediaPermissionError, ZoofleetError
 
 IMAGE_SUFFIXES: Final = frozenset(
     {".avif", ".bmp", ".gif", ".heic", ".heif", ".hif", ".jfif", ".jpe", ".jpeg", ".jpg", ".png", ".tif", ".tiff"}
@@ -35,13 +35,13 @@ def read_error(path: str | os.PathLike[str], error: OSError | ValueError) -> Zoo
         error: what reading the file raised. A ValueError comes from a zero byte in the path.
 
     Returns:
-        A `MediaNotFoundError`, `PermissionDeniedError` or `InvalidMediaError`.
+        A `MediaNotFoundError`, `MediaPermissionError` or `InvalidMediaError`.
     """
     message = f"cannot read {os.fspath(path)!r}: {_reason(error)}"
     if isinstance(error, FileNotFoundError | NotADirectoryError):
         return MediaNotFoundError(message)
     if isinstance(error, PermissionError):
-        return PermissionDeniedError(message)
+        return MediaPermissionError(message)
     return InvalidMediaError(message)
 
 

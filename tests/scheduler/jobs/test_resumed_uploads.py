@@ -220,10 +220,20 @@ async def test_a_request_that_an_earlier_version_has_served_is_known(cluster: Cl
     await cluster.start()
     request_id = str(uuid.uuid4())
     name = await cluster.client.create([b"a", b"b"], request_id=request_id)
-    # What 0.1.0 before resumed uploads has stored for this job.
+    # The digest of Redis format 1.
     spec = await cluster.store.call("HGET", keys.job(name.removeprefix("jobs/")), "spec")
     digest = hashlib.sha256()
-    for field in (spec, b"item-0", media(b"a"), b"", b"item-1", media(b"b"), b""):
+    (task,) = jobs_pb2.Job.FromString(spec).tasks
+    for field in (
+        task.SerializeToString(),
+        b"default 0 86400.0",
+        b"item-0",
+        media(b"a"),
+        b"",
+        b"item-1",
+        media(b"b"),
+        b"",
+    ):
         digest.update(len(field).to_bytes(8, "big") + field)
     await cluster.store.call("HSET", keys.request(request_id), "digest", digest.hexdigest())
     assert await cluster.client.create([b"a", b"b"], request_id=request_id) == name

@@ -320,7 +320,7 @@ async def test_a_bucket_is_a_store_too(cluster: Cluster) -> None:
 
     async def gone() -> bool:
         names = [file.rpartition("/")[2] for file in bucket.list(f"{uri}/")]
-        return names == ["identity", "used"] and not await cluster.store.call("EXISTS", keys.BLOB_TRASH)
+        return names == ["format", "identity", "used"] and not await cluster.store.call("EXISTS", keys.BLOB_TRASH)
 
     await until(gone)
 

@@ -95,7 +95,7 @@ async def check_nothing_is_left(cluster: Cluster, name: str) -> None:
     await cluster.client.jobs.DeleteJob(jobs_pb2.DeleteJobRequest(name=name))
     assert await stored_bytes(cluster.store) == 0
     left = {key.partition(":")[0] for key in await left_over(cluster.store)}
-    assert left <= {"bytes", "sequence", "token", "worker", "workers", "departed", "mending"}
+    assert left <= {"format", "bytes", "sequence", "token", "worker", "workers", "departed", "mending"}
 
 
 async def test_a_job_of_many_pages_has_one_result_for_each_line(cluster: Cluster, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ ALLOWED: Final = tuple(
     re.compile(rf"\{{zoofleet\}}:{name}")
     for name in (
         *("sequence", "token", "bytes", "workers", "mending", "costs", r"worker:(?P<worker>[^:]+)"),
-        *("blobs:store", "blobs:sweep"),
+        *("format", "blobs:store", "blobs:sweep"),
         "job:[^:]+:archiving",  # for ten minutes
         *("blame:[^:]+", "departed:[^:]+", "faults:[^:]+"),  # of processes that have ended, for a while
     )
@@ -231,7 +231,7 @@ def check_letters(given_up: Collection[Letter], letters: Sequence[Letter], reque
 def check_blobs(names: Collection[str]) -> list[str]:
     """Check what is in the cluster's folder of the blob store once all jobs are deleted."""
     # A scheduler that is killed while it writes `used`, a few bytes, leaves such a name behind.
-    allowed = re.compile(r"identity|used|\.zoofleet-\w+\.part")
+    allowed = re.compile(r"format|identity|used|\.zoofleet-\w+\.part")
     return [f"LEFTOVER FILE: {name}" for name in names if not allowed.fullmatch(name)]
 
 

@@ -1,10 +1,13 @@
--- Brings what version 0.1.0 before lanes by tenant and model has left in Redis into the present form. All schedulers of
--- that version must have stopped. Jobs keep their results; what was leased or under way runs again.
+-- Converts format 1 to the current format, and records the format version. All schedulers of format 1 must have
+-- stopped. Jobs keep their results; leased items run again.
 --
 -- Returns how many jobs were brought over; nothing happens where there is nothing of that form.
 --
 -- A later version before dead letters had their items left a list of such items, `dead_letters`. It expires after a week:
 -- the items themselves are gone.
+
+run_when_full()
+redis.call('SET', key('format'), FORMAT)
 
 if redis.call('PTTL', key('dead_letters')) == -1 then
   redis.call('PEXPIRE', key('dead_letters'), 7 * 24 * 3600 * 1000)

@@ -10,34 +10,26 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import os
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tests.compatibility.releases import extract, variables
 from tests.support.ports import free_port
 
 from zoofleet import Client, WorkerState
 from zoofleet._local.child import command as child_command
 from zoofleet._local.redis_server import RedisServer
-from zoofleet.errors import ZoofleetError
-from zoofleet.models.ops import _library
+from zoofleet.errors import UnavailableError, ZoofleetError
 
-_ROOT: Final = Path(__file__).parents[3]
 _LOAD: Final = Path(__file__).with_name("load.py")
-_PATIENCE: Final = 300.0
+PATIENCE: Final = 300.0
 """Seconds for a server to start or end, on a machine that is busy with other things."""
-
-_SITE: Final = """
-import sys
-sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_editable_")]
-"""
-"""Has Python load Zoofleet from PYTHONPATH although another tree is installed for editing."""
 
 
 class Programs:
@@ -52,23 +44,15 @@ class Programs:
     def __init__(self, stack: ExitStack, folder: Path, tree: Path | None = None) -> None:
         self._stack = stack
         self._folder = folder
-        self._environment = dict(os.environ)
-        if tree is not None:
-            site = folder / "site"
-            site.mkdir(exist_ok=True)
-            (site / "sitecustomize.py").write_text(_SITE)
-            self._environment["PYTHONPATH"] = f"{site}:{tree / 'src'}"
-            self._environment[_library.OVERRIDE] = next(
-                str(path) for path in _library.built("libzoofleet_ops.so") if path.is_file()
-            )
+        self._variables = [] if tree is None else variables(tree)
 
     def run(self, name: str, *arguments: str, **options: Any) -> subprocess.Popen[str]:
         """Start a program; it ends with this process at the latest."""
         with (self._folder / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
-                child_command(signal.SIGKILL, [sys.executable, *arguments]),
+                # The launcher is this tree's, so only the program gets the other tree's environment.
+                child_command(signal.SIGKILL, ["env", *self._variables, sys.executable, *arguments]),
                 **{"stdout": log, "stderr": log, **options},
-                env=self._environment,
                 cwd=self._folder,
                 text=True,
             )
@@ -99,25 +83,30 @@ class Server:
     def start(self, programs: Programs) -> None:
         """Start it, and wait until it answers."""
         self._process = programs.run(self._name, "-m", "zoofleet", *self._arguments)
+        deadline = time.monotonic() + PATIENCE
         with Client(self.address) as client:
-            client.wait_ready(_PATIENCE)
+            while self._process.poll() is None and time.monotonic() < deadline:
+                with suppress(UnavailableError):
+                    client.wait_ready(1.0)
+                    return
+        raise SystemExit(f"{self._name} did not start")
 
     def stop(self) -> None:
         """Have it end in good order."""
         if self._process is not None:
             self._process.terminate()
-            if code := self._process.wait(_PATIENCE):
+            if code := self._process.wait(PATIENCE):
                 raise SystemExit(f"{self._name} ended with {code}")
 
 
-def _worker(name: str, *schedulers: Server) -> Server:
+def worker_of(name: str, *schedulers: Server) -> Server:
     known = [option for scheduler in schedulers for option in ("--scheduler", scheduler.address)]
     return Server(name, *known, "--device", "cpu", "--threads", "1")
 
 
 def _wait_for_workers(scheduler: Server, count: int) -> None:
     """Wait until a scheduler knows so many workers that take work."""
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + PATIENCE
     with Client(scheduler.address) as client:
         while time.monotonic() < deadline:
             try:
@@ -131,7 +120,7 @@ def _wait_for_workers(scheduler: Server, count: int) -> None:
 
 def _report(who: str, client: subprocess.Popen[str]) -> bool:
     """Have a client end, print what it says, and return whether all went well."""
-    output, _ = client.communicate(timeout=2 * _PATIENCE)
+    output, _ = client.communicate(timeout=2 * PATIENCE)
     if client.returncode:
         print(f"{who}: the client ended with {client.returncode}")
         return False
@@ -159,7 +148,7 @@ def restart(folder: Path, count: int = 4) -> bool:
         schedulers = [
             Server(f"scheduler-{number}", "--redis-url", redis.url, "--max-connection-age", "1") for number in (1, 2)
         ]
-        workers = [_worker(f"worker-{number}", *schedulers) for number in (1, 2)]
+        workers = [worker_of(f"worker-{number}", *schedulers) for number in (1, 2)]
         for server in (*schedulers, *workers):
             server.start(programs)
         for scheduler in schedulers:
@@ -183,7 +172,7 @@ def pair(folder: Path, trees: dict[str, Path | None]) -> bool:
             schedulers = {name: Server(f"scheduler-{name}", "--redis-url", redis.url) for name in trees}
             for name, scheduler in schedulers.items():
                 scheduler.start(programs[name])
-            _worker(f"worker-{of_worker}", *schedulers.values()).start(programs[of_worker])
+            worker_of(f"worker-{of_worker}", *schedulers.values()).start(programs[of_worker])
             for of_client, of_scheduler in itertools.product(trees, trees):
                 _wait_for_workers(schedulers[of_scheduler], 1)
                 who = f"client {of_client}, scheduler {of_scheduler}, worker {of_worker}"
@@ -199,12 +188,7 @@ def main() -> int:
     if revision is None:
         right = restart(folder)
     else:
-        tree = folder / "tree"
-        subprocess.run(["git", "worktree", "add", "--quiet", "--detach", str(tree), revision], cwd=_ROOT, check=True)
-        try:
-            right = pair(folder, {"here": None, "there": tree})
-        finally:
-            subprocess.run(["git", "worktree", "remove", "--force", str(tree)], cwd=_ROOT, check=True)
+        right = pair(folder, {"here": None, "there": extract(revision, folder / "tree")})
     print(f"logs are in {folder}")
     return 0 if right else 1
 

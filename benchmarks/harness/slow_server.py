@@ -28,6 +28,7 @@ class Site:
         rate: requests allowed in each second, or 0 for any number. Others get 429 with `Retry-After: 1`.
         page_sizes: the sizes of the next pages of listings, after which they have 1,000 keys.
         counts: `connections`, `requests`, `refused`, `listings`, `signed`, and the `peak` of concurrent requests.
+        last_request: the line and headers of the latest request.
         url: the server's address, once it runs.
     """
 
@@ -37,6 +38,7 @@ class Site:
     rate: int = 0
     page_sizes: Iterable[int] = ()
     counts: Counter[str] = field(default_factory=Counter)
+    last_request: str = ""
     url: str = ""
     _second: tuple[int, int] = (0, 0)
 
@@ -44,6 +46,7 @@ class Site:
         """Return the response to a request's line and headers."""
         method, target, _ = head.split(" ", 2)
         path, _, query = target.partition("?")
+        self.last_request = head
         self.counts["requests"] += 1
         self.counts["signed"] += "\r\nauthorization:" in head.lower()
         second = int(time.monotonic())

@@ -215,7 +215,8 @@ class Upload:
         if not uri or self._staged or self._batch:
             raise InvalidArgumentError(f"manifest_uri {uri[:200]!r}; accepted: a URI in place of all items")
         if not self._known:  # else that job was made, whatever has become of its manifest
-            storage = Storage(self._config.uri_prefixes, self._config.uri_networks).of(self._spec.tenant)
+            config = self._config
+            storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(self._spec.tenant)
             await check_manifest(storage, uri)
         self._spec.manifest_uri = uri
         self._items_digest = chained("manifest", uri, b"")

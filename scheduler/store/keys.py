@@ -12,6 +12,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 create, start, end, expire, request, model:{t},
                                 task:{t}, left:{t} (results of the task to come),
                                 paused, deadline, max_error_share, max_item_retries,
+                                throttled (see leases/retry.lua),
                                 weight (for how many plain items each item is taken,
                                 where that is not 1), trace (the context of its
                                 trace, as W3C's traceparent; where it has one),

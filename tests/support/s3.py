@@ -29,7 +29,7 @@ def s3() -> Iterator[Storage]:
         point_at(f"http://{host}:{port}", patched)
         object_files._shared.cache_clear()
         # A process may run this twice, and moto keeps its buckets.
-        object_files._file_system("s3", False, 64).makedirs("bucket", exist_ok=True)
+        object_files._client("s3", False, 64).files.makedirs("bucket", exist_ok=True)
         yield Storage(["s3://bucket/in"])
         object_files._shared.cache_clear()
     server.stop()

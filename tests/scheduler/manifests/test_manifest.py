@@ -258,8 +258,8 @@ async def rest_of(shelf: Shelf, uri: str, items: list[StagedItem]) -> list[Stage
         b"skipped": items[-1].skipped.encode() if items else b"",
     }
     reader = ManifestReader(shelf.storage, JobRecord.parse("job", fields), SchedulerConfig(), asyncio.Semaphore())
-    await reader.read(1000)
-    assert reader.is_complete
+    while not reader.is_complete:
+        await reader.read(1000)
     return reader.page
 
 

@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import pytest
+from benchmarks.harness.slow_server import Site, serving
 from google.protobuf.timestamp_pb2 import Timestamp
 from tests.support.scheduler.queue_steps import (
     MODEL,
@@ -20,6 +21,7 @@ from tests.support.scheduler.queue_steps import (
 from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet import errors
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import InvalidArgumentError, LeaseLostError, ZoofleetError
 from zoofleet.scheduler import SchedulerConfig
@@ -182,6 +184,19 @@ async def test_waiting_for_a_throttling_server_is_no_retry(queue: Queue) -> None
     await answer(queue, await sweep_until_claimed(queue), None)
     job = await queue.get(job_id)
     assert (job.finished, job.errors) == (True, 0)
+
+
+async def test_an_item_waits_as_long_as_retry_after_says(queue: Queue) -> None:
+    site = Site()
+    site.answer = lambda _: b"HTTP/1.1 429 Too Many Requests\r\nRetry-After: 15\r\nContent-Length: 0\r\n\r\n"
+    with serving(site), pytest.raises(errors.ThrottledError) as raised:
+        Storage([site.url]).read(f"{site.url}/a.jpg", 4)
+    job_id = await put(queue, 1, max_item_retries=0)
+    lease, before = await claim(queue), time.time()
+    await answer(queue, lease, raised.value)
+    (due,) = await queue._store.call_many([("ZSCORE", f"{keys.ROOT}:postponed", job_id)])
+    assert before + 14.99 <= float(due) / 1000 <= time.time() + 15
+    assert (await queue.get(job_id)).errors == 0
 
 
 async def test_a_server_that_always_throttles_does_not_stall_a_job(queue: Queue) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import datetime as dt
 import itertools
 import random
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -15,7 +17,13 @@ from fsspec.asyn import get_loop
 
 from zoofleet._serving.storage import object_files
 from zoofleet._serving.storage.storage import Storage
-from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError, UnavailableError
+from zoofleet.errors import (
+    InvalidArgumentError,
+    ItemTooLargeError,
+    NotFoundError,
+    PermissionDeniedError,
+    UnavailableError,
+)
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader, check_manifest
 from zoofleet.v1 import jobs_pb2
@@ -46,7 +54,7 @@ def listed(uri: str, after: str = "") -> list[str]:
 
 
 def reader_of(uri: str, **settings: float) -> ManifestReader:
-    job = SimpleNamespace(spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="")
+    job = SimpleNamespace(spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="")
     return ManifestReader(STORAGE, job, SchedulerConfig(**settings), asyncio.Semaphore())
 
 
@@ -99,6 +107,32 @@ def test_only_anonymous_prefixes_are_read_unsigned(site: Site) -> None:
     assert site.counts["signed"] == 1
 
 
+@pytest.mark.parametrize("key", ["a.jpg", "a b+c%41#?~*.jpg", "猫//é.jpg"])
+def test_direct_reads_are_signed_as_botocore_signs(site: Site, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: dt.datetime(2026, 1, 1))
+    monkeypatch.setenv("AWS_RESPONSE_CHECKSUM_VALIDATION", "when_required")  # or botocore signs one more header
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-north-1")
+    site.keys, storage = sorted(["first", key]), Storage(["s3://b"], connections=1)
+    storage.read("s3://b/first", 4)
+    assert storage.read(f"s3://b/{key}", 4) == b"data"
+    direct = site.last_request
+    object_files._client("s3", False, 1).files.cat_file(f"s3://b/{key}", max_concurrency=1)
+    assert "User-Agent: zoofleet" in direct and "User-Agent: zoofleet" not in site.last_request
+    assert re.search("Authorization: [^\r]+", direct)[0] in site.last_request
+    with pytest.raises(NotFoundError):
+        storage.read("s3://b/missing", 4)
+    with pytest.raises(ItemTooLargeError):
+        storage.read("s3://b/first", 3)
+
+
+def test_a_refused_direct_read_falls_back_to_s3fs(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer, refusal = site.answer, b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr(site, "answer", lambda head: refusal if "User-Agent: zoofleet" in head else answer(head))
+    site.keys = ["a"]
+    assert [STORAGE.read("s3://b/a", 4) for _ in range(3)] == [b"data"] * 3
+
+
 @pytest.mark.slow
 def test_s3_reads_as_many_objects_at_once_as_the_pool_allows(site: Site) -> None:
     site.keys, site.latency = ["a"], 2.0
@@ -136,7 +170,7 @@ async def test_a_slow_listing_does_not_time_out_and_an_abandoned_one_stops(site:
 
 
 def use(files: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(object_files, "_file_system", lambda *_: files)
+    monkeypatch.setattr(object_files, "_client", lambda *_: object_files._Client(files))
 
 
 def test_gcs_markers_are_no_files(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,8 +55,8 @@ def test_long_lists_come_in_pages(s3: Storage, monkeypatch: pytest.MonkeyPatch) 
     names = sorted([f"{number:03}" for number in range(40)] + ["010/a", "010/b/c", "0100", "010-", "é/1", "x/é"])
     for name in names:
         s3.write(f"s3://bucket/in/many/{name}", b"")
-    object_files._file_system("s3", False, 64).touch("s3://bucket/in/many/010/")  # as some programs mark a folder
-    files = object_files._file_system("s3", False, 64)
+    object_files._client("s3", False, 64).files.touch("s3://bucket/in/many/010/")  # as some programs mark a folder
+    files = object_files._client("s3", False, 64).files
     calls: list[str] = []
     call_s3 = files.call_s3
 

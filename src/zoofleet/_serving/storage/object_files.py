@@ -7,7 +7,8 @@ import io
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, BinaryIO, Final, cast
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 import fsspec
 import fsspec.config
@@ -18,12 +19,23 @@ from zoofleet._serving.storage.schemes import BUCKETS
 from zoofleet._serving.storage.uris import denied, not_a_file, shown, split, split_pattern, status_error, too_large
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 
+if TYPE_CHECKING:
+    from zoofleet._serving.storage.s3_reads import S3Reads
+
 __all__ = ["ObjectFiles"]
 
 _BLOCK_BYTES: Final = 8 * 1024 * 1024
 """How much of an open object is read at once."""
 
 _making: Final = threading.Lock()
+
+
+@dataclass(frozen=True, slots=True)
+class _Client:
+    """An fsspec file system and, for S3, a faster way to read whole objects."""
+
+    files: Any
+    direct: S3Reads | None = None
 
 
 class ObjectFiles:
@@ -52,16 +64,9 @@ class ObjectFiles:
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of an object."""
         with self._files(uri) as files:
-            try:
-                data: bytes = files.cat_file(uri, start=0, end=max_bytes + 1)
-            except Exception as error:
-                # Stores refuse any range of an empty object, each with an error of its own.
-                if "range" not in str(error).lower() or files.size(uri) != 0:
-                    raise
-                return b""
-        if len(data) > max_bytes:
-            raise too_large(uri, max_bytes)
-        return data
+            read = functools.partial(_read, files, uri, max_bytes)
+            direct = self._client(uri).direct
+            return read() if direct is None else direct.read(uri, max_bytes, read)
 
     def open(self, uri: str) -> BinaryIO:
         """Open an object. Reading ends with an error where the object is replaced meanwhile."""
@@ -95,11 +100,14 @@ class ObjectFiles:
         with self._files(uri) as files, suppress(FileNotFoundError):
             files.rm_file(uri)
 
+    def _client(self, uri: str) -> _Client:
+        return _client(split(uri).scheme, _is_under(uri, self._anonymous), self._connections)
+
     @contextmanager
     def _files(self, uri: str) -> Iterator[Any]:
         """Check a URI and yield its file system. Errors for which the libraries have no OSError are translated."""
         self.check(uri)
-        files = _file_system(split(uri).scheme, _is_under(uri, self._anonymous), self._connections)
+        files = self._client(uri).files
         try:
             yield files
         except Exception as error:
@@ -110,6 +118,19 @@ class ObjectFiles:
             if (status := _http_status(error)) is not None and 400 <= status < 500:
                 raise status_error(uri, status) from None
             raise
+
+
+def _read(files: Any, uri: str, max_bytes: int) -> bytes:
+    try:
+        data: bytes = files.cat_file(uri, start=0, end=max_bytes + 1)
+    except Exception as error:
+        # Stores refuse any range of an empty object, each with an error of its own.
+        if "range" not in str(error).lower() or files.size(uri) != 0:
+            raise
+        return b""
+    if len(data) > max_bytes:
+        raise too_large(uri, max_bytes)
+    return data
 
 
 def _is_under(uri: str, prefixes: Sequence[str]) -> bool:
@@ -127,19 +148,25 @@ def _http_status(error: Exception) -> int | None:
 
 
 @functools.cache
-def _shared(scheme: str, anonymous: bool, connections: int) -> Any:
+def _shared(scheme: str, anonymous: bool, connections: int) -> _Client:
     options: dict[str, Any] = {}
     if anonymous:
         options = {"token": "anon"} if scheme == "gs" else {"anon": True}
+    configured = fsspec.config.conf.get("s3", {})
     if scheme == "s3":  # botocore's default pool has ten connections
-        configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
-        options["config_kwargs"] = {"max_pool_connections": connections, **configured}
+        options["config_kwargs"] = {"max_pool_connections": connections, **configured.get("config_kwargs", {})}
     # fsspec by itself makes one for each thread, with connections of its own.
-    return fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True, **options)
+    files = fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True, **options)
+    # Direct reads would ignore other fsspec settings, such as keys or a proxy.
+    if scheme != "s3" or configured.keys() - {"anon", "endpoint_url"}:
+        return _Client(files)
+    from zoofleet._serving.storage.s3_reads import S3Reads  # imports botocore, which is optional
+
+    return _Client(files, S3Reads(files, connections))
 
 
-def _file_system(scheme: str, anonymous: bool, connections: int) -> Any:
-    """Return the file system of a scheme, which all threads share."""
+def _client(scheme: str, anonymous: bool, connections: int) -> _Client:
+    """Return the client of a scheme, which all threads share."""
     with _making:
         try:
             return _shared(scheme, anonymous, connections)

@@ -166,7 +166,13 @@ class ManifestReader:
             return
         items = self._open(start - 1)
         last = next(items, None)
-        if last is None or digest(StagedItem.of(last.item_id, last.item, self._max_item_bytes)) != tail:
+        # An invalid line is compared by its id, since the wording of its error may differ between versions.
+        is_same = last is not None and (
+            last.item_id == name
+            if isinstance(last.item, ZoofleetError) and name.startswith("line ")
+            else digest(StagedItem.of(last.item_id, last.item, self._max_item_bytes)) == tail
+        )
+        if not is_same:
             raise DataLossError(f"{self.uri} has changed since the job started: item {start - 1} is different")
         yield from items
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote, urlsplit
 
 from redis.exceptions import MovedError, NoScriptError, RedisClusterException, ResponseError, TryAgainError
 
+from zoofleet._serving.storage.disk_space import is_full
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.store import keys, scripts
 from zoofleet.scheduler.store.client import MAX_CONNECTIONS, Cancellable, connect, disconnect
@@ -65,6 +68,8 @@ class Store:
         password_file: str | None = None,
     ) -> None:
         parsed = parse_redis_url(url)
+        # The socket of the embedded Redis is in its data directory.
+        self._socket_dir = None if parsed.hosts else Path(unquote(urlsplit(parsed.plain).path)).parent
         self._in_cluster = parsed.setup is Setup.CLUSTER
         self._connect: Callable[[], Any] = lambda: connect(parsed, timeout, password, password_file)
         self._client = self._connect()
@@ -218,6 +223,8 @@ class Store:
             old, self._client = self._client, self._connect()
             with suppress(*ERRORS):
                 await disconnect(old)
+        if not isinstance(error, ResponseError) and self._socket_dir is not None and is_full(self._socket_dir):
+            return UnavailableError("Redis has stopped because its disk is full; free disk space on the scheduler")
         found = explain(error)
         if isinstance(error, ResponseError) and not isinstance(found, UnavailableError):
             self._health.note_answer()

@@ -279,6 +279,12 @@ async def test_whoever_takes_a_folder_over_lists_it_from_the_last_file(shelf: Sh
     assert await rest_of(shelf, uri, items[:2]) == items[2:]
 
 
+async def test_a_job_resumes_after_an_error_that_another_version_worded(shelf: Shelf) -> None:
+    (shelf.folder / "m.jsonl").write_text('{}\n"b.jpg"')
+    old = StagedItem.of("line 1", InvalidArgumentError("line 1: uri is None; accepted: a text"), 1000)
+    assert [item.item_id for item in await rest_of(shelf, f"file://{shelf.folder}/m.jsonl", [old])] == ["b.jpg"]
+
+
 def test_paths_in_a_bucket_are_relative_to_it() -> None:
     storage = Storage(["memory://lists/in"])
     storage.write("memory://lists/in/m.txt", b"a b%.jpg\n./c.jpg\n../d/e.jpg\nf/g.jpg\n/h.jpg")

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    state: Mapping[str, Any]
+    state: Mapping[str, Any] | None
     assign: bool
 
 
@@ -37,11 +37,11 @@ _given: Final[ContextVar[_Given | None]] = ContextVar("_given", default=None)
 
 
 @contextmanager
-def given_state(state: Mapping[str, Any], *, assign: bool) -> Iterator[None]:
+def given_state(state: Mapping[str, Any] | None, *, assign: bool) -> Iterator[None]:
     """Have `load_weights` take a state dict in this thread instead of reading the file.
 
     Args:
-        state: what the file holds. It must not be used again where `assign` is set.
+        state: what the file holds. It must not be used again where `assign` is set. None to load nothing.
         assign: whether its tensors become the model's own; otherwise they are copied into the model's.
     """
     token = _given.set(_Given(state, assign))
@@ -65,7 +65,8 @@ def load_weights(model: nn.Module, weights: WeightsEnum, progress: bool = True) 
     """
     given = _given.get()
     if given is not None:
-        assign_weights(model, weights, given.state, assign=given.assign)
+        if given.state is not None:
+            assign_weights(model, weights, given.state, assign=given.assign)
         return
     with cached_if_valid(weights.url):
         assign_weights(model, weights, weights.get_state_dict(progress=progress))
@@ -99,6 +100,14 @@ def assign_weights(model: nn.Module, weights: WeightsEnum, state: Mapping[str, A
         )
     if assign:
         _own(model, dtypes)
+
+
+@contextmanager
+def own_tensors(model: nn.Module) -> Iterator[None]:
+    """Give the tensors that the block assigns to a model their former dtypes, and memory of their own."""
+    dtypes = [tensor.dtype for tensor in _tensors(model)]
+    yield
+    _own(model, dtypes)
 
 
 def _tensors(model: nn.Module) -> Iterator[Tensor]:

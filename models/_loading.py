@@ -20,7 +20,7 @@ from zoofleet.models._hub import cached_if_valid, given_state
 from zoofleet.models._registry import get_model
 from zoofleet.models._weights import WeightsEnum
 
-__all__ = ["load_model"]
+__all__ = ["empty_model", "load_model"]
 
 _DRAWING: Final = frozenset(
     {"uniform_", "normal_", "trunc_normal_", "erfinv_"}
@@ -62,6 +62,12 @@ def load_model(name: str, weights: WeightsEnum, **config: Any) -> nn.Module:
             given_state(state, assign=not converts),
         ):
             return get_model(name, weights=weights, progress=False, **config)
+
+
+def empty_model(name: str, **config: Any) -> nn.Module:
+    """Build a model whose parameters are uninitialized, to be replaced. Backbone weights are not downloaded."""
+    with _Undrawn(zeros=False), given_state(None, assign=False):
+        return get_model(name, weights=None, progress=False, **config)
 
 
 class _Undrawn(TorchFunctionMode):

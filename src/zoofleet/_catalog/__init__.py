@@ -10,20 +10,28 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
 from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
+from zoofleet._catalog.custom import CustomConfig
 from zoofleet.errors import InvalidModelNameError, UnknownModelError, UnknownWeightsError
 
 _DATA: Final = Path(__file__).parent
 
 RANDOM: Final = "random"
 """The weight name for a model with randomly initialised weights."""
+
+DIGEST_DIGITS: Final = 32
+"""Hex digits of the SHA-256 that identify custom weights."""
+
+_PINNED: Final = "sha256:"
+_CUSTOM: Final = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,62}}|{_PINNED}[0-9a-f]{{{DIGEST_DIGITS}}}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,15 +81,25 @@ class ModelName:
 
     Attributes:
         builder: a name in `builders()`.
-        weights: a member of the builder's weights, or `random`. Never `DEFAULT`, which parsing resolves.
+        weights: a member of the builder's weights, `random`, or custom weights: a tenant's lowercase name for them, or
+            `sha256:DIGEST`, which a scheduler resolves that name to. Never `DEFAULT`, which parsing resolves.
+        custom: the config of custom weights, once it has been looked up.
     """
 
     builder: str
     weights: str
+    custom: CustomConfig | None = field(default=None, compare=False, repr=False)
+
+    @classmethod
+    def pinned(cls, builder: str, sha256: str) -> ModelName:
+        """Return the name of the custom weights whose file has this SHA-256, in hex."""
+        return cls(builder, _PINNED + sha256[:DIGEST_DIGITS])
 
     @classmethod
     def parse(cls, text: str) -> ModelName:
         """Parse a name such as `resnet50`, `resnet50@DEFAULT`, `resnet50@IMAGENET1K_V2` or `resnet50@random`.
+
+        The name of custom weights is checked for its spelling only: a scheduler knows whether they exist.
 
         Raises:
             InvalidModelNameError: the text is not of that form.
@@ -106,8 +124,26 @@ class ModelName:
                 return cls(builder, info.member)
         if member in ("", "DEFAULT"):
             raise UnknownWeightsError(f"{builder} has no published weights; write '{builder}@random'")
-        names = ", ".join([*(w.member for w in published), "DEFAULT", RANDOM])
-        raise UnknownWeightsError(f"{builder} has no weights {member[:80]!r}; it has {names}")
+        model = cls(builder, member)
+        is_reserved = member.upper() in ("DEFAULT", *(w.member for w in published))
+        if is_reserved or not model.is_custom or model.info.task == "quantization":
+            raise model.unknown()
+        return model
+
+    def unknown(self, custom: Iterable[str] = ()) -> UnknownWeightsError:
+        """Return the error for weights that do not exist. It lists the published sets and the given custom ones."""
+        names = ", ".join([*(w.member for w in weights(self.builder)), "DEFAULT", RANDOM, *custom])
+        return UnknownWeightsError(f"{self.builder} has no weights {self.weights[:80]!r}; it has {names}")
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether this names custom weights, by a tenant's name or by digest."""
+        return self.weights != RANDOM and _CUSTOM.fullmatch(self.weights) is not None
+
+    @property
+    def digest(self) -> str:
+        """The digest of pinned custom weights. Empty for every other name."""
+        return self.weights.removeprefix(_PINNED) if self.weights.startswith(_PINNED) else ""
 
     @property
     def info(self) -> BuilderInfo:
@@ -116,7 +152,7 @@ class ModelName:
 
     @property
     def weights_info(self) -> WeightsInfo | None:
-        """The weight set's row in the catalog. None for random weights."""
+        """The weight set's row in the catalog. None for random and custom weights."""
         return next((w for w in weights(self.builder) if w.member == self.weights), None)
 
     @property
@@ -124,8 +160,14 @@ class ModelName:
         """The row of the weight set, or for random weights of the one that fits them, the default one first.
 
         It says what input and which labels the model has, with random weights, too. None where the builder has no
-        published weights.
+        published weights. Custom weights have the row of their `like` set with their own preprocessing and keypoints,
+        and None until their config has been looked up.
         """
+        if self.is_custom:
+            if self.custom is None or (like := ModelName(self.builder, self.custom.like).published) is None:
+                return None
+            transforms = self.custom.preprocessing.applied_to(like.transforms)
+            return replace(like, transforms=transforms, meta={"keypoint_names": self.custom.keypoint_names})
         # A set of another size is no guide: ViT-H/14's default one takes 518 pixels, the builder without weights 224.
         return self.weights_info or max(
             weights(self.builder),
@@ -139,6 +181,11 @@ class ModelName:
 
 def _load(name: str) -> Any:
     return json.loads((_DATA / name).read_text(encoding="utf-8"))
+
+
+def is_pinned(model: str) -> bool:
+    """Return whether a canonical model name is that of custom weights by digest."""
+    return f"@{_PINNED}" in model
 
 
 @cache
@@ -178,6 +225,8 @@ def categories(model: ModelName) -> tuple[str, ...]:
 
     A model with random weights has the categories of its builder's default weight set.
     """
+    if model.custom is not None:
+        return model.custom.categories
     info = model.published
     name = info.meta.get("categories") if info else None
     return category_lists()[name] if name else ()

@@ -1,0 +1,244 @@
+"""Fits a user's state dict to a builder, and builds models with custom weights."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from zoofleet import _catalog
+from zoofleet._catalog import RANDOM, ModelName
+from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
+from zoofleet.models._hub import own_tensors
+from zoofleet.models._loading import empty_model
+from zoofleet.models._registry import get_model_weights
+from zoofleet.models.detection.anchor_utils import AnchorGenerator
+from zoofleet.models.detection.backbone_utils import drop_norm_eps
+
+__all__ = ["Fit", "fit", "load_custom"]
+
+_PROBES: Final = {"num_classes": 1009, "num_keypoints": 1013}
+"""Primes that divide no other dimension in the zoo, so a model built with them shows which tensors depend on them."""
+
+_AUXILIARY: Final = ("aux_classifier.", "aux1.", "aux2.", "AuxLogits.")
+_TRAINED_WITHOUT_EPS: Final = re.compile(r"(fasterrcnn|maskrcnn|keypointrcnn|retinanet)_resnet50_fpn")
+_HEAD_PARAMETERS: Final = 8_000_000
+"""Parameters by which a changed head may make a checkpoint differ from its builder, when other builders are tried."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fit:
+    """A state dict that fits a builder.
+
+    Attributes:
+        model: the model with the state dict loaded, in float32.
+        config: the config that was given, with `like`, `arguments` and `preprocessing` completed.
+        notes: what was changed or ignored on the way, for the user.
+    """
+
+    model: nn.Module
+    config: CustomConfig
+    notes: tuple[str, ...]
+
+
+def load_custom(builder: str, config: CustomConfig, state: Mapping[str, Tensor]) -> nn.Module:
+    """Build a model from the config and the state dict of a `Fit`. The tensors become the model's own.
+
+    Raises:
+        InvalidWeightsError: the state dict does not fit.
+    """
+    model = _build(builder, config)
+    _assign(model, state)
+    return model
+
+
+def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> Fit:
+    """Infer a builder's arguments from a state dict, and load it.
+
+    Args:
+        builder: a float builder.
+        state: the tensors, under any common prefix and in any floating-point type.
+        config: what the user specified. `like` may be empty.
+
+    Raises:
+        InvalidWeightsError: the tensors belong to another architecture, or are not finite.
+        InvalidArgumentError: the preprocessing does not apply to the builder.
+    """
+    try:
+        fitted = _fit(builder, state, config)
+    except InvalidWeightsError as error:
+        others = ", ".join(_other_builders(builder, state))
+        advice = f"It fits {others}" if others else "It fits no other builder either"
+        raise InvalidWeightsError(f"the checkpoint does not fit {builder}: {error}. {advice}") from None
+    for key, tensor in fitted.model.state_dict().items():
+        if tensor.is_floating_point() and not tensor.isfinite().all():
+            raise InvalidWeightsError(
+                f"{key} has NaN or infinite values: training diverged or overflowed; use an earlier checkpoint"
+            )
+    return fitted
+
+
+def _other_builders(builder: str, state: Mapping[str, Tensor]) -> Iterator[str]:
+    count = sum(tensor.numel() for tensor in state.values())
+    for name, info in sorted(_catalog.builders().items()):
+        is_near = abs(count - info.num_params) <= info.num_params // 10 + _HEAD_PARAMETERS
+        if is_near and name != builder and info.task != "quantization":
+            with suppress(InvalidWeightsError):
+                _fit(name, state, CustomConfig("", ""))
+                yield name
+
+
+def _fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> Fit:
+    """Try the builder's variants, the likeliest first."""
+    if _catalog.builders()[builder].task != "detection":
+        return _fit_variant(builder, state, config, {})
+    # A pretrained backbone has frozen batch norms, which do not count batches. In SSDlite it has a wider tail instead.
+    is_frozen = not any(key.endswith("num_batches_tracked") for key in state)
+    try:
+        return _fit_variant(builder, state, config, {"pretrained_backbone": is_frozen})
+    except InvalidWeightsError:
+        if builder.startswith("ssdlite"):
+            return _fit_variant(builder, state, config, {"pretrained_backbone": not is_frozen})
+        raise
+
+
+def _fit_variant(builder: str, given: Mapping[str, Tensor], config: CustomConfig, arguments: dict[str, Any]) -> Fit:
+    config = _completed(builder, given, config)
+    if _catalog.builders()[builder].task != "optical_flow":
+        arguments["num_classes"] = _PROBES["num_classes"]
+    if builder.startswith("keypointrcnn"):
+        arguments["num_keypoints"] = _PROBES["num_keypoints"]
+    probe = _build(builder, dataclasses.replace(config, arguments=arguments)).state_dict()
+    state, notes = _renamed(given, probe)
+    for name in arguments.keys() & _PROBES.keys():
+        counts = (
+            len(state[key]) // (len(tensor) // _PROBES[name])
+            for key, tensor in probe.items()
+            if tensor.ndim and len(tensor) % _PROBES[name] == 0 and key in state and state[key].ndim
+        )
+        arguments[name] = next(counts, 0)
+        if not arguments[name]:
+            raise InvalidWeightsError(_differences([k for k in probe if k not in state], [*state.keys() - probe], []))
+    config = dataclasses.replace(config, arguments=arguments)
+    model = load_custom(builder, config, state)
+    if halves := {str(t.dtype) for t in state.values() if t.is_floating_point() and t.dtype != torch.float32}:
+        notes.append(f"converted {', '.join(sorted(halves))} to torch.float32")
+    return Fit(model, config, tuple(notes))
+
+
+def _completed(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> CustomConfig:
+    """Fill in `like`, and the input size that a vision transformer's position embedding reveals."""
+    like, preprocessing = ModelName(builder, RANDOM).published, config.preprocessing
+    embedding = next((t for key, t in state.items() if key.endswith("encoder.pos_embedding") and t.ndim == 3), None)
+    if builder.startswith("vit_") and embedding is not None and embedding.shape[1] > 1:
+        size = math.isqrt(embedding.shape[1] - 1) * int(builder.rpartition("_")[2])
+        preprocessing = dataclasses.replace(preprocessing, input_size=preprocessing.input_size or size)
+        like = next((w for w in _catalog.weights(builder) if w.transforms["crop_size"] == size), like)
+    return dataclasses.replace(
+        config, like=config.like or (like.member if like else RANDOM), preprocessing=preprocessing
+    )
+
+
+def _renamed(given: Mapping[str, Tensor], probe: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
+    """Return the tensors under the builder's own keys, and notes on what was renamed or dropped."""
+    notes = []
+    state = {key.replace("_orig_mod.", ""): tensor for key, tensor in given.items()}
+    first = next(iter(probe))
+    prefixes = sorted((key.removesuffix(first) for key in state if f".{key}".endswith(f".{first}")), key=len)
+    prefix = max(prefixes, key=lambda each: sum(each + key in state for key in probe), default="")
+    if prefix and 2 * sum(prefix + key in state for key in probe) > len(probe):
+        others = [key for key in state if not key.startswith(prefix)]
+        state = {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+        notes.append(f"removed the prefix {prefix!r:.80}" + (f" and ignored {_some(others)}" if others else ""))
+    if heads := sorted({key.partition(".")[0] for key in state if key.startswith(_AUXILIARY)}):
+        state = {key: tensor for key, tensor in state.items() if not key.startswith(_AUXILIARY)}
+        notes.append(f"dropped auxiliary heads, which only training uses: {', '.join(heads)}")
+    # A head that was replaced by Sequential(Dropout, Linear) has the same tensors one level down.
+    head = next(reversed(probe)).rpartition(".")[0]
+    inner = {key.rpartition(".")[0] for key in state if re.fullmatch(rf"{re.escape(head)}\.\d+\.\w+", key)}
+    if len(inner) == 1:
+        (layer,) = inner
+        state = {head + key.removeprefix(layer) if key.startswith(f"{layer}.") else key: t for key, t in state.items()}
+        notes.append(f"read {layer:.80} as {head}")
+    return state, notes
+
+
+def _assign(model: nn.Module, state: Mapping[str, Tensor]) -> None:
+    expected = model.state_dict()
+    shapes = {
+        key: f"{key} is {tuple(tensor.shape)}, not {tuple(expected[key].shape)}"
+        for key, tensor in state.items()
+        if key in expected and tensor.shape != expected[key].shape
+    }
+    fitting = {key: tensor for key, tensor in state.items() if key not in shapes}
+    try:
+        with own_tensors(model):  # the model's load hooks rename the keys of old checkpoints
+            missing, unexpected = model.load_state_dict(fitting, strict=False, assign=True)
+            if shapes or missing or unexpected:
+                missing = [key for key in missing if key not in shapes]
+                raise InvalidWeightsError(_differences(missing, unexpected, list(shapes.values())))
+    except (RuntimeError, TypeError) as error:  # sparse, quantized or integer tensors
+        raise InvalidWeightsError(" ".join(str(error).split())[:300]) from None
+
+
+def _differences(missing: Sequence[str], unexpected: Sequence[str], shapes: Sequence[str]) -> str:
+    parts = [f"missing {_some(missing)}"] if missing else []
+    parts += [f"unexpected {_some(sorted(unexpected))}"] if unexpected else []
+    parts += [f"{len(shapes)} wrong shapes ({'; '.join(shapes[:3])})"] if shapes else []
+    if any(shape.startswith(("rpn.head.cls_logits", "head.regression_head.bbox_reg")) for shape in shapes):
+        parts.append("if it was trained with other anchors, set anchor_sizes and aspect_ratios")
+    return "; ".join(parts) or "its head has no classes"
+
+
+def _some(keys: Sequence[str]) -> str:
+    return f"{len(keys)} keys ({', '.join(f'{key!r:.80}' for key in keys[:3])}{', ...' if len(keys) > 3 else ''})"
+
+
+def _build(builder: str, config: CustomConfig) -> nn.Module:
+    """Build the model of a config, with uninitialized parameters."""
+    task, size = _catalog.builders()[builder].task, config.preprocessing.input_size
+    arguments = dict(config.arguments)
+    if task in ("detection", "segmentation"):
+        arguments["weights_backbone"] = "DEFAULT" if arguments.pop("pretrained_backbone", False) else None
+    if task == "detection":
+        arguments |= _detector_arguments(builder, config.preprocessing)
+    elif builder in ("googlenet", "inception_v3"):
+        arguments |= {"aux_logits": False, "init_weights": False, "transform_input": config.like != RANDOM}
+    elif size and builder.startswith("vit_"):
+        arguments["image_size"] = size
+    elif size and builder.startswith(("maxvit", "mvit")):
+        arguments["input_size" if builder.startswith("maxvit") else "spatial_size"] = (size, size)
+    model = empty_model(builder, **arguments)
+    if config.like != RANDOM and _TRAINED_WITHOUT_EPS.fullmatch(builder):
+        drop_norm_eps(model, weights=get_model_weights(builder).named(config.like))
+    return model
+
+
+def _detector_arguments(builder: str, given: Preprocessing) -> dict[str, Any]:
+    has_anchors = bool(given.anchor_sizes or given.aspect_ratios)
+    if builder.startswith("ssd") and (has_anchors or given.input_size or given.max_size):
+        raise InvalidArgumentError(f"{builder} has a fixed input size and fixed anchors; accepted: mean and std")
+    options = {"min_size": given.input_size, "max_size": given.max_size, "image_mean": given.mean}
+    arguments: dict[str, Any] = {name: value for name, value in (options | {"image_std": given.std}).items() if value}
+    if has_anchors:
+        plain = empty_model(builder, weights_backbone=None)
+        default = next(module for module in plain.modules() if isinstance(module, AnchorGenerator))
+        maps, sizes = len(default.sizes), list(given.anchor_sizes or default.sizes)
+        if len(sizes) == 1:
+            is_spread = len(default.sizes[0]) == 1 and len(sizes[0]) == maps
+            sizes = [(size,) for size in sizes[0]] if is_spread else sizes * maps
+        if len(sizes) != maps or len(set(map(len, sizes))) > 1:
+            raise InvalidArgumentError(
+                f"anchor_sizes is {given.anchor_sizes!r:.200}; accepted for {builder}: 1 or {maps} groups of equal length"
+            )
+        anchors = AnchorGenerator(sizes, [given.aspect_ratios or default.aspect_ratios[0]] * maps)
+        arguments["rpn_anchor_generator" if "rcnn" in builder else "anchor_generator"] = anchors
+    return arguments

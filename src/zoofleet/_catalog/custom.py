@@ -1,0 +1,157 @@
+"""Custom weights: what describes a user's checkpoint besides its tensors. Needs no torch.
+
+Custom weights are stored as one safetensors file whose metadata holds a `CustomConfig` as JSON. The file's hash
+therefore covers the tensors, the categories, the preprocessing and the owner.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
+
+__all__ = ["FORMAT", "CustomConfig", "Preprocessing", "check_format"]
+
+FORMAT: Final = 1
+"""The stored format of custom weights. Increase it for any change that an older version would misread."""
+
+_MAX_SIDE: Final = 4096
+_MAX_ANCHOR_VALUES: Final = 16
+
+_APPLICABLE: Final = {
+    "classification": ("input_size", "resize_size", "mean", "std", "interpolation"),
+    "video": ("input_size", "resize_size", "mean", "std", "interpolation"),
+    "segmentation": ("input_size", "mean", "std", "interpolation"),
+    "detection": ("input_size", "max_size", "mean", "std", "anchor_sizes", "aspect_ratios"),
+    "optical_flow": (),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Preprocessing:
+    """Overrides for how a model with custom weights reads its input. Unset fields follow the `like` weight set.
+
+    Attributes:
+        input_size: in pixels, the side of a classifier's center crop, or the shorter side that a detector or
+            segmentation model resizes images to.
+        resize_size: in pixels, the shorter side that a classifier resizes images to before the crop.
+        max_size: in pixels, the maximum longer side after a detector has resized an image.
+        mean: the mean of R, G and B, for pixel values in [0, 1].
+        std: the standard deviation of R, G and B.
+        interpolation: `bilinear` or `bicubic`.
+        anchor_sizes: a detector's anchor sizes in pixels, one group per feature map. A single group is spread over the
+            maps if the builder has one size per map, and otherwise used for every map.
+        aspect_ratios: a detector's anchor aspect ratios (height / width), for every feature map.
+    """
+
+    input_size: int | None = None
+    resize_size: int | None = None
+    max_size: int | None = None
+    mean: tuple[float, ...] = ()
+    std: tuple[float, ...] = ()
+    interpolation: str = ""
+    anchor_sizes: tuple[tuple[float, ...], ...] = ()
+    aspect_ratios: tuple[float, ...] = ()
+
+    @classmethod
+    def from_dict(cls, fields: Mapping[str, Any]) -> Preprocessing:
+        """Return the overrides that `given` returned, after a round trip through JSON."""
+        return cls(**{name: _tuples(value) for name, value in fields.items()})
+
+    def given(self) -> dict[str, Any]:
+        """Return the fields that are set."""
+        return {name: value for name, value in dataclasses.asdict(self).items() if value not in (None, "", (), [])}
+
+    def check(self, task: str) -> None:
+        """Raise InvalidArgumentError if a value is out of range, or does not apply to a builder's `task`."""
+        for name, value in self.given().items():
+            if name not in _APPLICABLE[task]:
+                accepted = ", ".join(_APPLICABLE[task]) or "none"
+                raise InvalidArgumentError(f"{name} does not apply to {task} models; accepted: {accepted}", name)
+            if name.endswith("_size"):
+                is_valid, accepted = 16 <= value <= _MAX_SIDE, f"16 to {_MAX_SIDE} pixels"
+            elif name == "interpolation":
+                is_valid, accepted = value in ("bilinear", "bicubic"), "bilinear or bicubic"
+            elif name in ("mean", "std"):
+                is_valid = len(value) == 3 and all(0 <= x <= 1 and (x > 0 or name == "mean") for x in value)
+                accepted = "three numbers (R, G, B) for pixel values from 0 to 1"
+            else:
+                groups = value if name == "anchor_sizes" else (value,)
+                is_valid = all(0 < len(each) <= _MAX_ANCHOR_VALUES for each in (groups, *groups))
+                is_valid = is_valid and all(0 < x < math.inf for group in groups for x in group)
+                accepted = f"1 to {_MAX_ANCHOR_VALUES} positive numbers"
+            if not is_valid:
+                raise InvalidArgumentError(f"{name} is {value!r:.80}; accepted: {accepted}", name)
+
+    def applied_to(self, transforms: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a catalog row's `transforms` with these overrides. Detectors take theirs as builder arguments."""
+        row = dict(transforms)
+        if row["preset"] == "ObjectDetection":
+            return row
+        row |= {name: value for name, value in self.given().items() if name in ("mean", "std", "interpolation")}
+        if row["preset"] == "SemanticSegmentation":
+            row["resize_size"] = self.input_size or row["resize_size"]
+        elif self.input_size or self.resize_size:
+            is_video = row["preset"] == "VideoClassification"
+            crop, resize = row["crop_size"], row.get("resize_size", 256)
+            crop, resize = (crop[0], resize[0]) if is_video else (crop, resize)
+            new_crop = self.input_size or crop
+            new_resize = self.resize_size or round(new_crop * resize / crop)
+            row["crop_size"] = [new_crop] * 2 if is_video else new_crop
+            row["resize_size"] = [new_resize] if is_video else new_resize
+        return row
+
+
+@dataclass(frozen=True, slots=True)
+class CustomConfig:
+    """Everything but the tensors that is needed to serve custom weights.
+
+    Attributes:
+        tenant: the owner.
+        like: the weight set that training began with, or `random`.
+        categories: the class names by label. Empty for optical flow.
+        keypoint_names: the keypoint names by index. Empty for models without keypoints.
+        preprocessing: overrides for the preprocessing of `like`.
+        arguments: the builder arguments that were inferred from the tensors.
+    """
+
+    tenant: str
+    like: str
+    categories: tuple[str, ...] = ()
+    keypoint_names: tuple[str, ...] = ()
+    preprocessing: Preprocessing = Preprocessing()
+    arguments: Mapping[str, Any] = field(default_factory=dict)
+
+    def to_json(self) -> str:
+        """Return the config with its format number. Equal configs give equal text."""
+        fields = {**dataclasses.asdict(self), "preprocessing": self.preprocessing.given(), "format": FORMAT}
+        return json.dumps(fields, sort_keys=True)
+
+    @classmethod
+    def from_json(cls, text: str) -> CustomConfig:
+        """Parse what `to_json` returned.
+
+        Raises:
+            InvalidWeightsError: a newer version wrote it.
+        """
+        fields = {name: _tuples(value) for name, value in json.loads(text).items()}
+        check_format(fields.pop("format"))
+        return cls(**{**fields, "preprocessing": Preprocessing.from_dict(fields["preprocessing"])})
+
+
+def check_format(number: int) -> None:
+    """Raise InvalidWeightsError if custom weights are stored in a format that this version cannot read."""
+    if number > FORMAT:
+        raise InvalidWeightsError(
+            f"these custom weights are stored in format {number}, and this version of Zoofleet reads formats up to "
+            f"{FORMAT}; upgrade it, or add the weights again"
+        )
+
+
+def _tuples(value: Any) -> Any:
+    return tuple(map(_tuples, value)) if isinstance(value, list) else value

@@ -237,7 +237,7 @@ def _detector_arguments(builder: str, given: Preprocessing) -> dict[str, Any]:
             sizes = [(size,) for size in sizes[0]] if is_spread else sizes * maps
         if len(sizes) != maps or len(set(map(len, sizes))) > 1:
             raise InvalidArgumentError(
-                f"anchor_sizes is {given.anchor_sizes!r:.200}; accepted for {builder}: 1 or {maps} groups of equal length"
+                f"anchor_sizes is {given.anchor_sizes!r:.200}; accepted: 1 or {maps} groups of equal length"
             )
         anchors = AnchorGenerator(sizes, [given.aspect_ratios or default.aspect_ratios[0]] * maps)
         arguments["rpn_anchor_generator" if "rcnn" in builder else "anchor_generator"] = anchors

@@ -271,6 +271,13 @@ class SchedulerConfig(LimitSettings):
         minimum=1,
         panel=_LIMITS,
     )
+    max_tenant_weights_bytes: int = setting(
+        16 * 1024 * _MIB,
+        "Maximum bytes of custom weights stored for a tenant, and of one uploaded checkpoint.",
+        unit="bytes",
+        minimum=0,
+        panel=_LIMITS,
+    )
     max_job_items: int = setting(1_000_000, "Most items in a job.", unit="items", minimum=1, panel=_LIMITS)
     max_manifest_items: int = setting(
         10_000_000, "Most items in a job from a manifest.", unit="items", minimum=1, panel=_LIMITS

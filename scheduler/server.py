@@ -25,6 +25,7 @@ from zoofleet.scheduler.api.inference_proxy import InferenceProxy
 from zoofleet.scheduler.api.jobs_service import JobsService
 from zoofleet.scheduler.api.models_service import ModelsService
 from zoofleet.scheduler.api.scaler_service import ScalerService
+from zoofleet.scheduler.api.weights_service import WeightsService
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.dispatcher import Dispatcher
 from zoofleet.scheduler.fleet.registry import Fleet
@@ -60,6 +61,7 @@ _REDIS_SERVICES: Final = (
     "zoofleet.v1.Jobs",
     "zoofleet.v1.DeadLetters",
     "zoofleet.v1.Fleet",
+    "zoofleet.v1.Weights",
     "externalscaler.ExternalScaler",
 )
 """Its names for what needs Redis."""
@@ -151,6 +153,7 @@ class Scheduler:
         self._parts.start("archive", self._archive.run())
         self._parts.start("cleaning of the archive", self._archive.clean())
         self._parts.start("repair after a loss of data", keep_mended(self._store, self._config.sweep_interval))
+        self._parts.start("deletion of unused weights", self._queue.weights.collect())
         self._parts.start("watchdog", self._watchdog.run())
         self._parts.start("return of free memory", keep_returning())
         _log.info("listening on %s", self._address)
@@ -202,12 +205,14 @@ class Scheduler:
 
     def _add_services(self, queue: Queue) -> None:
         """Add all services to the server. What is new belongs into `_SERVICES` or `_REDIS_SERVICES` too."""
-        router, models = Router(self._fleet), ModelsService(self._fleet)
-        inference = InferenceProxy(self._fleet, router, models, self._config)
-        self._server.add_generic_rpc_handlers((vision_proxy.handler(router, self._config),))
+        router, models = Router(self._fleet), ModelsService(self._fleet, queue.weights)
+        inference = InferenceProxy(self._fleet, router, models, queue.weights, self._config)
+        self._server.add_generic_rpc_handlers((vision_proxy.handler(router, queue.weights, self._config),))
         jobs_pb2_grpc.add_JobsServicer_to_server(self._jobs, self._server)
         dead_letters_pb2_grpc.add_DeadLettersServicer_to_server(DeadLettersService(self._letters, queue), self._server)
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)
+        weights = WeightsService(queue.weights, router, self._store, self._config)
+        models_pb2_grpc.add_WeightsServicer_to_server(weights, self._server)
         fleet_pb2_grpc.add_FleetServicer_to_server(FleetService(self._fleet, self._config), self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)
         external_scaler_pb2_grpc.add_ExternalScalerServicer_to_server(self._scaler, self._server)

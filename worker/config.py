@@ -224,6 +224,21 @@ class WorkerConfig(LimitSettings):
         variable="ZOOFLEET_WORKER_DEFAULT_PRECISION",
         panel=_DEVICE,
     )
+    weights_cache: str | None = setting(
+        None,
+        "Folder for the custom weights that this worker has fetched, and their compiled plans. Workers may share it.",
+        metavar="FOLDER",
+        accepts="a folder",
+        unset="zoofleet-weights beside torch.hub's weight files",
+        panel=_DEVICE,
+    )
+    weights_cache_bytes: int = setting(
+        16 * 1024**3,
+        "Maximum size of the weights cache. The least recently used weights are evicted, unless they are loaded.",
+        unit="bytes",
+        minimum=1,
+        panel=_DEVICE,
+    )
     plan_cache: str | None = setting(
         None,
         "Folder of what was found about the fastest ways of running models, and of compiled models. They are programs: "

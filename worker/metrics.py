@@ -9,6 +9,7 @@ from typing import Final
 import torch
 from prometheus_client.core import Metric
 
+from zoofleet._catalog import metric_label
 from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, histogram, with_most
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -110,10 +111,13 @@ class WorkerMetrics:
             ("reserved", "taken by this process", memory.reserved),
         ):
             yield gauge(f"zoofleet_worker_device_memory_{name}_bytes", f"Memory of the device that is {text}.", count)
+        sizes: Counter[str] = Counter()
+        for resident in residents:
+            sizes[metric_label(str(resident.name))] += resident.memory_bytes
         yield gauge(
             "zoofleet_worker_model_bytes",
             f"Memory of the loaded models and their plans, of the {_MAX_RESIDENTS} largest.",
-            with_most({str(resident.name): resident.memory_bytes for resident in residents}, _MAX_RESIDENTS),
+            with_most(sizes, _MAX_RESIDENTS),
             "model",
         )
         yield gauge("zoofleet_worker_models", "Loaded models.", len(residents))

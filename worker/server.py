@@ -37,6 +37,7 @@ from zoofleet.errors import DeviceHungError, InternalError, InvalidArgumentError
 from zoofleet.inference import open_inference_pb2_grpc
 from zoofleet.models.ops import verify_kernels
 from zoofleet.v1 import fleet_pb2, models_pb2_grpc
+from zoofleet.worker.api.custom_weights import WorkerWeights
 from zoofleet.worker.api.inference_service import WorkerInference
 from zoofleet.worker.api.models_service import ModelsService, loaded_model
 from zoofleet.worker.api.vision_service import VisionService
@@ -216,6 +217,9 @@ class Worker:
         models = ModelsService(self.name, self._residency, self._beat)
         inference = WorkerInference(self._config, self._pipeline, self._residency, self._vision, models, self._draining)
         self._server.add_generic_rpc_handlers((self._vision.handler(),))
+        weights = WorkerWeights(self._config, lambda: [resident.name for resident in self._residency.residents])
+        self._residency.fetch = weights.fetch
+        models_pb2_grpc.add_WeightsConverterServicer_to_server(weights, self._server)
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
@@ -283,6 +287,7 @@ class Worker:
             max_inflight_items=self._config.resolved_inflight_items(),
             memory_budget_bytes=self._residency.budget,
             kernels=self._kernels,
+            serves_custom_weights=True,
         )
 
 

@@ -8,11 +8,12 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet._serving.handlers import aborting
+from zoofleet._serving.model_api.model_messages import visible
 from zoofleet._wire import pages
 from zoofleet._wire.names import parse_worker_name
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc
 
 _ADDRESS: Final = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.%]{2,64}\]):([0-9]{1,5})")
@@ -20,6 +21,16 @@ _INSTANCE: Final = re.compile(r"[A-Za-z0-9-]{0,64}")
 _DEFAULT_PAGE: Final = 200
 
 _Context = grpc.aio.ServicerContext[Any, Any]
+
+
+def _shown(worker: WorkerRecord) -> fleet_pb2.Worker:
+    """Return a freshly read worker as the caller may see it."""
+    loaded = worker.message.status.loaded_models
+    shown = visible(loaded)
+    for index in reversed(range(len(loaded))):
+        if loaded[index] not in shown:
+            del loaded[index]
+    return worker.message
 
 
 class FleetService(fleet_pb2_grpc.FleetServicer):
@@ -71,7 +82,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
     ) -> fleet_pb2.Worker:
         async with aborting(context):
             worker = await self._fleet.get(parse_worker_name(request.name))
-        return worker.message
+        return _shown(worker)
 
     async def ListWorkers(  # noqa: D102, N802
         self, request: fleet_pb2.ListWorkersRequest, context: _Context
@@ -79,7 +90,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
         async with aborting(context):
             workers = await self._fleet.read()
             names, token = pages.page("workers", list(workers), request.page_size, request.page_token, _DEFAULT_PAGE)
-        return fleet_pb2.ListWorkersResponse(workers=[workers[name].message for name in names], next_page_token=token)
+        return fleet_pb2.ListWorkersResponse(workers=[_shown(workers[name]) for name in names], next_page_token=token)
 
     async def DrainWorker(  # noqa: D102, N802
         self, request: fleet_pb2.DrainWorkerRequest, context: _Context

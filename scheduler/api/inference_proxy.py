@@ -13,16 +13,18 @@ import grpc.aio
 from zoofleet._catalog import ModelName
 from zoofleet._serving.model_api.inference_service import InferenceService, Models
 from zoofleet._serving.model_api.inference_tensors import model_of
+from zoofleet._values.weights import CustomWeights, described
 from zoofleet._wire.calls import Ending
 from zoofleet._wire.limits import BATCH_ITEMS
-from zoofleet._wire.status import from_rpc_error
 from zoofleet._wire.traffic import traffic_metadata
-from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.errors import UnavailableError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.inference.open_inference_pb2_grpc import GRPCInferenceServiceStub
+from zoofleet.scheduler.api.weights_service import callers_weights, pinned
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord, unknown_here
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
+from zoofleet.scheduler.queue.weights import WeightsRegistry
 
 __all__ = ["InferenceProxy"]
 
@@ -44,22 +46,31 @@ class InferenceProxy(InferenceService):
         fleet: the live workers.
         router: chooses among them.
         models: the scheduler's `Models` service.
+        weights: resolves the names of custom weights.
         config: the operator's choice of a precision.
     """
 
-    def __init__(self, fleet: Fleet, router: Router, models: Models, config: SchedulerConfig) -> None:
+    def __init__(
+        self, fleet: Fleet, router: Router, models: Models, weights: WeightsRegistry, config: SchedulerConfig
+    ) -> None:
         super().__init__(models)
         self._fleet = fleet
         self._router = router
+        self._weights = weights
         self._precision = config.default_precision
 
     def takes(self, *models: ModelName) -> bool:
         """Return whether a live worker takes work for the models."""
         return bool(self._fleet.able(*models))
 
+    async def look_up(self, model: ModelName) -> ModelName:
+        """Look custom weights up in the registry."""
+        return described(CustomWeights.from_proto(await callers_weights(self._weights, model)))
+
     async def infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         """Have a worker run a request, and return the worker's response as it is."""
-        model = model_of(request.model_name, request.model_version)
+        model = await pinned(self._weights, model_of(request.model_name, request.model_version))
+        request.model_name, request.model_version = model.builder, model.weights
         if "precision" not in request.parameters:  # workers may have another default
             request.parameters["precision"].string_param = self._precision
         lost: list[str] = []
@@ -68,7 +79,7 @@ class InferenceProxy(InferenceService):
             try:
                 return await self._ask(worker, request, context)
             except WorkerLostError as loss:
-                error = _error(loss)
+                error = loss.for_client()
                 lost.append(worker.worker_id)
                 if type(error) is not UnavailableError or len(lost) == _ATTEMPTS:
                     raise error from None
@@ -77,6 +88,7 @@ class InferenceProxy(InferenceService):
         """Return what the live workers have done together. Those that do not answer count for nothing."""
         request = pb.ModelStatisticsRequest()
         if model is not None:
+            model = await pinned(self._weights, model)
             request.name, request.version = model.builder, model.weights
         stubs = [GRPCInferenceServiceStub(self._fleet.channel(worker_id)) for worker_id in self._fleet.view]
         timeout = min(_STATISTICS_SECONDS, context.time_remaining() or _STATISTICS_SECONDS)
@@ -98,17 +110,6 @@ class InferenceProxy(InferenceService):
             call = method(request, timeout=context.time_remaining(), metadata=metadata)
             with losing(worker, Ending(call)):
                 return await call
-
-
-def _error(lost: WorkerLostError) -> ZoofleetError:
-    """Return what a client is told of a worker that has ended its call."""
-    if lost.error is not None:
-        if lost.error.code() is grpc.StatusCode.UNAUTHENTICATED:
-            return unknown_here(lost.worker.name)
-        error = from_rpc_error(lost.error)
-        if type(error) is not UnavailableError:
-            return error
-    return UnavailableError(f"{lost.worker.name} went away; try again")
 
 
 def _add(total: pb.ModelStatistics, one: pb.ModelStatistics) -> None:

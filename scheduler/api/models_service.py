@@ -16,7 +16,9 @@ from zoofleet._serving.model_api.model_messages import get_model, list_models
 from zoofleet._wire.names import parse_worker_name
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import NotFoundError, UnavailableError
+from zoofleet.scheduler.api.weights_service import pinned
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord, unknown_here
+from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -32,9 +34,11 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
 
     Args:
         fleet: the live workers, with the models that each holds.
+        weights: resolves the names of custom weights.
     """
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: Fleet, weights: WeightsRegistry) -> None:
+        self._weights = weights
         self._fleet = fleet
 
     async def ListModels(  # noqa: D102, N802
@@ -53,10 +57,8 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
         self, request: models_pb2.LoadModelRequest, context: _Context
     ) -> models_pb2.LoadModelResponse:
         async with aborting(context):
-            model = ModelName.parse(request.model)
-            if not request.worker:
-                worker = self._roomiest(model)
-                request = models_pb2.LoadModelRequest(model=str(model), worker=worker.name, pin=request.pin)
+            model = await self._model(request.model)
+            request.model, request.worker = str(model), request.worker or self._roomiest(model).name
             response: models_pb2.LoadModelResponse = await self._forward("LoadModel", request.worker, request, context)
             await self._shown(request.worker, str(model), loaded=True)
             return response
@@ -65,7 +67,7 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
         self, request: models_pb2.UnloadModelRequest, context: _Context
     ) -> models_pb2.UnloadModelResponse:
         async with aborting(context):
-            model = str(ModelName.parse(request.model))
+            model = str(await self._model(request.model))
             names = [request.worker] if request.worker else [worker.name for worker in self._holders(model)]
             if not names:
                 raise NotFoundError(f"{model} is loaded on no worker")
@@ -82,9 +84,14 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
         self, request: models_pb2.PinModelRequest, context: _Context
     ) -> models_pb2.PinModelResponse:
         async with aborting(context):
-            ModelName.parse(request.model)
+            request.model = str(await self._model(request.model))
             response: models_pb2.PinModelResponse = await self._forward("PinModel", request.worker, request, context)
             return response
+
+    async def _model(self, name: str) -> ModelName:
+        model = ModelName.parse(name)
+        # A digest needs no lookup: only operators call this, and they may unload weights that have been deleted.
+        return model if model.digest else await pinned(self._weights, model)
 
     async def _forward(self, method: str, worker: str, request: Any, context: _Context) -> Any:
         stub = models_pb2_grpc.ModelsStub(self._fleet.channel(parse_worker_name(worker)))

@@ -140,6 +140,8 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
     async def _is_active(self, trigger: _Trigger) -> bool:
         if any(worker.inflight_items and trigger.concerns(worker) for worker in self._fleet.view.values()):
             return True  # maybe with streams, which the queue knows nothing of
+        if await self._store.call("EXISTS", keys.CONVERTING):
+            return True
         if not await self._store.call("EXISTS", *keys.WORK):
             return False
         return trigger.device != "cuda" or bool(await self._results(trigger))
@@ -152,6 +154,7 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
             count * min(each.get(model) or each[model.partition("@")[0]] for each in expected)
             for model, count in (await self._results(trigger)).items()
         )
+        seconds += await self._store.call("EXISTS", keys.CONVERTING)  # any work at all asks for one worker
         # Where nobody has run anything yet, one worker finds out what it costs.
         return seconds if known else min(seconds, trigger.seconds)
 

@@ -11,6 +11,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting, check_first, check_size
 from zoofleet._serving.server.services import VISION
 from zoofleet._wire import kinds
@@ -20,9 +21,11 @@ from zoofleet._wire.status import DETAILS_KEY
 from zoofleet.errors import InvalidArgumentError, UnavailableError
 from zoofleet.scheduler.api.fanout import Context, SpreadStream
 from zoofleet.scheduler.api.tenancy import worker_metadata
+from zoofleet.scheduler.api.weights_service import pinned
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import unknown_here
 from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
+from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.v1 import vision_pb2
 
 _VIDEO_ITEMS: Final = 8
@@ -31,11 +34,12 @@ _VIDEO_ITEMS: Final = 8
 _Serve: TypeAlias = Callable[[bytes, AsyncIterator[bytes], Context], Awaitable[None]]
 
 
-def handler(router: Router, config: SchedulerConfig) -> grpc.GenericRpcHandler:
+def handler(router: Router, weights: WeightsRegistry, config: SchedulerConfig) -> grpc.GenericRpcHandler:
     """Return the service as a handler of bytes.
 
     Args:
         router: chooses the workers.
+        weights: resolves the names of custom weights.
         config: the operator's choice of a precision.
     """
     precision = kinds.precision_of(config.default_precision)
@@ -53,8 +57,10 @@ def handler(router: Router, config: SchedulerConfig) -> grpc.GenericRpcHandler:
 
         return grpc.stream_stream_rpc_method_handler(behavior)
 
-    methods = {kind.method: method(functools.partial(_serve_items, router, precision, kind)) for kind in TaskKind}
-    methods["AnalyzeVideo"] = method(functools.partial(_analyze_video, router, precision))
+    methods = {
+        kind.method: method(functools.partial(_serve_items, router, weights, precision, kind)) for kind in TaskKind
+    }
+    methods["AnalyzeVideo"] = method(functools.partial(_analyze_video, router, weights, precision))
     return grpc.method_handlers_generic_handler(VISION, methods)
 
 
@@ -68,20 +74,19 @@ def _parse(message: Any, data: bytes, field: str) -> Any:
     return request
 
 
-def _with_precision(
-    request: Any, tasks: Sequence[vision_pb2.Task], precision: vision_pb2.Precision.ValueType, data: bytes
-) -> bytes:
-    """Return a first message whose tasks all say their precision, since workers may have another default."""
-    if all(task.precision for task in tasks):
-        return data
-    for task in tasks:
-        task.precision = task.precision or precision
-    serialized: bytes = request.SerializeToString()
-    return serialized
+async def _complete(
+    tasks: Sequence[vision_pb2.Task], weights: WeightsRegistry, precision: vision_pb2.Precision.ValueType
+) -> list[ModelName]:
+    """Pin the tasks' custom weights, set their precision (workers may have another default), and return the models."""
+    models = [await pinned(weights, model) for _, model, _ in kinds.resolve_all(tasks)]
+    for task, model in zip(tasks, models, strict=True):
+        task.model, task.precision = str(model), task.precision or precision
+    return models
 
 
 async def _serve_items(
     router: Router,
+    weights: WeightsRegistry,
     precision: vision_pb2.Precision.ValueType,
     kind: TaskKind,
     first: bytes,
@@ -89,24 +94,23 @@ async def _serve_items(
     context: Context,
 ) -> None:
     request = _parse(kind.request, first, "task")
-    _, model, found = kinds.resolve(request.task)
-    if found is not kind:
+    (model,) = await _complete([request.task], weights, precision)
+    if (found := kinds.kind_of(model)) is not kind:
         raise InvalidArgumentError(f"{model} is served by {found.method}, not {kind.method}")
-    first = _with_precision(request, [request.task], precision, first)
-    await SpreadStream(router, kind, model, first, context).run(requests)
+    await SpreadStream(router, kind, model, request.SerializeToString(), context).run(requests)
 
 
 async def _analyze_video(
     router: Router,
+    weights: WeightsRegistry,
     precision: vision_pb2.Precision.ValueType,
     first: bytes,
     requests: AsyncIterator[bytes],
     context: Context,
 ) -> None:
     request = _parse(vision_pb2.AnalyzeVideoRequest, first, "header")
-    tasks = request.header.tasks
-    worker = router.choose([model for _, model, _ in kinds.resolve_all(tasks)])
-    first = _with_precision(request, tasks, precision, first)
+    worker = router.choose(await _complete(request.header.tasks, weights, precision))
+    first = request.SerializeToString()
     with router.share(worker) as share:
         share.add(_VIDEO_ITEMS)
         path, timeout = f"/{VISION}/AnalyzeVideo", context.time_remaining()

@@ -42,14 +42,14 @@ async def count_backlog(store: Store) -> dict[str, int]:
     # A job stays among its tenant's active ones until it ends, so that nothing is missed between two steps.
     members = await store.call_many(
         [("SMEMBERS", keys.tenant_active(tenant.decode())) for tenant in {*lanes, *running}]
-        + [("ZRANGE", keys.lane("~", model.decode()), 0, _MOST_JOBS) for model in alone]
+        + [("ZRANGE", keys.lane("~", keys.model_of(model)), 0, _MOST_JOBS) for model in alone]
     )
     # Entries of lanes begin with their job.
     jobs = list({member.partition(b":")[0] for member in chain(postponed, expanding, *members)})[:_MOST_JOBS]
     results: Counter[str] = Counter()
     for first in range(0, len(jobs), _STEP):
         rows = await store.run("backlog", *jobs[first : first + _STEP])
-        results.update({model.decode(): int(count) for model, count in zip(rows[::2], rows[1::2], strict=True)})
+        results.update({keys.model_of(model): int(count) for model, count in zip(rows[::2], rows[1::2], strict=True)})
     return {model: count for model, count in results.items() if count > 0}
 
 
@@ -75,9 +75,10 @@ async def item_costs(store: Store, workers: Iterable[WorkerRecord]) -> Mapping[s
     learnt = {name: max(round(statistics.median_low(each) * 1e6), 1) for name, each in found.items()}
     stored = await store.call("HGETALL", keys.COSTS)
     known = {name.decode(): int(cost) for name, cost in stored.items()} | learnt
-    if learnt:
+    # Stored costs never expire, and there is no limit to the number of custom weights.
+    if lasting := {name: cost for name, cost in learnt.items() if not _catalog.is_pinned(name)}:
         with suppress(ResourceExhaustedError):  # then it is full of work, and the workers will say it again
-            await store.call("HSET", keys.COSTS, *chain.from_iterable(learnt.items()))
+            await store.call("HSET", keys.COSTS, *chain.from_iterable(lasting.items()))
     costs: defaultdict[str, dict[str, float]] = defaultdict(dict)
     for name, microseconds in known.items():
         device, _, model = name.partition(":")

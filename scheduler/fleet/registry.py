@@ -43,7 +43,7 @@ class WorkerRecord:
         free_bytes: the memory that further models may take.
         inflight_items: the items that it was working on.
         draining: whether it takes no more work, by its own will or an operator's.
-        builders: the builders that it can load.
+        builders: the builders that it can load; if it serves custom weights, also each with the prefix `keys.CUSTOM`.
         loaded: the models in its memory, each with its bytes.
         item_seconds: the device time that an item of a model takes it, for those that it has measured.
         beat: the time of the heartbeat, in milliseconds since the epoch.
@@ -71,6 +71,7 @@ class WorkerRecord:
         draining = status.draining or b"drain" in fields
         beat = int(fields[b"beat"])
         loaded = {model.model: model.memory_bytes for model in status.loaded_models}
+        prefixes = ("", keys.CUSTOM) if message.serves_custom_weights else ("",)
         message.name = worker_name(worker_id)
         message.status.CopyFrom(status)
         message.state = fleet_pb2.Worker.STATE_DRAINING if draining else fleet_pb2.Worker.STATE_READY
@@ -84,7 +85,7 @@ class WorkerRecord:
             free_bytes=message.memory_budget_bytes - sum(loaded.values()),
             inflight_items=status.inflight_items,
             draining=draining,
-            builders=frozenset(message.builders),
+            builders=frozenset(prefix + builder for prefix in prefixes for builder in message.builders),
             loaded=MappingProxyType(loaded),
             beat=beat,
             message=message,
@@ -130,7 +131,7 @@ class Fleet:
 
     def able(self, *models: ModelName) -> list[WorkerRecord]:
         """Return the live workers that might run all of the models, without those that drain."""
-        builders = {model.builder for model in models}
+        builders = {keys.CUSTOM + model.builder if model.is_custom else model.builder for model in models}
         return [worker for worker in self._workers.values() if not worker.draining and builders <= worker.builders]
 
     async def register(self, worker_id: str, worker: fleet_pb2.Worker) -> None:

@@ -14,8 +14,9 @@ import grpc.aio
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.calls import Ending
-from zoofleet.errors import UnavailableError
-from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet._wire.status import from_rpc_error
+from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord, unknown_here
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
 _log: Final = logging.getLogger(__name__)
@@ -85,6 +86,16 @@ class WorkerLostError(Exception):
         super().__init__(worker.name)
         self.worker = worker
         self.error = error
+
+    def for_client(self) -> ZoofleetError:
+        """Return the error to report to the client."""
+        if self.error is not None:
+            if self.error.code() is grpc.StatusCode.UNAUTHENTICATED:
+                return unknown_here(self.worker.name)
+            error = from_rpc_error(self.error)
+            if type(error) is not UnavailableError:
+                return error
+        return UnavailableError(f"{self.worker.name} went away; try again")
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from zoofleet.errors import (
     InvalidArgumentError,
     ItemTooLargeError,
     ResourceExhaustedError,
+    UnknownWeightsError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
@@ -118,6 +119,7 @@ class Upload:
         """
         if is_short and not self._spec.HasField("output"):
             return None
+        await self._pin(jobs_pb2.Job(tasks=self._spec.tasks))  # fails early if the weights do not exist
         # A job that was made before is compared by its digest, and its items are not stored again.
         made = await self._made()
         if made is None:
@@ -176,6 +178,8 @@ class Upload:
         self._joiner.finish()
         if not self._staged + len(self._batch) and not self._spec.manifest_uri:
             raise InvalidArgumentError("the job has no items; accepted: 1 or more, or a manifest_uri")
+        # After the spec's digest was taken, so that a repeated request matches even if the name has been replaced.
+        await self._pin(self._spec)
         last = self._take_batch()
         job = NewJob(
             self._job_id,
@@ -234,6 +238,13 @@ class Upload:
         if not self._known:
             await self._broken.take_over(offer, self._job_id)
         self._staged, self._staged_data, self._items_digest = offer.item_count, offer.data_count, offer.items
+
+    async def _pin(self, job: jobs_pb2.Job) -> None:
+        try:
+            await self._queue.weights.pin(job.tasks, self._spec.tenant)
+        except UnknownWeightsError:
+            if await self._made() is None:  # a repeated request gets its job even if the name has been removed
+                raise
 
     async def _made(self) -> str | None:
         """Return the digest of the job that was made with the request id, or None where there is none."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any, Final
 
+from zoofleet._catalog import ModelName
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, span_of
@@ -133,9 +134,11 @@ class VideoReader(ManifestReader):
             yield self._staged(failed_segment(name, 0, row.item))
             return
         row.item.item_id, row.item.tenant = name, self._tenant
+        models = [ModelName.parse(task.model) for task in self._tasks]
+        custom = [model for model in models if model.is_custom]  # older workers cannot parse their names
         failures, pauses = 0, backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            while not (workers := self._fleet.able()):  # noqa: ASYNC110 - the fleet has one listener, another's
+            while not (workers := self._fleet.able(*custom)):  # noqa: ASYNC110 - the fleet has one listener, another's
                 await asyncio.sleep(_FIRST_PAUSE)
             worker = random.choice(workers)  # noqa: S311 - spreads load, guards nothing
             try:

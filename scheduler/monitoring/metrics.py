@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import statistics
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 from prometheus_client.core import Metric
 
+from zoofleet._catalog import metric_label
 from zoofleet._serving.telemetry.histograms import OTHER
 from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with_most
 from zoofleet.errors import ZoofleetError
@@ -114,11 +115,10 @@ class SchedulerMetrics:
         )
 
     def _queue(self, census: Census) -> Iterator[Metric]:
-        by_model = census.items_by(lambda each: each.model)
         yield gauge(
             "zoofleet_queue_items",
             f"Items that wait for a worker, of the {_MAX_MODELS} models with most.{_ALL}",
-            with_most(by_model, _MAX_MODELS),
+            with_most(census.items_by(lambda each: metric_label(each.model)), _MAX_MODELS),
             "model",
         )
         yield gauge(
@@ -130,7 +130,7 @@ class SchedulerMetrics:
         yield gauge(
             "zoofleet_queue_device_seconds",
             f"Device time that the waiting items take, of models that a worker has measured.{_ALL}",
-            with_most(self._device_seconds(by_model), _MAX_MODELS),
+            with_most(self._device_seconds(census.items_by(lambda each: each.model)), _MAX_MODELS),
             "model",
         )
         yield gauge(
@@ -142,7 +142,7 @@ class SchedulerMetrics:
             "zoofleet_queue_model_age_seconds",
             f"Time since the oldest job was made that has items waiting for a model, of the {_MAX_MODELS} models with "
             f"the oldest ones.{_ALL}",
-            with_most(census.age_by(lambda each: each.model), _MAX_MODELS, max),
+            with_most(census.age_by(lambda each: metric_label(each.model)), _MAX_MODELS, max),
             "model",
         )
         yield gauge(
@@ -171,6 +171,7 @@ class SchedulerMetrics:
             ("leased_items", "Items that workers have", census.running),
             ("stored_bytes", "Bytes of items and results in Redis", census.stored_bytes),
             ("blob_bytes", "Bytes of items and results in the blob store", census.blob_bytes),
+            ("weights_bytes", "Bytes of custom weights", census.weights_bytes),
         ):
             yield gauge(f"zoofleet_tenant_{name}", text + most, with_most(values, MAX_TENANTS), "tenant")
         yield gauge(
@@ -187,4 +188,7 @@ class SchedulerMetrics:
         for worker in self._fleet.view.values():
             for model, seconds in worker.item_seconds.items():
                 costs.setdefault(model, []).append(seconds)
-        return {model: count * statistics.median(costs[model]) for model, count in items.items() if model in costs}
+        totals: dict[str, float] = defaultdict(float)
+        for model in items.keys() & costs.keys():
+            totals[metric_label(model)] += items[model] * statistics.median(costs[model])
+        return totals

@@ -8,6 +8,8 @@ may share a store, and replicas that see different stores notice. The files, und
     used                                  when its schedulers were last there, in seconds since the epoch
     items/{job}/{index}-{random}          a serialized Item without its id
     results/{job}/{first}-{last}-{hash}   a segment: a run of results
+
+Custom weights are beside that folder, in `{name}.weights/{digest}-{random}/{part}`, where no version's sweep looks.
 """
 
 from __future__ import annotations
@@ -224,6 +226,29 @@ class Blobs:
         if await self._run(lambda: _hash(data)) != digest:
             raise DataLossError(f"the blob store has damaged results of jobs/{job_id}")
         return [StoredResult(position, result) for position, result in enumerate(_unpack(data), int(first))]
+
+    async def put_weights(self, name: str, data: bytes) -> None:
+        """Write a part of custom weights."""
+        uri = f"{await self._open()}.weights/{name}"
+        await self.check()
+        await self._run(lambda: self._storage.write(uri, data))
+        await self.check()
+
+    async def get_weights(self, name: str, max_bytes: int) -> bytes:
+        """Return a part of custom weights.
+
+        Raises:
+            NotFoundError: it is not there.
+        """
+        uri = f"{await self._open()}.weights/{name}"
+        await self.check()  # an unmounted disk must not look like lost weights
+        return await self._run(lambda: self._storage.read(uri, max_bytes))
+
+    async def delete_weights(self, folder: str) -> None:
+        """Delete a folder of custom weights, if it exists."""
+        uri = f"{await self._open()}.weights/{folder}"
+        await self.check()
+        await self._run(lambda: self._delete_folder(uri), timeout=None)
 
     async def delete(self, name: str) -> None:
         """Delete a file, or a folder of a job with all files in it. None there is no error."""

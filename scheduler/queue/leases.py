@@ -76,7 +76,7 @@ class Leases(JobControl):
         Args:
             worker_id: the worker.
             max_items: the most items that the chunk may have.
-            builders: the builders that the worker can load.
+            builders: the builders that the worker can load, as in `WorkerRecord.builders`.
             instance: the id of the worker's process, which gets nothing where another one is registered.
             window: the most items that the worker may hold at once, from all replicas together.
             loaded: the models in the worker's memory, whose chunks go first within limits.
@@ -95,8 +95,8 @@ class Leases(JobControl):
             window,
             milliseconds(_RESERVED_SWEEPS * config.sweep_interval),
             ",".join(builders),
-            ",".join(loaded),
-            ",".join(refused),
+            ",".join(map(keys.queued_name, loaded)),
+            ",".join(map(keys.queued_name, refused)),
             _DATA_LOST,
             config.max_tenant_running,
             costs,
@@ -234,7 +234,7 @@ class Leases(JobControl):
         """
         ended: int = await self._store.run(
             "refuse",
-            model,
+            keys.queued_name(model),
             worker_id,
             lease.job_id,
             to_status(error).SerializeToString(),

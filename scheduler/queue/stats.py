@@ -7,11 +7,12 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
 from zoofleet._serving.telemetry.histograms import Names
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
 __all__ = ["MAX_TENANTS", "Census", "Censuses", "Counts", "Waiting", "take_census"]
@@ -90,6 +91,7 @@ class Census:
         leases: number of leases.
         letters: number of dead letters.
         forgotten: number of leases that ended long ago, and that no scheduler has taken back.
+        weights_bytes: bytes of custom weights, by tenant.
     """
 
     waiting: tuple[Waiting, ...]
@@ -100,6 +102,7 @@ class Census:
     leases: int
     letters: int
     forgotten: int
+    weights_bytes: dict[str, int] = field(default_factory=dict)
 
     def items_by(self, key: Callable[[Waiting], _K]) -> dict[_K, int]:
         """Return how many items wait, by what `key` returns."""
@@ -148,17 +151,19 @@ class Censuses:
 
 
 async def take_census(store: Store) -> Census:
-    """Count what the queue holds, in one step of Redis.
+    """Count what the queue holds.
 
     Raises:
         UnavailableError: Redis does not answer.
     """
     rows, running, stored, blobs, *totals = await store.run("census", _ENTRIES)
     waiting = (
-        Waiting(tenant.decode(), model.decode(), priority, items, max(milliseconds, 0) / 1000)
+        Waiting(tenant.decode(), keys.model_of(model), priority, items, max(milliseconds, 0) / 1000)
         for tenant, model, priority, items, milliseconds in rows
     )
-    return Census(tuple(waiting), _numbers(running), _numbers(stored), _numbers(blobs), *totals)
+    weights = {tenant.decode(): int(size) for tenant, size in (await store.call("HGETALL", keys.WEIGHTS_BYTES)).items()}
+    census = Census(tuple(waiting), _numbers(running), _numbers(stored), _numbers(blobs), *totals)
+    return replace(census, weights_bytes=weights)
 
 
 def _numbers(flat: Sequence[Any]) -> dict[str, int]:

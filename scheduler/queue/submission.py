@@ -28,6 +28,7 @@ from zoofleet.scheduler.queue.records import (
     Taker,
 )
 from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
@@ -43,6 +44,7 @@ class Submission(JobControl):
 
     def __init__(self, store: Store, config: SchedulerConfig, blobs: Blobs | None = None) -> None:
         super().__init__(store, config, blobs)
+        self.weights = WeightsRegistry(store, self._blobs, config)
         self.find_taker: Callable[[str, int], Taker | None] = lambda model, items: None
         """Returns a worker that would take so many items of a model at once, or None; the dispatcher sets it."""
 
@@ -218,8 +220,9 @@ class Submission(JobControl):
             taker.instance,
             f"{taker.window} {milliseconds(config.lease)} {config.max_tenant_running} {taker.is_full:d} {taker.cost}",
             len(spec.tasks),
-            *(field for task in spec.tasks for field in (task.model, task.SerializeToString(deterministic=True))),
         ]
+        for task in spec.tasks:
+            arguments += [keys.queued_name(task.model), task.SerializeToString(deterministic=True)]
         if last:
             arguments += self._staging((job.item_count or 0) - len(last), last, progress)
         answer = await self._store.run_with_keys("publish", letters, *arguments)

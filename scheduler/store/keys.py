@@ -101,6 +101,15 @@ make the names below from it. The Lua scripts in `lua/` write them.
     blobs:trash         zset    files and folders to delete there by time               member when deleted
     blobs:sweep         string  somebody has looked for files that are left over        PX upload_timeout
 
+    weights:{digest}    hash    custom weights: info (serialized CustomWeights),        no name, unfinished job or
+                                tenant, bytes, folder (in the blob store), names        dead letter refers to it
+                                (how many point at it)
+    tenant:{t}:weights  hash    name of custom weights -> digest                        member when removed
+    weights_bytes       hash    tenant -> bytes of its custom weights                   member when 0
+    weights_converting  string  a checkpoint needs a worker, for the autoscaler         PX 5 s
+    blobs:unnamed_weights       zset of digests without a name, by last use             member when named, deleted
+    blobs:weights_trash zset    folders of weights to delete, by time                   member when named, deleted
+
     leases              zset    tokens by expiry                                        member when committed,
                                                                                         released, reaped, cancelled
     lease:{token}       hash    job, task, start, count, worker, instance, tenant,      the same
@@ -174,6 +183,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from zoofleet._catalog import is_pinned
+
 ROOT: Final = "{zoofleet}"
 """The hash tag with which every key starts."""
 
@@ -192,6 +203,14 @@ LETTERS: Final = f"{ROOT}:letters"
 LETTER_BYTES: Final = f"{ROOT}:letters:bytes"
 QUEUED: Final = f"{ROOT}:queued"
 COSTS: Final = f"{ROOT}:costs"
+WEIGHTS_BYTES: Final = f"{ROOT}:weights_bytes"
+CONVERTING: Final = f"{ROOT}:weights_converting"
+CUSTOM: Final = "+"
+"""Precedes the name of custom weights in lanes, in `model:{t}` of jobs and in refusals.
+
+Claims match the text before the `@` against a worker's builders, so older schedulers never claim such work, and newer
+ones only for workers that serve custom weights.
+"""
 WORK: Final = tuple(f"{ROOT}:{name}" for name in ("turns", "running", "postponed", "heads:~"))
 """Keys of which one exists where anything waits for a worker or has one; those of paused jobs do not."""
 
@@ -251,9 +270,29 @@ def tenant_active(tenant: str) -> str:
     return f"{ROOT}:tenant:{tenant}:active"
 
 
+def tenant_weights(tenant: str) -> str:
+    """Return the key of the hash of a tenant's names for custom weights."""
+    return f"{ROOT}:tenant:{tenant}:weights"
+
+
+def weights(digest: str) -> str:
+    """Return the key of the hash that describes custom weights."""
+    return f"{ROOT}:weights:{digest}"
+
+
+def queued_name(model: str) -> str:
+    """Return the name that a model is queued under."""
+    return CUSTOM + model if is_pinned(model) else model
+
+
+def model_of(queued: bytes) -> str:
+    """Return the model that is queued under a name."""
+    return queued.decode().removeprefix(CUSTOM)
+
+
 def lane(tenant: str, model: str) -> str:
     """Return the key of the sorted set of what waits of a tenant for a model."""
-    return f"{ROOT}:lane:{tenant}:{model}"
+    return f"{ROOT}:lane:{tenant}:{queued_name(model)}"
 
 
 def lease(token: str) -> str:
@@ -283,4 +322,4 @@ def worker(worker_id: str) -> str:
 
 def refusals(model: str) -> str:
     """Return the key of the hash of the workers that could not load a model."""
-    return f"{ROOT}:refusals:{model}"
+    return f"{ROOT}:refusals:{queued_name(model)}"

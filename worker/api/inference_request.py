@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.model_api.inference_tensors import Tensor, inputs_of, model_of, outputs_of
+from zoofleet._serving.model_api.inference_tensors import Tensor, inputs_of, outputs_of
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import EnumOption, TaskKind, kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, item_too_large
@@ -74,19 +74,20 @@ class InferenceRequest:
     deadline: int | None
 
     @classmethod
-    def parse(cls, request: pb.ModelInferRequest, config: WorkerConfig, *, bulk: bool) -> InferenceRequest:
+    def parse(
+        cls, request: pb.ModelInferRequest, model: ModelName, config: WorkerConfig, *, bulk: bool
+    ) -> InferenceRequest:
         """Check a request.
 
         Args:
             request: as it came.
+            model: the model that it names.
             config: the worker's settings, for its limits and its default precision.
             bulk: whether the items yield to others.
 
         Raises:
             InvalidArgumentError: a tensor or a parameter is not what the model takes.
-            NotFoundError: there is no such model or weight set.
         """
-        model = model_of(request.model_name, request.model_version)
         with _about("outputs"):
             outputs, class_count = _outputs(request, model)
         with _about("inputs"):

@@ -18,6 +18,7 @@ from zoofleet._values.tasks import Precision
 from zoofleet._wire.traffic import is_bulk
 from zoofleet.errors import ResourceExhaustedError, ZoofleetError
 from zoofleet.inference import open_inference_pb2 as pb
+from zoofleet.worker.api.custom_weights import check_usable
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.inference_request import InferenceRequest
 from zoofleet.worker.api.inference_response import check_size, response_to
@@ -92,6 +93,11 @@ class WorkerInference(InferenceService):
         device = torch.device(self._config.device)
         return not self._draining.is_set() and all(runs_on(device, model.info) for model in models)
 
+    async def look_up(self, model: ModelName) -> ModelName:
+        """Load custom weights, whose file has their config."""
+        check_usable(model)
+        return (await unless_draining(self._draining, self._residency.load(model))).name
+
     async def infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         """Run the items of a request, and return its serialized response."""
         async with self._turns:
@@ -100,7 +106,8 @@ class WorkerInference(InferenceService):
     async def _infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         with self._vision.admitted():
             bulk = is_bulk(context.invocation_metadata())
-            parse = functools.partial(InferenceRequest.parse, request, self._config, bulk=bulk)
+            model = await self.model(request.model_name, request.model_version)
+            parse = functools.partial(InferenceRequest.parse, request, model, self._config, bulk=bulk)
             parsed = await asyncio.to_thread(parse) if _has_many_numbers(request) else parse()
             if not self._residency.holds(parsed.task.model):
                 await unless_draining(self._draining, self._residency.load(parsed.task.model))
@@ -115,6 +122,8 @@ class WorkerInference(InferenceService):
 
     async def statistics(self, model: ModelName | None, context: _Context) -> Iterable[pb.ModelStatistics]:
         """Return what this worker's process has done."""
+        if model is not None:
+            check_usable(model)
         executions = self._pipeline.batcher.measurements.executions
         counts = self._pipeline.counts.items()
         return [_statistics(name, one, executions[str(name)]) for name, one in counts if model in (None, name)]

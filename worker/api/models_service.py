@@ -27,6 +27,7 @@ def loaded_model(resident: Resident, worker: str) -> models_pb2.LoadedModel:
         worker=worker,
         memory_bytes=resident.memory_bytes,
         pinned=resident.pinned,
+        tenant=resident.name.custom.tenant if resident.name.custom else "",
         plans=[_plan(status) for status in resident.plans],
     )
 

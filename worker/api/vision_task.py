@@ -16,6 +16,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.status import error_result
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.custom_weights import check_usable
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.pipeline import Pipeline, Spec, Work
@@ -49,6 +50,7 @@ class VisionTask:
         cls, message: vision_pb2.Task, model: ModelName, kind: TaskKind, *, bulk: bool = False
     ) -> VisionTask:
         """Make a task of what `kinds.resolve` returned for it, and of what its stream says of its traffic."""
+        check_usable(model)
         given = getattr(message, kind.field)
         options = runner_type(model).options
         values = {field.name: getattr(given, field.name) for field in dataclasses.fields(options)}

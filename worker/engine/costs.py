@@ -28,6 +28,11 @@ class ItemCosts:
             self._warm.add(model)
         self._sums[model] = known_seconds * _KEPT + seconds, known_count * _KEPT + count
 
+    def forget(self, model: str) -> None:
+        """Drop what is known of a model that no longer runs."""
+        self._warm.discard(model)
+        self._sums.pop(model, None)
+
     def of(self, model: str) -> float:
         """Return the device seconds of an item of a model; 0 before it has run."""
         seconds, count = self._sums.get(model, (0.0, 1.0))

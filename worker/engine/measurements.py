@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from zoofleet._catalog import metric_label
 from zoofleet._serving.telemetry.histograms import OTHER, SECONDS, Buckets, Names
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class Measurements:
         self.errors: Counter[tuple[str, str]] = Counter()
         """Items answered with an error, by the stage, `decode` or `run`, and the error's class."""
         self.executions: Counter[str] = Counter()
-        """Batches by the model's name, of all models: those are of the zoo, and nobody makes more of them."""
+        """Batches by the model's name. Custom weights are dropped when they are unloaded."""
         self.dropped_frames = 0
         """Frames of live sources that were dropped. Counted in the event loop."""
         self.video_frames = 0
@@ -68,7 +69,7 @@ class Measurements:
             busy: the seconds that the device had nothing else to do.
         """
         self.executions[batch[0].group[0]] += 1
-        name = self._names.label(batch[0].group[0])
+        name = self._names.label(metric_label(batch[0].group[0]))
         model = self.models.get(name)
         if model is None:
             model = self.models[name] = ModelMeasurements()
@@ -85,6 +86,6 @@ class Measurements:
 
     def encoded(self, name: str, seconds: float) -> None:
         """Note that an item's answer was made. Called in the event loop."""
-        model = self.models.get(name) or self.models.get(OTHER)
+        model = self.models.get(metric_label(name)) or self.models.get(OTHER)
         if model is not None:
             model.encode.add(seconds)

@@ -186,6 +186,7 @@ class Pipeline:
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
         self._planner = Planner(config, residency.activations.on_growth)
         self._residency = residency
+        residency.on_custom_unload = self._forget
         self._loop = asyncio.get_running_loop()
         self.inflight_count = 0
         """Items that `run` has begun with and that are not answered."""
@@ -195,6 +196,11 @@ class Pipeline:
         """Items answered with an error."""
         self.counts: defaultdict[ModelName, ModelCounts] = defaultdict(ModelCounts)
         """The same by model, with the time that they took."""
+
+    def _forget(self, model: ModelName) -> None:
+        self.counts.pop(model, None)
+        self.batcher.costs.forget(str(model))
+        self.batcher.measurements.executions.pop(str(model), None)
 
     def idle_seconds(self) -> float:
         """Return for how long there has been no item."""

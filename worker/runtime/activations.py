@@ -55,6 +55,12 @@ class Activations:
         with self._lock:
             return max((size for (name, *_), (size, _) in self._taken.items() if name == model), default=0)
 
+    def forget(self, model: ModelName) -> None:
+        """Drop what was measured of a model."""
+        with self._lock:
+            self._taken = OrderedDict((shape, taken) for shape, taken in self._taken.items() if shape[0] != model)
+            self._known = {key: known for key, known in self._known.items() if key[0] != model}
+
     def note(self, model: ModelName, plan: Plan, key: tuple[int, ...], count: int, size: int) -> None:
         """Remember that a forward pass of `count` items has taken `size` bytes."""
         before = self.most(model)

@@ -9,16 +9,19 @@ from typing import Any, Final
 
 import torch
 from PIL import Image
+from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import ResourceExhaustedError, UnimplementedError
 from zoofleet.models import get_model, get_model_weights, transforms
+from zoofleet.models._custom import load_custom
 from zoofleet.models._loading import load_model
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.plan import EXACT
 from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.task_runners import published, runner_type
+from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache
 
 __all__ = ["make_runner", "memory_bytes", "runner_of", "warm_up"]
 
@@ -31,13 +34,21 @@ _drawing: Final = threading.Lock()
 def make_runner(name: ModelName, device: torch.device, config: WorkerConfig) -> Runner[Any]:
     """Build a model and make it ready to run. Takes seconds, or minutes where its weights have to be downloaded.
 
-    Random weights are drawn from seed 0, so that all workers host the same model.
+    Random weights are drawn from seed 0, so that all workers host the same model. Custom weights must be in the cache.
 
     Raises:
         WeightsUnavailableError, InvalidWeightsError: the published weights cannot be fetched, or are not the model's.
         UnimplementedError: the model is an INT8 model and the device is not the CPU.
     """
-    return runner_of(name, _build(name, device), device, config)
+    name = _described(name, config)
+    if name.custom is None:
+        return runner_of(name, _build(name, device), device, config)
+    state = load_file(WeightsCache(config).folder(name) / FILE)
+    return runner_of(name, load_custom(name.builder, name.custom, state), device, config)
+
+
+def _described(name: ModelName, config: WorkerConfig) -> ModelName:
+    return WeightsCache(config).described(name) if name.is_custom and name.custom is None else name
 
 
 def runner_of(name: ModelName, module: nn.Module, device: torch.device, config: WorkerConfig) -> Runner[Any]:
@@ -50,6 +61,7 @@ def runner_of(name: ModelName, module: nn.Module, device: torch.device, config: 
     Raises:
         ResourceExhaustedError: the device's memory does not suffice.
     """
+    name = _described(name, config)
     preset = transforms.preset(published(name).transforms)()
     try:
         with _own_stream(device):

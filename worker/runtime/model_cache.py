@@ -7,7 +7,7 @@ import contextlib
 import gc
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -123,6 +123,10 @@ class Residency:
         self.budget = budget
         self.activations = Activations(device)
         self.activations.on_growth = self._grown
+        self.fetch: Callable[[ModelName], Awaitable[None]] | None = None
+        """Puts custom weights into the disk cache before they are loaded."""
+        self.on_custom_unload: Callable[[ModelName], object] = lambda _: None
+        """Called when custom weights are unloaded. There is no limit to their number, so nothing is kept of them."""
         self._loop = asyncio.get_running_loop()
         self._spare = max(spare, 0)
         self._tier = tier
@@ -255,6 +259,8 @@ class Residency:
             _log.warning("cannot load %s: %s", name, done.exception())
 
     async def _load(self, name: ModelName) -> None:
+        if name.is_custom and self.fetch is not None:
+            await self.fetch(name)
         await self._make_room(name, self._measured.get(name, _FLOAT_BYTES * name.info.num_params))
         try:
             kept = self._tier.take(name) if self._tier is not None else None
@@ -275,7 +281,7 @@ class Residency:
             del runner
             await asyncio.to_thread(_release_memory)
             raise
-        self._residents[name] = Resident(name, runner, size)
+        self._residents[name] = Resident(runner.name if name.is_custom else name, runner, size)
         del self._reserved[name]
         _log.info("loaded %s: %.1f MB", name, size / 1e6)
 
@@ -343,6 +349,10 @@ class Residency:
                 self._tier.put(resident.name, module, resident.model_bytes)
                 del module
         del self._residents[resident.name]
+        if resident.name.is_custom:
+            self._measured.pop(resident.name, None)
+            self.activations.forget(resident.name)
+            self.on_custom_unload(resident.name)
         del resident.runner  # whoever still holds the record must not hold the model
         await asyncio.to_thread(_release_memory)
         freed = max(before - _used_bytes(self._device), 0)

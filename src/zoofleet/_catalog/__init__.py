@@ -188,6 +188,11 @@ def is_pinned(model: str) -> bool:
     return f"@{_PINNED}" in model
 
 
+def metric_label(model: str) -> str:
+    """Return a model's name for metrics, where all custom weights of a builder share `builder@custom`."""
+    return f"{model.partition('@')[0]}@custom" if is_pinned(model) else model
+
+
 @cache
 def builders() -> Mapping[str, BuilderInfo]:
     """Return all builders of this version by name."""

@@ -75,7 +75,9 @@ def in_repository(url: str) -> bool:
     return not urlsplit(url).scheme
 
 
-def fetch(url: str, folder: Path | None = None, *, check_hash: bool, report: Report | None = None) -> Path:
+def fetch(
+    url: str, folder: Path | None = None, *, check_hash: bool, report: Report | None = None, use_mirror: bool = True
+) -> Path:
     """Return the path of a weight file, which is downloaded first where it is missing.
 
     Where several processes need the file, one downloads it and the others wait.
@@ -86,6 +88,7 @@ def fetch(url: str, folder: Path | None = None, *, check_hash: bool, report: Rep
             checkout is then used where it is.
         check_hash: compare the file, old or new, with the SHA-256 digits in its name.
         report: called while the file downloads. An exception from it ends the download; the next fetch goes on there.
+        use_mirror: whether a configured mirror replaces the URL.
 
     Raises:
         WeightsUnavailableError: neither the folder nor the URL, checkout or mirror has the file.
@@ -104,7 +107,8 @@ def fetch(url: str, folder: Path | None = None, *, check_hash: bool, report: Rep
             path.parent.mkdir(parents=True, exist_ok=True)
             with locked(path.with_name(f".{name}.lock")):
                 if not path.exists():
-                    _fetch_into(path, original or _source(url, name), check_hash=check_hash, report=report)
+                    source = original or (_source(url, name) if use_mirror else url)
+                    _fetch_into(path, source, check_hash=check_hash, report=report)
                     return path
         if check_hash:
             _check_hash(path, name, advice)

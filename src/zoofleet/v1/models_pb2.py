@@ -23,46 +23,83 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import struct_pb2 as google_dot_protobuf_dot_struct__pb2
+from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from zoofleet.v1 import vision_pb2 as zoofleet_dot_v1_dot_vision__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18zoofleet/v1/models.proto\x12\x0bzoofleet.v1\x1a\x1cgoogle/protobuf/struct.proto\x1a\x18zoofleet/v1/vision.proto\"\xb6\x01\n\x05Model\x12\x0c\n\x04name\x18\x01 \x01(\t\x12(\n\ttask_kind\x18\x02 \x01(\x0e\x32\x15.zoofleet.v1.TaskKind\x12\x17\n\x0fparameter_count\x18\x03 \x01(\x04\x12+\n\x0bweight_sets\x18\x04 \x03(\x0b\x32\x16.zoofleet.v1.WeightSet\x12/\n\rloaded_models\x18\x05 \x03(\x0b\x32\x18.zoofleet.v1.LoadedModel\"\x91\x01\n\tWeightSet\x12\x15\n\rweight_set_id\x18\x01 \x01(\t\x12\x12\n\nis_default\x18\x02 \x01(\x08\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x0e\n\x06gflops\x18\x05 \x01(\x01\x12(\n\x07metrics\x18\x06 \x01(\x0b\x32\x17.google.protobuf.Struct\"\x8f\x01\n\x0bLoadedModel\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06pinned\x18\x04 \x01(\x08\x12 \n\x05plans\x18\x05 \x03(\x0b\x32\x11.zoofleet.v1.Plan\x12\x19\n\x11item_milliseconds\x18\x06 \x01(\x01\"\xa9\x02\n\x04Plan\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\tprecision\x18\x02 \x01(\x0e\x32\x16.zoofleet.v1.Precision\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.zoofleet.v1.Plan.State\x12\x13\n\x0bshape_class\x18\x04 \x03(\r\x12\x14\n\x0cmilliseconds\x18\x05 \x01(\x01\x12\x1a\n\x12\x65xact_milliseconds\x18\x06 \x01(\x01\x12\x11\n\tdeviation\x18\x07 \x01(\x01\x12\x0f\n\x07message\x18\x08 \x01(\t\"U\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x12\n\x0eSTATE_BUILDING\x10\x01\x12\x0f\n\x0bSTATE_READY\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\"d\n\x11ListModelsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12(\n\ttask_kind\x18\x03 \x01(\x0e\x32\x15.zoofleet.v1.TaskKind\"Q\n\x12ListModelsResponse\x12\"\n\x06models\x18\x01 \x03(\x0b\x32\x12.zoofleet.v1.Model\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x1f\n\x0fGetModelRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\">\n\x10LoadModelRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x0b\n\x03pin\x18\x03 \x01(\x08\"C\n\x11LoadModelResponse\x12.\n\x0cloaded_model\x18\x01 \x01(\x0b\x32\x18.zoofleet.v1.LoadedModel\"3\n\x12UnloadModelRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\";\n\x13UnloadModelResponse\x12\x0f\n\x07workers\x18\x01 \x03(\t\x12\x13\n\x0b\x66reed_bytes\x18\x02 \x01(\x04\"@\n\x0fPinModelRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x0e\n\x06pinned\x18\x03 \x01(\x08\"B\n\x10PinModelResponse\x12.\n\x0cloaded_model\x18\x01 \x01(\x0b\x32\x18.zoofleet.v1.LoadedModel*\xa4\x01\n\x08TaskKind\x12\x19\n\x15TASK_KIND_UNSPECIFIED\x10\x00\x12\x16\n\x12TASK_KIND_CLASSIFY\x10\x01\x12\x15\n\x11TASK_KIND_SEGMENT\x10\x02\x12\x14\n\x10TASK_KIND_DETECT\x10\x03\x12\x1b\n\x17TASK_KIND_CLASSIFY_CLIP\x10\x04\x12\x1b\n\x17TASK_KIND_ESTIMATE_FLOW\x10\x05\x32\xfc\x02\n\x06Models\x12M\n\nListModels\x12\x1e.zoofleet.v1.ListModelsRequest\x1a\x1f.zoofleet.v1.ListModelsResponse\x12<\n\x08GetModel\x12\x1c.zoofleet.v1.GetModelRequest\x1a\x12.zoofleet.v1.Model\x12J\n\tLoadModel\x12\x1d.zoofleet.v1.LoadModelRequest\x1a\x1e.zoofleet.v1.LoadModelResponse\x12P\n\x0bUnloadModel\x12\x1f.zoofleet.v1.UnloadModelRequest\x1a .zoofleet.v1.UnloadModelResponse\x12G\n\x08PinModel\x12\x1c.zoofleet.v1.PinModelRequest\x1a\x1d.zoofleet.v1.PinModelResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18zoofleet/v1/models.proto\x12\x0bzoofleet.v1\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18zoofleet/v1/vision.proto\"\xb6\x01\n\x05Model\x12\x0c\n\x04name\x18\x01 \x01(\t\x12(\n\ttask_kind\x18\x02 \x01(\x0e\x32\x15.zoofleet.v1.TaskKind\x12\x17\n\x0fparameter_count\x18\x03 \x01(\x04\x12+\n\x0bweight_sets\x18\x04 \x03(\x0b\x32\x16.zoofleet.v1.WeightSet\x12/\n\rloaded_models\x18\x05 \x03(\x0b\x32\x18.zoofleet.v1.LoadedModel\"\x91\x01\n\tWeightSet\x12\x15\n\rweight_set_id\x18\x01 \x01(\t\x12\x12\n\nis_default\x18\x02 \x01(\x08\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x0e\n\x06gflops\x18\x05 \x01(\x01\x12(\n\x07metrics\x18\x06 \x01(\x0b\x32\x17.google.protobuf.Struct\"\x9f\x01\n\x0bLoadedModel\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06pinned\x18\x04 \x01(\x08\x12 \n\x05plans\x18\x05 \x03(\x0b\x32\x11.zoofleet.v1.Plan\x12\x19\n\x11item_milliseconds\x18\x06 \x01(\x01\x12\x0e\n\x06tenant\x18\x07 \x01(\t\"\xa9\x02\n\x04Plan\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\tprecision\x18\x02 \x01(\x0e\x32\x16.zoofleet.v1.Precision\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.zoofleet.v1.Plan.State\x12\x13\n\x0bshape_class\x18\x04 \x03(\r\x12\x14\n\x0cmilliseconds\x18\x05 \x01(\x01\x12\x1a\n\x12\x65xact_milliseconds\x18\x06 \x01(\x01\x12\x11\n\tdeviation\x18\x07 \x01(\x01\x12\x0f\n\x07message\x18\x08 \x01(\t\"U\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x12\n\x0eSTATE_BUILDING\x10\x01\x12\x0f\n\x0bSTATE_READY\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\"d\n\x11ListModelsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12(\n\ttask_kind\x18\x03 \x01(\x0e\x32\x15.zoofleet.v1.TaskKind\"Q\n\x12ListModelsResponse\x12\"\n\x06models\x18\x01 \x03(\x0b\x32\x12.zoofleet.v1.Model\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x1f\n\x0fGetModelRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\">\n\x10LoadModelRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x0b\n\x03pin\x18\x03 \x01(\x08\"C\n\x11LoadModelResponse\x12.\n\x0cloaded_model\x18\x01 \x01(\x0b\x32\x18.zoofleet.v1.LoadedModel\"3\n\x12UnloadModelRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\";\n\x13UnloadModelResponse\x12\x0f\n\x07workers\x18\x01 \x03(\t\x12\x13\n\x0b\x66reed_bytes\x18\x02 \x01(\x04\"@\n\x0fPinModelRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x0e\n\x06pinned\x18\x03 \x01(\x08\"B\n\x10PinModelResponse\x12.\n\x0cloaded_model\x18\x01 \x01(\x0b\x32\x18.zoofleet.v1.LoadedModel\"\xaa\x02\n\rPreprocessing\x12\x17\n\ninput_size\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x18\n\x0bresize_size\x18\x02 \x01(\rH\x01\x88\x01\x01\x12\x15\n\x08max_size\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x0c\n\x04mean\x18\x04 \x03(\x01\x12\x0b\n\x03std\x18\x05 \x03(\x01\x12\x15\n\rinterpolation\x18\x06 \x01(\t\x12<\n\x0c\x61nchor_sizes\x18\x07 \x03(\x0b\x32&.zoofleet.v1.Preprocessing.AnchorSizes\x12\x15\n\raspect_ratios\x18\x08 \x03(\x01\x1a\x1c\n\x0b\x41nchorSizes\x12\r\n\x05sizes\x18\x01 \x03(\x01\x42\r\n\x0b_input_sizeB\x0e\n\x0c_resize_sizeB\x0b\n\t_max_size\"\xc3\x01\n\x0bWeightsSpec\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x0c\n\x04like\x18\x04 \x01(\t\x12\x12\n\ncategories\x18\x05 \x03(\t\x12\x14\n\x0c\x63\x61tegory_ids\x18\x06 \x03(\r\x12\x16\n\x0ekeypoint_names\x18\x07 \x03(\t\x12\x31\n\rpreprocessing\x18\x08 \x01(\x0b\x32\x1a.zoofleet.v1.Preprocessing\"\xad\x02\n\rCustomWeights\x12\r\n\x05model\x18\x01 \x01(\t\x12\x14\n\x0cpinned_model\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12/\n\x0b\x63reate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04like\x18\x06 \x01(\t\x12\x16\n\x0e\x63\x61tegory_count\x18\x07 \x01(\r\x12\x12\n\ncategories\x18\x08 \x03(\t\x12\x16\n\x0ekeypoint_names\x18\t \x03(\t\x12\x31\n\rpreprocessing\x18\n \x01(\x0b\x32\x1a.zoofleet.v1.Preprocessing\x12\r\n\x05notes\x18\x0b \x03(\t\x12\x0e\n\x06\x66ormat\x18\x0c \x01(\r\"X\n\x11\x41\x64\x64WeightsRequest\x12(\n\x04spec\x18\x01 \x01(\x0b\x32\x18.zoofleet.v1.WeightsSpecH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\t\n\x07message\"\xf7\x01\n\x12\x41\x64\x64WeightsResponse\x12\x36\n\x05stage\x18\x01 \x01(\x0e\x32%.zoofleet.v1.AddWeightsResponse.StageH\x00\x12-\n\x07weights\x18\x02 \x01(\x0b\x32\x1a.zoofleet.v1.CustomWeightsH\x00\"o\n\x05Stage\x12\x15\n\x11STAGE_UNSPECIFIED\x10\x00\x12\x11\n\rSTAGE_WAITING\x10\x01\x12\x13\n\x0fSTAGE_UPLOADING\x10\x02\x12\x14\n\x10STAGE_CONVERTING\x10\x03\x12\x11\n\rSTAGE_STORING\x10\x04\x42\t\n\x07message\"2\n\x11GetWeightsRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\"K\n\x12ListWeightsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\"[\n\x13ListWeightsResponse\x12+\n\x07weights\x18\x01 \x03(\x0b\x32\x1a.zoofleet.v1.CustomWeights\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"5\n\x14\x44\x65leteWeightsRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\"\x17\n\x15\x44\x65leteWeightsResponse\"#\n\x12ReadWeightsRequest\x12\r\n\x05model\x18\x01 \x01(\t\"#\n\x13ReadWeightsResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"\\\n\x15\x43onvertWeightsRequest\x12(\n\x04spec\x18\x01 \x01(\x0b\x32\x18.zoofleet.v1.WeightsSpecH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\t\n\x07message\"b\n\x16\x43onvertWeightsResponse\x12-\n\x07weights\x18\x01 \x01(\x0b\x32\x1a.zoofleet.v1.CustomWeightsH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\t\n\x07message*\xa4\x01\n\x08TaskKind\x12\x19\n\x15TASK_KIND_UNSPECIFIED\x10\x00\x12\x16\n\x12TASK_KIND_CLASSIFY\x10\x01\x12\x15\n\x11TASK_KIND_SEGMENT\x10\x02\x12\x14\n\x10TASK_KIND_DETECT\x10\x03\x12\x1b\n\x17TASK_KIND_CLASSIFY_CLIP\x10\x04\x12\x1b\n\x17TASK_KIND_ESTIMATE_FLOW\x10\x05\x32\xfc\x02\n\x06Models\x12M\n\nListModels\x12\x1e.zoofleet.v1.ListModelsRequest\x1a\x1f.zoofleet.v1.ListModelsResponse\x12<\n\x08GetModel\x12\x1c.zoofleet.v1.GetModelRequest\x1a\x12.zoofleet.v1.Model\x12J\n\tLoadModel\x12\x1d.zoofleet.v1.LoadModelRequest\x1a\x1e.zoofleet.v1.LoadModelResponse\x12P\n\x0bUnloadModel\x12\x1f.zoofleet.v1.UnloadModelRequest\x1a .zoofleet.v1.UnloadModelResponse\x12G\n\x08PinModel\x12\x1c.zoofleet.v1.PinModelRequest\x1a\x1d.zoofleet.v1.PinModelResponse2\xa4\x03\n\x07Weights\x12Q\n\nAddWeights\x12\x1e.zoofleet.v1.AddWeightsRequest\x1a\x1f.zoofleet.v1.AddWeightsResponse(\x01\x30\x01\x12H\n\nGetWeights\x12\x1e.zoofleet.v1.GetWeightsRequest\x1a\x1a.zoofleet.v1.CustomWeights\x12P\n\x0bListWeights\x12\x1f.zoofleet.v1.ListWeightsRequest\x1a .zoofleet.v1.ListWeightsResponse\x12V\n\rDeleteWeights\x12!.zoofleet.v1.DeleteWeightsRequest\x1a\".zoofleet.v1.DeleteWeightsResponse\x12R\n\x0bReadWeights\x12\x1f.zoofleet.v1.ReadWeightsRequest\x1a .zoofleet.v1.ReadWeightsResponse0\x01\x32q\n\x10WeightsConverter\x12]\n\x0e\x43onvertWeights\x12\".zoofleet.v1.ConvertWeightsRequest\x1a#.zoofleet.v1.ConvertWeightsResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'zoofleet.v1.models_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TASKKIND']._serialized_start=1476
-  _globals['_TASKKIND']._serialized_end=1640
-  _globals['_MODEL']._serialized_start=98
-  _globals['_MODEL']._serialized_end=280
-  _globals['_WEIGHTSET']._serialized_start=283
-  _globals['_WEIGHTSET']._serialized_end=428
-  _globals['_LOADEDMODEL']._serialized_start=431
-  _globals['_LOADEDMODEL']._serialized_end=574
-  _globals['_PLAN']._serialized_start=577
-  _globals['_PLAN']._serialized_end=874
-  _globals['_PLAN_STATE']._serialized_start=789
-  _globals['_PLAN_STATE']._serialized_end=874
-  _globals['_LISTMODELSREQUEST']._serialized_start=876
-  _globals['_LISTMODELSREQUEST']._serialized_end=976
-  _globals['_LISTMODELSRESPONSE']._serialized_start=978
-  _globals['_LISTMODELSRESPONSE']._serialized_end=1059
-  _globals['_GETMODELREQUEST']._serialized_start=1061
-  _globals['_GETMODELREQUEST']._serialized_end=1092
-  _globals['_LOADMODELREQUEST']._serialized_start=1094
-  _globals['_LOADMODELREQUEST']._serialized_end=1156
-  _globals['_LOADMODELRESPONSE']._serialized_start=1158
-  _globals['_LOADMODELRESPONSE']._serialized_end=1225
-  _globals['_UNLOADMODELREQUEST']._serialized_start=1227
-  _globals['_UNLOADMODELREQUEST']._serialized_end=1278
-  _globals['_UNLOADMODELRESPONSE']._serialized_start=1280
-  _globals['_UNLOADMODELRESPONSE']._serialized_end=1339
-  _globals['_PINMODELREQUEST']._serialized_start=1341
-  _globals['_PINMODELREQUEST']._serialized_end=1405
-  _globals['_PINMODELRESPONSE']._serialized_start=1407
-  _globals['_PINMODELRESPONSE']._serialized_end=1473
-  _globals['_MODELS']._serialized_start=1643
-  _globals['_MODELS']._serialized_end=2023
+  _globals['_TASKKIND']._serialized_start=3238
+  _globals['_TASKKIND']._serialized_end=3402
+  _globals['_MODEL']._serialized_start=131
+  _globals['_MODEL']._serialized_end=313
+  _globals['_WEIGHTSET']._serialized_start=316
+  _globals['_WEIGHTSET']._serialized_end=461
+  _globals['_LOADEDMODEL']._serialized_start=464
+  _globals['_LOADEDMODEL']._serialized_end=623
+  _globals['_PLAN']._serialized_start=626
+  _globals['_PLAN']._serialized_end=923
+  _globals['_PLAN_STATE']._serialized_start=838
+  _globals['_PLAN_STATE']._serialized_end=923
+  _globals['_LISTMODELSREQUEST']._serialized_start=925
+  _globals['_LISTMODELSREQUEST']._serialized_end=1025
+  _globals['_LISTMODELSRESPONSE']._serialized_start=1027
+  _globals['_LISTMODELSRESPONSE']._serialized_end=1108
+  _globals['_GETMODELREQUEST']._serialized_start=1110
+  _globals['_GETMODELREQUEST']._serialized_end=1141
+  _globals['_LOADMODELREQUEST']._serialized_start=1143
+  _globals['_LOADMODELREQUEST']._serialized_end=1205
+  _globals['_LOADMODELRESPONSE']._serialized_start=1207
+  _globals['_LOADMODELRESPONSE']._serialized_end=1274
+  _globals['_UNLOADMODELREQUEST']._serialized_start=1276
+  _globals['_UNLOADMODELREQUEST']._serialized_end=1327
+  _globals['_UNLOADMODELRESPONSE']._serialized_start=1329
+  _globals['_UNLOADMODELRESPONSE']._serialized_end=1388
+  _globals['_PINMODELREQUEST']._serialized_start=1390
+  _globals['_PINMODELREQUEST']._serialized_end=1454
+  _globals['_PINMODELRESPONSE']._serialized_start=1456
+  _globals['_PINMODELRESPONSE']._serialized_end=1522
+  _globals['_PREPROCESSING']._serialized_start=1525
+  _globals['_PREPROCESSING']._serialized_end=1823
+  _globals['_PREPROCESSING_ANCHORSIZES']._serialized_start=1751
+  _globals['_PREPROCESSING_ANCHORSIZES']._serialized_end=1779
+  _globals['_WEIGHTSSPEC']._serialized_start=1826
+  _globals['_WEIGHTSSPEC']._serialized_end=2021
+  _globals['_CUSTOMWEIGHTS']._serialized_start=2024
+  _globals['_CUSTOMWEIGHTS']._serialized_end=2325
+  _globals['_ADDWEIGHTSREQUEST']._serialized_start=2327
+  _globals['_ADDWEIGHTSREQUEST']._serialized_end=2415
+  _globals['_ADDWEIGHTSRESPONSE']._serialized_start=2418
+  _globals['_ADDWEIGHTSRESPONSE']._serialized_end=2665
+  _globals['_ADDWEIGHTSRESPONSE_STAGE']._serialized_start=2543
+  _globals['_ADDWEIGHTSRESPONSE_STAGE']._serialized_end=2654
+  _globals['_GETWEIGHTSREQUEST']._serialized_start=2667
+  _globals['_GETWEIGHTSREQUEST']._serialized_end=2717
+  _globals['_LISTWEIGHTSREQUEST']._serialized_start=2719
+  _globals['_LISTWEIGHTSREQUEST']._serialized_end=2794
+  _globals['_LISTWEIGHTSRESPONSE']._serialized_start=2796
+  _globals['_LISTWEIGHTSRESPONSE']._serialized_end=2887
+  _globals['_DELETEWEIGHTSREQUEST']._serialized_start=2889
+  _globals['_DELETEWEIGHTSREQUEST']._serialized_end=2942
+  _globals['_DELETEWEIGHTSRESPONSE']._serialized_start=2944
+  _globals['_DELETEWEIGHTSRESPONSE']._serialized_end=2967
+  _globals['_READWEIGHTSREQUEST']._serialized_start=2969
+  _globals['_READWEIGHTSREQUEST']._serialized_end=3004
+  _globals['_READWEIGHTSRESPONSE']._serialized_start=3006
+  _globals['_READWEIGHTSRESPONSE']._serialized_end=3041
+  _globals['_CONVERTWEIGHTSREQUEST']._serialized_start=3043
+  _globals['_CONVERTWEIGHTSREQUEST']._serialized_end=3135
+  _globals['_CONVERTWEIGHTSRESPONSE']._serialized_start=3137
+  _globals['_CONVERTWEIGHTSRESPONSE']._serialized_end=3235
+  _globals['_MODELS']._serialized_start=3405
+  _globals['_MODELS']._serialized_end=3785
+  _globals['_WEIGHTS']._serialized_start=3788
+  _globals['_WEIGHTS']._serialized_end=4208
+  _globals['_WEIGHTSCONVERTER']._serialized_start=4210
+  _globals['_WEIGHTSCONVERTER']._serialized_end=4323
 # @@protoc_insertion_point(module_scope)

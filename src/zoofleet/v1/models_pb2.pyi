@@ -7,6 +7,7 @@ from collections import abc as abc
 from google.protobuf import descriptor as descriptor
 from google.protobuf import message as message
 from google.protobuf import struct_pb2 as struct_pb2
+from google.protobuf import timestamp_pb2 as timestamp_pb2
 from google.protobuf.internal import containers as containers
 from google.protobuf.internal import enum_type_wrapper as enum_type_wrapper
 from zoofleet.v1 import vision_pb2 as vision_pb2
@@ -150,6 +151,7 @@ class LoadedModel(message.Message):
     PINNED_FIELD_NUMBER: builtins.int
     PLANS_FIELD_NUMBER: builtins.int
     ITEM_MILLISECONDS_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
     model: builtins.str
     """With its weights resolved: `resnet50@IMAGENET1K_V2`."""
     worker: builtins.str
@@ -160,6 +162,8 @@ class LoadedModel(message.Message):
     """Whether it stays until unpinned."""
     item_milliseconds: builtins.float
     """Device time that an item takes of late, however many share a batch. 0 where none has run, and outside of heartbeats."""
+    tenant: builtins.str
+    """The owner of custom weights; empty for the catalog's. Other tenants do not see this message."""
     @builtins.property
     def plans(self) -> containers.RepeatedCompositeFieldContainer[Plan]:
         """What serves `PRECISION_FAST`, for each class of inputs that it was asked for."""
@@ -173,10 +177,11 @@ class LoadedModel(message.Message):
         pinned: builtins.bool = ...,
         plans: abc.Iterable[Plan] | None = ...,
         item_milliseconds: builtins.float = ...,
+        tenant: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["item_milliseconds", b"item_milliseconds", "memory_bytes", b"memory_bytes", "model", b"model", "pinned", b"pinned", "plans", b"plans", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["item_milliseconds", b"item_milliseconds", "memory_bytes", b"memory_bytes", "model", b"model", "pinned", b"pinned", "plans", b"plans", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -480,3 +485,526 @@ class PinModelResponse(message.Message):
     _ClearFieldArgType: _TypeAlias = typing.Literal["loaded_model", b"loaded_model"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Preprocessing(message.Message):
+    """Overrides for how a model with custom weights reads its input. Unset fields follow the `like` weight set."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    @typing.final
+    class AnchorSizes(message.Message):
+        """The anchor sizes of one feature map."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        SIZES_FIELD_NUMBER: builtins.int
+        @builtins.property
+        def sizes(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """In pixels."""
+
+        def __init__(
+            self,
+            *,
+            sizes: abc.Iterable[builtins.float] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["sizes", b"sizes"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    INPUT_SIZE_FIELD_NUMBER: builtins.int
+    RESIZE_SIZE_FIELD_NUMBER: builtins.int
+    MAX_SIZE_FIELD_NUMBER: builtins.int
+    MEAN_FIELD_NUMBER: builtins.int
+    STD_FIELD_NUMBER: builtins.int
+    INTERPOLATION_FIELD_NUMBER: builtins.int
+    ANCHOR_SIZES_FIELD_NUMBER: builtins.int
+    ASPECT_RATIOS_FIELD_NUMBER: builtins.int
+    input_size: builtins.int
+    """In pixels: the side of a classifier's center crop, or the shorter side for a detector or segmentation model."""
+    resize_size: builtins.int
+    """In pixels: the shorter side that a classifier resizes images to before the crop."""
+    max_size: builtins.int
+    """In pixels: the maximum longer side after a detector has resized an image."""
+    interpolation: builtins.str
+    """`bilinear` or `bicubic`."""
+    @builtins.property
+    def mean(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The mean of R, G and B, for pixel values from 0 to 1."""
+
+    @builtins.property
+    def std(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The standard deviation of R, G and B."""
+
+    @builtins.property
+    def anchor_sizes(self) -> containers.RepeatedCompositeFieldContainer[Preprocessing.AnchorSizes]:
+        """One group per feature map. A single group is spread over the maps if the builder has one size per map, and
+        otherwise used for every map.
+        """
+
+    @builtins.property
+    def aspect_ratios(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """Anchor aspect ratios (height / width), for every feature map."""
+
+    def __init__(
+        self,
+        *,
+        input_size: builtins.int | None = ...,
+        resize_size: builtins.int | None = ...,
+        max_size: builtins.int | None = ...,
+        mean: abc.Iterable[builtins.float] | None = ...,
+        std: abc.Iterable[builtins.float] | None = ...,
+        interpolation: builtins.str = ...,
+        anchor_sizes: abc.Iterable[Preprocessing.AnchorSizes] | None = ...,
+        aspect_ratios: abc.Iterable[builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "input_size", b"input_size", "max_size", b"max_size", "resize_size", b"resize_size"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "anchor_sizes", b"anchor_sizes", "aspect_ratios", b"aspect_ratios", "input_size", b"input_size", "interpolation", b"interpolation", "max_size", b"max_size", "mean", b"mean", "resize_size", b"resize_size", "std", b"std"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__input_size: _TypeAlias = typing.Literal["input_size"]  # noqa: Y015
+    _WhichOneofArgType__input_size: _TypeAlias = typing.Literal["_input_size", b"_input_size"]  # noqa: Y015
+    _WhichOneofReturnType__max_size: _TypeAlias = typing.Literal["max_size"]  # noqa: Y015
+    _WhichOneofArgType__max_size: _TypeAlias = typing.Literal["_max_size", b"_max_size"]  # noqa: Y015
+    _WhichOneofReturnType__resize_size: _TypeAlias = typing.Literal["resize_size"]  # noqa: Y015
+    _WhichOneofArgType__resize_size: _TypeAlias = typing.Literal["_resize_size", b"_resize_size"]  # noqa: Y015
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__input_size) -> _WhichOneofReturnType__input_size | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_size) -> _WhichOneofReturnType__max_size | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__resize_size) -> _WhichOneofReturnType__resize_size | None: ...
+
+@typing.final
+class WeightsSpec(message.Message):
+    """Describes a checkpoint to add."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    SIZE_BYTES_FIELD_NUMBER: builtins.int
+    LIKE_FIELD_NUMBER: builtins.int
+    CATEGORIES_FIELD_NUMBER: builtins.int
+    CATEGORY_IDS_FIELD_NUMBER: builtins.int
+    KEYPOINT_NAMES_FIELD_NUMBER: builtins.int
+    PREPROCESSING_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """A float builder and a name of up to 63 of a-z, 0-9, `.`, `_` and `-`, such as `resnet18@parts`."""
+    tenant: builtins.str
+    """The owner. Empty for the caller's own tenant, or `default`."""
+    size_bytes: builtins.int
+    """The size of the checkpoint: a safetensors file, or a file of `torch.save`."""
+    like: builtins.str
+    """The weight set that training began with, or `random`. Empty for the builder's default set."""
+    @builtins.property
+    def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The class names in label order, with or without the background. Empty to number the classes."""
+
+    @builtins.property
+    def category_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """An id per category, as in a COCO file, or empty. The ids are the labels if the highest id is the model's last
+        label; otherwise they only order the names.
+        """
+
+    @builtins.property
+    def keypoint_names(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The keypoint names by index. Empty to number them."""
+
+    @builtins.property
+    def preprocessing(self) -> Preprocessing:
+        """Overrides for the preprocessing of `like`."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        tenant: builtins.str = ...,
+        size_bytes: builtins.int = ...,
+        like: builtins.str = ...,
+        categories: abc.Iterable[builtins.str] | None = ...,
+        category_ids: abc.Iterable[builtins.int] | None = ...,
+        keypoint_names: abc.Iterable[builtins.str] | None = ...,
+        preprocessing: Preprocessing | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["preprocessing", b"preprocessing"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "category_ids", b"category_ids", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "preprocessing", b"preprocessing", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class CustomWeights(message.Message):
+    """A tenant's own weights."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    PINNED_MODEL_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    SIZE_BYTES_FIELD_NUMBER: builtins.int
+    CREATE_TIME_FIELD_NUMBER: builtins.int
+    LIKE_FIELD_NUMBER: builtins.int
+    CATEGORY_COUNT_FIELD_NUMBER: builtins.int
+    CATEGORIES_FIELD_NUMBER: builtins.int
+    KEYPOINT_NAMES_FIELD_NUMBER: builtins.int
+    PREPROCESSING_FIELD_NUMBER: builtins.int
+    NOTES_FIELD_NUMBER: builtins.int
+    FORMAT_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """Such as `resnet18@parts`. Empty if they were looked up by digest."""
+    pinned_model: builtins.str
+    """`builder@sha256:DIGEST`. The digest covers the tensors, categories, preprocessing and tenant."""
+    tenant: builtins.str
+    """The owner."""
+    size_bytes: builtins.int
+    """The size of the stored file."""
+    like: builtins.str
+    """The weight set that training began with, or `random`."""
+    category_count: builtins.int
+    """The number of classes, including the background."""
+    format: builtins.int
+    """The stored format. A server refuses formats newer than its own."""
+    @builtins.property
+    def create_time(self) -> timestamp_pb2.Timestamp:
+        """When these weights were first added."""
+
+    @builtins.property
+    def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The class names by label. Empty in listings."""
+
+    @builtins.property
+    def keypoint_names(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The keypoint names by index."""
+
+    @builtins.property
+    def preprocessing(self) -> Preprocessing:
+        """How the preprocessing differs from that of `like`."""
+
+    @builtins.property
+    def notes(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """What the conversion inferred, renamed or dropped. Only set by `AddWeights`."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        pinned_model: builtins.str = ...,
+        tenant: builtins.str = ...,
+        size_bytes: builtins.int = ...,
+        create_time: timestamp_pb2.Timestamp | None = ...,
+        like: builtins.str = ...,
+        category_count: builtins.int = ...,
+        categories: abc.Iterable[builtins.str] | None = ...,
+        keypoint_names: abc.Iterable[builtins.str] | None = ...,
+        preprocessing: Preprocessing | None = ...,
+        notes: abc.Iterable[builtins.str] | None = ...,
+        format: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "preprocessing", b"preprocessing"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "category_count", b"category_count", "create_time", b"create_time", "format", b"format", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "notes", b"notes", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class AddWeightsRequest(message.Message):
+    """A message of an upload."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    SPEC_FIELD_NUMBER: builtins.int
+    DATA_FIELD_NUMBER: builtins.int
+    data: builtins.bytes
+    """The next bytes of the checkpoint."""
+    @builtins.property
+    def spec(self) -> WeightsSpec:
+        """What to add."""
+
+    def __init__(
+        self,
+        *,
+        spec: WeightsSpec | None = ...,
+        data: builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["spec", "data"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class AddWeightsResponse(message.Message):
+    """Progress, or the result."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    class _Stage:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StageEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[AddWeightsResponse._Stage.ValueType], builtins.type):
+        DESCRIPTOR: descriptor.EnumDescriptor
+        STAGE_UNSPECIFIED: AddWeightsResponse._Stage.ValueType  # 0
+        """Never sent."""
+        STAGE_WAITING: AddWeightsResponse._Stage.ValueType  # 1
+        """No worker is available yet."""
+        STAGE_UPLOADING: AddWeightsResponse._Stage.ValueType  # 2
+        """The scheduler reads the checkpoint."""
+        STAGE_CONVERTING: AddWeightsResponse._Stage.ValueType  # 3
+        """A worker converts the checkpoint and runs it once."""
+        STAGE_STORING: AddWeightsResponse._Stage.ValueType  # 4
+        """The weights are written to the blob store."""
+
+    class Stage(_Stage, metaclass=_StageEnumTypeWrapper):
+        """A stage of adding weights."""
+
+    STAGE_UNSPECIFIED: AddWeightsResponse.Stage.ValueType  # 0
+    """Never sent."""
+    STAGE_WAITING: AddWeightsResponse.Stage.ValueType  # 1
+    """No worker is available yet."""
+    STAGE_UPLOADING: AddWeightsResponse.Stage.ValueType  # 2
+    """The scheduler reads the checkpoint."""
+    STAGE_CONVERTING: AddWeightsResponse.Stage.ValueType  # 3
+    """A worker converts the checkpoint and runs it once."""
+    STAGE_STORING: AddWeightsResponse.Stage.ValueType  # 4
+    """The weights are written to the blob store."""
+
+    STAGE_FIELD_NUMBER: builtins.int
+    WEIGHTS_FIELD_NUMBER: builtins.int
+    stage: AddWeightsResponse.Stage.ValueType
+    """The stage that begins."""
+    @builtins.property
+    def weights(self) -> CustomWeights:
+        """What was added."""
+
+    def __init__(
+        self,
+        *,
+        stage: AddWeightsResponse.Stage.ValueType = ...,
+        weights: CustomWeights | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["message", b"message", "stage", b"stage", "weights", b"weights"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["message", b"message", "stage", b"stage", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["stage", "weights"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class GetWeightsRequest(message.Message):
+    """Names custom weights."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """`builder@NAME` or `builder@sha256:DIGEST`."""
+    tenant: builtins.str
+    """The owner. Empty for the caller's own tenant, or `default`."""
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        tenant: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["model", b"model", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ListWeightsRequest(message.Message):
+    """Asks for a page of a tenant's weights."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    page_size: builtins.int
+    """Maximum number of weights to return. At most 1000; 200 if 0."""
+    page_token: builtins.str
+    """From the previous response; empty for the first page."""
+    tenant: builtins.str
+    """The owner. Empty for the caller's own tenant, or `default`."""
+    def __init__(
+        self,
+        *,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+        tenant: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ListWeightsResponse(message.Message):
+    """A page of a tenant's weights."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    WEIGHTS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """For the next page; empty on the last one."""
+    @builtins.property
+    def weights(self) -> containers.RepeatedCompositeFieldContainer[CustomWeights]:
+        """Sorted by name."""
+
+    def __init__(
+        self,
+        *,
+        weights: abc.Iterable[CustomWeights] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["next_page_token", b"next_page_token", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class DeleteWeightsRequest(message.Message):
+    """Names the weights to remove."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """`builder@NAME`."""
+    tenant: builtins.str
+    """The owner. Empty for the caller's own tenant, or `default`."""
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        tenant: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["model", b"model", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class DeleteWeightsResponse(message.Message):
+    """Empty."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ReadWeightsRequest(message.Message):
+    """Names the weights that a worker needs."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """`builder@sha256:DIGEST`."""
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ReadWeightsResponse(message.Message):
+    """A part of the stored safetensors file."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: builtins.int
+    data: builtins.bytes
+    """The next bytes."""
+    def __init__(
+        self,
+        *,
+        data: builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ConvertWeightsRequest(message.Message):
+    """A message of a checkpoint on its way to a worker."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    SPEC_FIELD_NUMBER: builtins.int
+    DATA_FIELD_NUMBER: builtins.int
+    data: builtins.bytes
+    """The next bytes of the checkpoint."""
+    @builtins.property
+    def spec(self) -> WeightsSpec:
+        """What to convert, with its tenant set."""
+
+    def __init__(
+        self,
+        *,
+        spec: WeightsSpec | None = ...,
+        data: builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["spec", "data"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class ConvertWeightsResponse(message.Message):
+    """A message of converted weights."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    WEIGHTS_FIELD_NUMBER: builtins.int
+    DATA_FIELD_NUMBER: builtins.int
+    data: builtins.bytes
+    """The next bytes of the file to store."""
+    @builtins.property
+    def weights(self) -> CustomWeights:
+        """Without `model` and `create_time`."""
+
+    def __init__(
+        self,
+        *,
+        weights: CustomWeights | None = ...,
+        data: builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "weights", b"weights"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["weights", "data"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...

@@ -314,3 +314,383 @@ class Models(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class WeightsStub(object):
+    """A tenant's own weights. Served by the scheduler, which needs a blob store for them.
+
+    Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
+    `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
+
+    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.AddWeights = channel.stream_stream(
+                '/zoofleet.v1.Weights/AddWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.AddWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.AddWeightsResponse.FromString,
+                _registered_method=True)
+        self.GetWeights = channel.unary_unary(
+                '/zoofleet.v1.Weights/GetWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.GetWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.CustomWeights.FromString,
+                _registered_method=True)
+        self.ListWeights = channel.unary_unary(
+                '/zoofleet.v1.Weights/ListWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsResponse.FromString,
+                _registered_method=True)
+        self.DeleteWeights = channel.unary_unary(
+                '/zoofleet.v1.Weights/DeleteWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.DeleteWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.DeleteWeightsResponse.FromString,
+                _registered_method=True)
+        self.ReadWeights = channel.unary_stream(
+                '/zoofleet.v1.Weights/ReadWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.ReadWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.ReadWeightsResponse.FromString,
+                _registered_method=True)
+
+
+class WeightsServicer(object):
+    """A tenant's own weights. Served by the scheduler, which needs a blob store for them.
+
+    Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
+    `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
+
+    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
+    """
+
+    def AddWeights(self, request_iterator, context):
+        """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+
+        Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
+
+        Status codes:
+        INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+        NOT_FOUND            no such builder or `like` weight set
+        DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+        RESOURCE_EXHAUSTED   the tenant's quota is full
+        FAILED_PRECONDITION  there is no blob store, or no worker joined within `upload_timeout`
+        ABORTED              the upload paused for longer than `upload_timeout`
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetWeights(self, request, context):
+        """Returns weights by name or digest.
+
+        Status codes:
+        INVALID_ARGUMENT     not the name of custom weights
+        NOT_FOUND            the tenant has no such weights
+        DATA_LOSS            a newer version stored them
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListWeights(self, request, context):
+        """Lists a tenant's weights by name, without their categories.
+
+        Status codes:
+        INVALID_ARGUMENT     a negative page_size or a page_token of another list
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteWeights(self, request, context):
+        """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+
+        Status codes:
+        INVALID_ARGUMENT     not the name of custom weights
+        NOT_FOUND            the tenant has no such name
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadWeights(self, request, context):
+        """Sends the stored file to a worker.
+
+        Status codes:
+        INVALID_ARGUMENT     not the name of custom weights
+        NOT_FOUND            no weights have this digest
+        DATA_LOSS            the blob store has lost the file, or a newer version stored it
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_WeightsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'AddWeights': grpc.stream_stream_rpc_method_handler(
+                    servicer.AddWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.AddWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.AddWeightsResponse.SerializeToString,
+            ),
+            'GetWeights': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.GetWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.CustomWeights.SerializeToString,
+            ),
+            'ListWeights': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.ListWeightsResponse.SerializeToString,
+            ),
+            'DeleteWeights': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.DeleteWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.DeleteWeightsResponse.SerializeToString,
+            ),
+            'ReadWeights': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.ReadWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.ReadWeightsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'zoofleet.v1.Weights', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('zoofleet.v1.Weights', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Weights(object):
+    """A tenant's own weights. Served by the scheduler, which needs a blob store for them.
+
+    Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
+    `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
+
+    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
+    """
+
+    @staticmethod
+    def AddWeights(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/zoofleet.v1.Weights/AddWeights',
+            zoofleet_dot_v1_dot_models__pb2.AddWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.AddWeightsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetWeights(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Weights/GetWeights',
+            zoofleet_dot_v1_dot_models__pb2.GetWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.CustomWeights.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWeights(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Weights/ListWeights',
+            zoofleet_dot_v1_dot_models__pb2.ListWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.ListWeightsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteWeights(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Weights/DeleteWeights',
+            zoofleet_dot_v1_dot_models__pb2.DeleteWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.DeleteWeightsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadWeights(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/zoofleet.v1.Weights/ReadWeights',
+            zoofleet_dot_v1_dot_models__pb2.ReadWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.ReadWeightsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class WeightsConverterStub(object):
+    """Converts checkpoints for schedulers. Served by workers.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.ConvertWeights = channel.stream_stream(
+                '/zoofleet.v1.WeightsConverter/ConvertWeights',
+                request_serializer=zoofleet_dot_v1_dot_models__pb2.ConvertWeightsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_models__pb2.ConvertWeightsResponse.FromString,
+                _registered_method=True)
+
+
+class WeightsConverterServicer(object):
+    """Converts checkpoints for schedulers. Served by workers.
+    """
+
+    def ConvertWeights(self, request_iterator, context):
+        """Takes the spec and the checkpoint, and returns a description followed by the file to store.
+
+        Status codes:
+        INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+        NOT_FOUND            no such builder or `like` weight set
+        DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+        RESOURCE_EXHAUSTED   the file does not fit into the worker's cache
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_WeightsConverterServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'ConvertWeights': grpc.stream_stream_rpc_method_handler(
+                    servicer.ConvertWeights,
+                    request_deserializer=zoofleet_dot_v1_dot_models__pb2.ConvertWeightsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_models__pb2.ConvertWeightsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'zoofleet.v1.WeightsConverter', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('zoofleet.v1.WeightsConverter', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class WeightsConverter(object):
+    """Converts checkpoints for schedulers. Served by workers.
+    """
+
+    @staticmethod
+    def ConvertWeights(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/zoofleet.v1.WeightsConverter/ConvertWeights',
+            zoofleet_dot_v1_dot_models__pb2.ConvertWeightsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_models__pb2.ConvertWeightsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -209,3 +209,254 @@ class ModelsServicer(metaclass=_abc_1.ABCMeta):
         """
 
 def add_ModelsServicer_to_server(servicer: ModelsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class WeightsStub:
+    """A tenant's own weights. Served by the scheduler, which needs a blob store for them.
+
+    Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
+    `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
+
+    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> WeightsAsyncStub: ...
+    AddWeights: _grpc.StreamStreamMultiCallable[_models_pb2.AddWeightsRequest, _models_pb2.AddWeightsResponse]
+    """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+
+    Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+      NOT_FOUND            no such builder or `like` weight set
+      DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+      RESOURCE_EXHAUSTED   the tenant's quota is full
+      FAILED_PRECONDITION  there is no blob store, or no worker joined within `upload_timeout`
+      ABORTED              the upload paused for longer than `upload_timeout`
+    """
+    GetWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.GetWeightsRequest, _models_pb2.CustomWeights]
+    """Returns weights by name or digest.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights
+      NOT_FOUND            the tenant has no such weights
+      DATA_LOSS            a newer version stored them
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
+    ListWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.ListWeightsRequest, _models_pb2.ListWeightsResponse]
+    """Lists a tenant's weights by name, without their categories.
+
+    Status codes:
+      INVALID_ARGUMENT     a negative page_size or a page_token of another list
+    """
+    DeleteWeights: _grpc.UnaryUnaryMultiCallable[_models_pb2.DeleteWeightsRequest, _models_pb2.DeleteWeightsResponse]
+    """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights
+      NOT_FOUND            the tenant has no such name
+    """
+    ReadWeights: _grpc.UnaryStreamMultiCallable[_models_pb2.ReadWeightsRequest, _models_pb2.ReadWeightsResponse]
+    """Sends the stored file to a worker.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights
+      NOT_FOUND            no weights have this digest
+      DATA_LOSS            the blob store has lost the file, or a newer version stored it
+    """
+
+@_typing.type_check_only
+class WeightsAsyncStub(WeightsStub):
+    """A tenant's own weights. Served by the scheduler, which needs a blob store for them.
+
+    Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
+    `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
+
+    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    AddWeights: _aio.StreamStreamMultiCallable[_models_pb2.AddWeightsRequest, _models_pb2.AddWeightsResponse]  # type: ignore[assignment]
+    """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+
+    Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+      NOT_FOUND            no such builder or `like` weight set
+      DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+      RESOURCE_EXHAUSTED   the tenant's quota is full
+      FAILED_PRECONDITION  there is no blob store, or no worker joined within `upload_timeout`
+      ABORTED              the upload paused for longer than `upload_timeout`
+    """
+    GetWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.GetWeightsRequest, _models_pb2.CustomWeights]  # type: ignore[assignment]
+    """Returns weights by name or digest.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights
+      NOT_FOUND            the tenant has no such weights
+      DATA_LOSS            a newer version stored them
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
+    ListWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.ListWeightsRequest, _models_pb2.ListWeightsResponse]  # type: ignore[assignment]
+    """Lists a tenant's weights by name, without their categories.
+
+    Status codes:
+      INVALID_ARGUMENT     a negative page_size or a page_token of another list
+    """
+    DeleteWeights: _aio.UnaryUnaryMultiCallable[_models_pb2.DeleteWeightsRequest, _models_pb2.DeleteWeightsResponse]  # type: ignore[assignment]
+    """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights
+      NOT_FOUND            the tenant has no such name
+    """
+    ReadWeights: _aio.UnaryStreamMultiCallable[_models_pb2.ReadWeightsRequest, _models_pb2.ReadWeightsResponse]  # type: ignore[assignment]
+    """Sends the stored file to a worker.
+
+    Status codes:
+      INVALID_ARGUMENT     not the name of custom weights
+      NOT_FOUND            no weights have this digest
+      DATA_LOSS            the blob store has lost the file, or a newer version stored it
+    """
+
+class WeightsServicer(metaclass=_abc_1.ABCMeta):
+    """A tenant's own weights. Served by the scheduler, which needs a blob store for them.
+
+    Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
+    `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
+
+    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
+    """
+
+    @_abc_1.abstractmethod
+    def AddWeights(
+        self,
+        request_iterator: _MaybeAsyncIterator[_models_pb2.AddWeightsRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_models_pb2.AddWeightsResponse], _abc.AsyncIterator[_models_pb2.AddWeightsResponse]]:
+        """Uploads a checkpoint, has a worker convert it and run it once, and stores it. An existing name is replaced.
+
+        Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
+
+        Status codes:
+          INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+          NOT_FOUND            no such builder or `like` weight set
+          DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+          RESOURCE_EXHAUSTED   the tenant's quota is full
+          FAILED_PRECONDITION  there is no blob store, or no worker joined within `upload_timeout`
+          ABORTED              the upload paused for longer than `upload_timeout`
+        """
+
+    @_abc_1.abstractmethod
+    def GetWeights(
+        self,
+        request: _models_pb2.GetWeightsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_models_pb2.CustomWeights, _abc.Awaitable[_models_pb2.CustomWeights]]:
+        """Returns weights by name or digest.
+
+        Status codes:
+          INVALID_ARGUMENT     not the name of custom weights
+          NOT_FOUND            the tenant has no such weights
+          DATA_LOSS            a newer version stored them
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+
+    @_abc_1.abstractmethod
+    def ListWeights(
+        self,
+        request: _models_pb2.ListWeightsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_models_pb2.ListWeightsResponse, _abc.Awaitable[_models_pb2.ListWeightsResponse]]:
+        """Lists a tenant's weights by name, without their categories.
+
+        Status codes:
+          INVALID_ARGUMENT     a negative page_size or a page_token of another list
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteWeights(
+        self,
+        request: _models_pb2.DeleteWeightsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_models_pb2.DeleteWeightsResponse, _abc.Awaitable[_models_pb2.DeleteWeightsResponse]]:
+        """Removes a name. The weights are deleted once no name, unfinished job or dead letter refers to them.
+
+        Status codes:
+          INVALID_ARGUMENT     not the name of custom weights
+          NOT_FOUND            the tenant has no such name
+        """
+
+    @_abc_1.abstractmethod
+    def ReadWeights(
+        self,
+        request: _models_pb2.ReadWeightsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_models_pb2.ReadWeightsResponse], _abc.AsyncIterator[_models_pb2.ReadWeightsResponse]]:
+        """Sends the stored file to a worker.
+
+        Status codes:
+          INVALID_ARGUMENT     not the name of custom weights
+          NOT_FOUND            no weights have this digest
+          DATA_LOSS            the blob store has lost the file, or a newer version stored it
+        """
+
+def add_WeightsServicer_to_server(servicer: WeightsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class WeightsConverterStub:
+    """Converts checkpoints for schedulers. Served by workers."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> WeightsConverterAsyncStub: ...
+    ConvertWeights: _grpc.StreamStreamMultiCallable[_models_pb2.ConvertWeightsRequest, _models_pb2.ConvertWeightsResponse]
+    """Takes the spec and the checkpoint, and returns a description followed by the file to store.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+      NOT_FOUND            no such builder or `like` weight set
+      DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+      RESOURCE_EXHAUSTED   the file does not fit into the worker's cache
+    """
+
+@_typing.type_check_only
+class WeightsConverterAsyncStub(WeightsConverterStub):
+    """Converts checkpoints for schedulers. Served by workers."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ConvertWeights: _aio.StreamStreamMultiCallable[_models_pb2.ConvertWeightsRequest, _models_pb2.ConvertWeightsResponse]  # type: ignore[assignment]
+    """Takes the spec and the checkpoint, and returns a description followed by the file to store.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+      NOT_FOUND            no such builder or `like` weight set
+      DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+      RESOURCE_EXHAUSTED   the file does not fit into the worker's cache
+    """
+
+class WeightsConverterServicer(metaclass=_abc_1.ABCMeta):
+    """Converts checkpoints for schedulers. Served by workers."""
+
+    @_abc_1.abstractmethod
+    def ConvertWeights(
+        self,
+        request_iterator: _MaybeAsyncIterator[_models_pb2.ConvertWeightsRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_models_pb2.ConvertWeightsResponse], _abc.AsyncIterator[_models_pb2.ConvertWeightsResponse]]:
+        """Takes the spec and the checkpoint, and returns a description followed by the file to store.
+
+        Status codes:
+          INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
+          NOT_FOUND            no such builder or `like` weight set
+          DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
+          RESOURCE_EXHAUSTED   the file does not fit into the worker's cache
+        """
+
+def add_WeightsConverterServicer_to_server(servicer: WeightsConverterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -9,6 +9,7 @@ import pytest
 import tritonclient.grpc as triton
 from tritonclient.grpc import service_pb2
 
+from zoofleet._serving.model_api.inference_tensors import model_of
 from zoofleet._values.results import Detections, Outcome, Segmentation
 from zoofleet._values.tasks import Precision
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
@@ -23,7 +24,7 @@ CONFIG = WorkerConfig(schedulers=(), device="cpu", threads=1)
 def parsed(model: str, **parameters: pb.InferParameter) -> InferenceRequest:
     request = pb.ModelInferRequest(model_name=model, parameters=parameters)
     request.inputs.add(name="media", datatype="BYTES", shape=[1]).contents.bytes_contents.append(b"x")
-    return InferenceRequest.parse(request, CONFIG, bulk=False)
+    return InferenceRequest.parse(request, model_of(request.model_name, request.model_version), CONFIG, bulk=False)
 
 
 def answer(request: InferenceRequest, *outcomes: Outcome) -> triton.InferResult:

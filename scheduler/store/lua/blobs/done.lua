@@ -1,6 +1,6 @@
 -- Ends chores of the blob store, except those that came up again since they were taken.
 --
--- ARGV[1]  due or trash
+-- ARGV[1]  due, trash or weights_trash
 -- ARGV[2.. in twos]  chore, its score
 
 local name = key('blobs', ARGV[1])

@@ -1,6 +1,6 @@
 -- Takes chores of the blob store that are due. Nobody else gets them meanwhile; they come back if they are not done.
 --
--- ARGV[1]  due or trash
+-- ARGV[1]  due, trash, unnamed_weights or weights_trash
 -- ARGV[2]  most chores
 -- ARGV[3]  milliseconds until they come back
 -- ARGV[4]  milliseconds for which they have waited at least

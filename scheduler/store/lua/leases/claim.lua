@@ -7,7 +7,7 @@
 -- ARGV[5]   milliseconds that the lease lasts
 -- ARGV[6]   the worker's window: most items that it holds at once, of all replicas
 -- ARGV[7]   milliseconds for which it stays reserved for the quarantine without another claim
--- ARGV[8]   builders that the worker can load, separated by commas
+-- ARGV[8]   builders that the worker can load, separated by commas; also with a leading + if it serves custom weights
 -- ARGV[9]   models that it has loaded, separated by commas
 -- ARGV[10]  models that it must not get now, separated by commas
 -- ARGV[11]  serialized status that stands for the results of an item whose data are lost
@@ -54,6 +54,7 @@ end
 
 -- Returns the microseconds of device time that an item of a model takes this worker, 1 or more.
 local function cost_of(model)
+  model = string.match(model, '^%+?(.*)')
   for _, name in ipairs({model, (string.match(model, '^[^@]*'))}) do
     local _, stop = string.find(ARGV[13], ',' .. name .. '=', 1, true)
     if stop then
@@ -184,7 +185,7 @@ local function choose(tenant)
   end
   local job, task = unpack(split(entry, ':'))
   local skips = key('skips')
-  local is_crowded = string.find(ARGV[15] .. ',', ',' .. string.match(model, '^[^@]*') .. ',', 1, true)
+  local is_crowded = string.find(ARGV[15] .. ',', ',' .. string.match(model, '^%+?([^@]*)') .. ',', 1, true)
   local most = is_crowded and MAX_CROWDED_SKIPS or MAX_SKIPS
   if tonumber(redis.call('HGET', skips, job .. ':' .. task) or 0) >= most then
     return model, entry, score

@@ -65,6 +65,14 @@ _ROLES: Final = {
         "UnloadModel": _OPERATE,
         "PinModel": _OPERATE,
     },
+    "zoofleet.v1.Weights": {
+        "AddWeights": _SUBMIT,
+        "GetWeights": _READ,
+        "ListWeights": _READ,
+        "DeleteWeights": _SUBMIT,
+        "ReadWeights": _WORKER,
+    },
+    "zoofleet.v1.WeightsConverter": {"ConvertWeights": _WORKER},
     "zoofleet.v1.Fleet": {
         "RegisterWorker": _WORKER,
         "HeartbeatWorker": _WORKER,

@@ -16,6 +16,7 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import aborting
 from zoofleet._serving.model_api.inference_tensors import config_of, metadata_of, model_of
+from zoofleet._serving.model_api.model_messages import sees_weights_of
 from zoofleet._wire.splice import bytes_field
 from zoofleet.errors import (
     InvalidArgumentError,
@@ -88,6 +89,19 @@ class InferenceService(GRPCInferenceServiceServicer):
         return time.monotonic() < self._unready_until.get(str(model), 0.0)
 
     @abstractmethod
+    async def look_up(self, model: ModelName) -> ModelName:
+        """Return the pinned name of the caller's custom weights, with their config.
+
+        Raises:
+            UnknownWeightsError: the caller has no such weights.
+        """
+
+    async def model(self, name: str, version: str) -> ModelName:
+        """Return the model that a request names, as `model_of` does, with custom weights looked up."""
+        model = model_of(name, version)
+        return await self.look_up(model) if model.is_custom else model
+
+    @abstractmethod
     async def infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         """Run a request, and return its serialized `ModelInferResponse`.
 
@@ -134,7 +148,7 @@ class InferenceService(GRPCInferenceServiceServicer):
     async def ModelReady(self, request: pb.ModelReadyRequest, context: _Context) -> pb.ModelReadyResponse:  # noqa: N802
         async with aborting(context):
             try:
-                model = model_of(request.name, request.version)
+                model = await self.model(request.name, request.version)
             except (NotFoundError, InvalidModelNameError):
                 return pb.ModelReadyResponse(ready=False)
             is_loaded = any(loaded.model == str(model) for loaded in self._models.loaded())
@@ -143,18 +157,21 @@ class InferenceService(GRPCInferenceServiceServicer):
 
     async def ModelMetadata(self, request: pb.ModelMetadataRequest, context: _Context) -> pb.ModelMetadataResponse:  # noqa: N802
         async with aborting(context):
-            return metadata_of(model_of(request.name, request.version))
+            return metadata_of(await self.model(request.name, request.version))
 
     async def ModelConfig(self, request: pb.ModelConfigRequest, context: _Context) -> pb.ModelConfigResponse:  # noqa: N802
         async with aborting(context):
-            return pb.ModelConfigResponse(config=config_of(model_of(request.name, request.version)))
+            return pb.ModelConfigResponse(config=config_of(await self.model(request.name, request.version)))
 
     async def ModelStatistics(  # noqa: N802
         self, request: pb.ModelStatisticsRequest, context: _Context
     ) -> pb.ModelStatisticsResponse:
         async with aborting(context):
             model = model_of(request.name, request.version) if request.name else None
-            return pb.ModelStatisticsResponse(model_stats=await self.statistics(model, context))
+            found = await self.statistics(model, context)
+            if model is None and not sees_weights_of(""):
+                found = [one for one in found if not ModelName(one.name, one.version).is_custom]
+            return pb.ModelStatisticsResponse(model_stats=found)
 
     async def ModelInfer(self, request: pb.ModelInferRequest, context: _Context) -> Any:  # noqa: N802
         async with aborting(context):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import lru_cache
 from typing import Final
 
 from zoofleet import _catalog
@@ -54,7 +54,7 @@ def model_of(name: str, version: str) -> ModelName:
     return ModelName.parse(name if at or not version else f"{builder}@{version}")
 
 
-@cache
+@lru_cache(1024)
 def inputs_of(model: ModelName) -> tuple[Tensor, ...]:
     """Return the tensors of which a request has exactly one: encoded media, pixels, or what the model itself takes."""
     info = model.published
@@ -74,7 +74,7 @@ def inputs_of(model: ModelName) -> tuple[Tensor, ...]:
     )
 
 
-@cache
+@lru_cache(1024)
 def outputs_of(model: ModelName) -> tuple[Tensor, ...]:
     """Return the tensors of a response."""
     size = Tensor("image_size", "INT64", (2,))

@@ -7,6 +7,8 @@ from typing import Final
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._serving.auth.access import current_caller
+from zoofleet._serving.auth.roles import Role
 from zoofleet._wire import pages
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.names import model_name, parse_model_name
@@ -15,6 +17,17 @@ from zoofleet.v1 import models_pb2
 
 _MIB: Final = 1024 * 1024
 _DEFAULT_PAGE: Final = 200
+
+
+def sees_weights_of(tenant: str) -> bool:
+    """Return whether the caller may see a tenant's custom weights; for an empty `tenant`, those of all tenants."""
+    caller = current_caller()
+    return caller is None or caller.tenant in ("", tenant) or not caller.roles.isdisjoint((Role.OPERATE, Role.WORKER))
+
+
+def visible(loaded: Iterable[models_pb2.LoadedModel]) -> list[models_pb2.LoadedModel]:
+    """Return the loaded models that the caller may see: all but other tenants' custom weights."""
+    return [one for one in loaded if not one.tenant or sees_weights_of(one.tenant)]
 
 
 def list_models(
@@ -75,5 +88,5 @@ def _model(builder: str, loaded: Iterable[models_pb2.LoadedModel]) -> models_pb2
             gflops=weights.meta["_ops"],
         )
         weight_set.metrics.update(weights.meta["_metrics"])
-    model.loaded_models.extend(one for one in loaded if one.model.partition("@")[0] == builder)
+    model.loaded_models.extend(visible(one for one in loaded if one.model.partition("@")[0] == builder))
     return model

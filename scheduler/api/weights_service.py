@@ -1,0 +1,204 @@
+"""The `Weights` service. The scheduler has no torch, so it relays each checkpoint to a worker, which converts it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+import grpc.aio
+
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import check_format
+from zoofleet._serving.handlers import aborting, check_first
+from zoofleet._values.weights import checked_spec
+from zoofleet._wire import pages
+from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.limits import PART_BYTES
+from zoofleet.errors import (
+    AbortedError,
+    FailedPreconditionError,
+    InvalidModelNameError,
+    UnavailableError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.api.tenancy import own_tenant, tenant_of_job
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
+from zoofleet.scheduler.jobs.validation import check_tenant
+from zoofleet.scheduler.queue.weights import WeightsRegistry
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
+from zoofleet.v1 import models_pb2, models_pb2_grpc
+
+_Context = grpc.aio.ServicerContext[Any, Any]
+_Response = models_pb2.AddWeightsResponse
+
+_DEFAULT_PAGE: Final = 200
+_POLL_SECONDS: Final = 0.2
+_DEMAND_SECONDS: Final = 5
+"""Lifetime of the key that tells the autoscaler that a checkpoint needs a worker."""
+
+
+def _tenant(asked: str = "") -> str:
+    return check_tenant(tenant_of_job(asked) or "default")
+
+
+async def callers_weights(registry: WeightsRegistry, model: ModelName, tenant: str = "") -> models_pb2.CustomWeights:
+    """Look up custom weights for the current caller. Callers who see all tenants may use any digest.
+
+    Raises:
+        UnknownWeightsError: the caller's tenant has no such weights.
+        PermissionDeniedError: `tenant` is not the caller's.
+    """
+    return await registry.get(model, _tenant(tenant), any_tenant=not own_tenant())
+
+
+async def pinned(registry: WeightsRegistry, model: ModelName) -> ModelName:
+    """Return the name that workers know a caller's model by: the digest of custom weights, otherwise the name."""
+    return ModelName.parse((await callers_weights(registry, model)).pinned_model) if model.is_custom else model
+
+
+class WeightsService(models_pb2_grpc.WeightsServicer):
+    """Adds, lists and deletes tenants' weights, and sends them to workers.
+
+    Args:
+        registry: stores them.
+        router: chooses the worker that converts a checkpoint.
+        store: the connection to Redis.
+        config: the scheduler's timeouts.
+    """
+
+    def __init__(self, registry: WeightsRegistry, router: Router, store: Store, config: SchedulerConfig) -> None:
+        self._registry = registry
+        self._router = router
+        self._store = store
+        self._config = config
+
+    async def AddWeights(  # type: ignore[override]  # noqa: D102, N802 - it writes its responses itself
+        self, _: AsyncIterator[models_pb2.AddWeightsRequest], context: _Context
+    ) -> None:
+        async with aborting(context):
+            first = await context.read()
+            check_first(models_pb2.AddWeightsRequest() if first is grpc.aio.EOF else first, "spec")
+            spec = first.spec
+            spec.tenant = _tenant(spec.tenant)
+            model = checked_spec(spec)[0]
+            self._registry.check_upload(spec.size_bytes)
+            demand = asyncio.create_task(self._demand_worker())
+            try:
+                notes = await self._add(model, spec, context)
+            except WorkerLostError as lost:
+                raise lost.for_client() from None
+            finally:
+                demand.cancel()
+            weights = await self._registry.get(model, spec.tenant)
+            weights.notes.extend(notes)
+            await context.write(_Response(weights=weights))
+
+    async def _demand_worker(self) -> None:
+        while True:
+            with suppress(ZoofleetError):
+                await self._store.call("SET", keys.CONVERTING, 1, "PX", _DEMAND_SECONDS * 1000)
+            await asyncio.sleep(_DEMAND_SECONDS / 3)
+
+    async def _add(self, model: ModelName, spec: models_pb2.WeightsSpec, context: _Context) -> list[str]:
+        """Have a worker convert the caller's checkpoint, store the result, and return the worker's notes."""
+        await self._wait_for_worker(model, context)
+        worker = self._router.choose([model])
+        await context.write(_Response(stage=_Response.STAGE_UPLOADING))
+        stub: Any = models_pb2_grpc.WeightsConverterStub(self._router.channel(worker))
+        call = stub.ConvertWeights(timeout=context.time_remaining())
+        try:
+            with losing(worker, Ending(call)):
+                with suppress(*HAS_ENDED):  # reading the call tells why it has ended
+                    await call.write(models_pb2.ConvertWeightsRequest(spec=spec))
+                    while (request := await self._read(context)) is not grpc.aio.EOF:
+                        await call.write(models_pb2.ConvertWeightsRequest(data=request.data))
+                    await call.done_writing()
+                    await context.write(_Response(stage=_Response.STAGE_CONVERTING))
+                if (converted := await call.read()) is grpc.aio.EOF:
+                    raise WorkerLostError(worker, None)
+                weights = converted.weights
+                check_format(weights.format)
+                notes = list(weights.notes)
+                weights.ClearField("notes")
+                weights.create_time.GetCurrentTime()
+                await context.write(_Response(stage=_Response.STAGE_STORING))
+                async with aclosing(_data(call)) as data:
+                    await self._registry.add(model, weights, data)
+                return notes
+        finally:
+            call.cancel()
+
+    async def _wait_for_worker(self, model: ModelName, context: _Context) -> None:
+        deadline, is_first = time.monotonic() + self._config.upload_timeout, True
+        while time.monotonic() < deadline:
+            with suppress(UnavailableError):
+                self._router.choose([model])
+                return
+            if is_first:
+                await context.write(_Response(stage=_Response.STAGE_WAITING))
+                is_first = False
+            await asyncio.sleep(_POLL_SECONDS)
+        raise FailedPreconditionError(
+            f"no worker that supports custom weights joined within {self._config.upload_timeout:g} s (upload_timeout); "
+            "start or upgrade one"
+        )
+
+    async def _read(self, context: _Context) -> Any:
+        try:
+            async with asyncio.timeout(self._config.upload_timeout):
+                return await context.read()
+        except TimeoutError:
+            raise AbortedError(f"the upload paused for {self._config.upload_timeout:g} s (upload_timeout)") from None
+
+    async def GetWeights(  # noqa: D102, N802
+        self, request: models_pb2.GetWeightsRequest, context: _Context
+    ) -> models_pb2.CustomWeights:
+        async with aborting(context):
+            return await callers_weights(self._registry, _custom(request.model), request.tenant)
+
+    async def ListWeights(  # noqa: D102, N802
+        self, request: models_pb2.ListWeightsRequest, context: _Context
+    ) -> models_pb2.ListWeightsResponse:
+        async with aborting(context):
+            tenant = _tenant(request.tenant)
+            digests = await self._registry.names(tenant)
+            scope = f"weights {tenant}"
+            names, token = pages.page(scope, list(digests), request.page_size, request.page_token, _DEFAULT_PAGE)
+            found = [await self._registry.summary(name, digests[name]) for name in names]
+            return models_pb2.ListWeightsResponse(weights=filter(None, found), next_page_token=token)
+
+    async def DeleteWeights(  # noqa: D102, N802
+        self, request: models_pb2.DeleteWeightsRequest, context: _Context
+    ) -> models_pb2.DeleteWeightsResponse:
+        async with aborting(context):
+            if (model := _custom(request.model)).digest:
+                raise InvalidModelNameError(
+                    f"{model} is a digest; accepted: the name that the weights were added under"
+                )
+            await self._registry.remove(model, _tenant(request.tenant))
+            return models_pb2.DeleteWeightsResponse()
+
+    async def ReadWeights(  # noqa: D102, N802
+        self, request: models_pb2.ReadWeightsRequest, context: _Context
+    ) -> AsyncIterator[models_pb2.ReadWeightsResponse]:
+        async with aborting(context):
+            async for part in self._registry.read(_custom(request.model)):
+                for start in range(0, len(part), PART_BYTES):
+                    yield models_pb2.ReadWeightsResponse(data=part[start : start + PART_BYTES])
+
+
+def _custom(text: str) -> ModelName:
+    model = ModelName.parse(text)
+    if not model.is_custom:
+        raise InvalidModelNameError(f"{model} is part of the catalog; accepted: the name of custom weights")
+    return model
+
+
+async def _data(call: Any) -> AsyncGenerator[bytes]:
+    while (response := await call.read()) is not grpc.aio.EOF:
+        yield response.data

@@ -1,0 +1,232 @@
+"""The registry of custom weights: tenants' names and records in Redis, and the files in the blob store.
+
+A name points at a digest. Jobs, queues and workers see only the digest, which covers the tenant, so tenants never
+collide. Weights are deleted once no name, unfinished job or dead letter refers to them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import check_format
+from zoofleet._wire.limits import MAX_TASKS
+from zoofleet.errors import (
+    AbortedError,
+    FailedPreconditionError,
+    InvalidWeightsError,
+    NotFoundError,
+    ResourceExhaustedError,
+    UnavailableError,
+    UnknownWeightsError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.queue.blobs import Blobs
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
+from zoofleet.v1 import models_pb2, vision_pb2
+
+_log: Final = logging.getLogger(__name__)
+
+_PART_BYTES: Final = 8 * 1024 * 1024
+"""Weights are stored in files of this size, so that a scheduler never holds a whole model. Part of the format."""
+
+_MAX_NAMES: Final = 1000
+_PAGE: Final = 500
+_SUGGESTIONS: Final = 10
+
+
+class WeightsRegistry:
+    """Stores and resolves custom weights. Every method raises UnavailableError if Redis does not answer.
+
+    Args:
+        store: the connection to Redis.
+        blobs: the blob store.
+        config: the scheduler's limits and timeouts.
+    """
+
+    def __init__(self, store: Store, blobs: Blobs, config: SchedulerConfig) -> None:
+        self._store = store
+        self._blobs = blobs
+        self._config = config
+
+    async def get(self, model: ModelName, tenant: str, *, any_tenant: bool = False) -> models_pb2.CustomWeights:
+        """Return custom weights by a tenant's name for them, or by digest.
+
+        Args:
+            model: the name.
+            tenant: the tenant whose weights are searched.
+            any_tenant: whether a digest may be another tenant's.
+
+        Raises:
+            UnknownWeightsError: the tenant has no such weights.
+            InvalidWeightsError: a newer version stored them.
+        """
+        found = await self._find(model, tenant)
+        if found is None or not (any_tenant or found[0].tenant == tenant):
+            raise await self._unknown(model, tenant)
+        found[0].model = "" if model.digest else str(model)
+        return found[0]
+
+    async def pin(self, tasks: Sequence[vision_pb2.Task], tenant: str) -> None:
+        """Replace the names of custom weights in tasks by their digests. Raises what `get` raises."""
+        for task in tasks:
+            if (model := ModelName.parse(task.model)).is_custom:
+                task.model = (await self.get(model, tenant)).pinned_model
+
+    async def names(self, tenant: str) -> dict[str, str]:
+        """Return a tenant's digests by name."""
+        found = await self._store.call("HGETALL", keys.tenant_weights(tenant))
+        return {name.decode(): digest.decode() for name, digest in found.items()}
+
+    async def summary(self, name: str, digest: str) -> models_pb2.CustomWeights | None:
+        """Return the weights of an entry of `names` without their categories, or None if they are gone."""
+        info = await self._store.call("HGET", keys.weights(digest), "info")
+        if info is None:
+            return None
+        weights = models_pb2.CustomWeights.FromString(info)
+        weights.model = name
+        weights.ClearField("categories")
+        return weights
+
+    def check_upload(self, size: int) -> None:
+        """Raise an error if a checkpoint of `size` bytes cannot be added, before it is received.
+
+        Raises:
+            FailedPreconditionError: there is no blob store.
+            ResourceExhaustedError: it is larger than a tenant's whole quota.
+        """
+        if not self._config.blob_uri:
+            raise FailedPreconditionError(
+                "custom weights need a blob store; set blob_uri (--blob-uri) on all schedulers"
+            )
+        if size > (limit := self._config.max_tenant_weights_bytes):
+            raise ResourceExhaustedError(
+                f"a checkpoint of {size} bytes; accepted: at most {limit} (max_tenant_weights_bytes)"
+            )
+
+    async def add(self, name: ModelName, weights: models_pb2.CustomWeights, data: AsyncIterator[bytes]) -> None:
+        """Store converted weights, and point their tenant's name at them. On an error, nothing is registered.
+
+        Raises:
+            ResourceExhaustedError: the tenant is over its quota, or the blob store is full.
+            UnavailableError: the data does not match the digest, or the blob store is unavailable.
+            AbortedError: writing took so long that the files were deleted.
+        """
+        pinned, config = ModelName.parse(weights.pinned_model), self._config
+        folder = f"{pinned.digest}-{secrets.token_hex(8)}"  # so that it never races with a deletion of the same digest
+        sha256, number = hashlib.sha256(), 0
+        async for part in _parts(data):
+            await self._store.run("hold_weights", folder, round(config.upload_timeout * 1000))
+            await self._blobs.put_weights(f"{folder}/{number}", part)
+            await asyncio.to_thread(sha256.update, part)
+            number += 1
+        if ModelName.pinned(name.builder, sha256.hexdigest()) != pinned:
+            raise UnavailableError("the converted weights arrived incomplete; try again")
+        limit, tenant = config.max_tenant_weights_bytes, weights.tenant
+        record = pinned.digest, weights.SerializeToString(), weights.size_bytes, folder
+        outcome = await self._store.run("name_weights", tenant, str(name), *record, limit, _MAX_NAMES)
+        if outcome == b"OK":
+            return
+        await self._store.run("hold_weights", folder, 0)
+        if outcome == b"EXPIRED":
+            raise AbortedError("storing the weights took longer than upload_timeout; try again")
+        raise ResourceExhaustedError(
+            f"tenant {tenant!r} has its limit of {_MAX_NAMES} named weights; remove some"
+            if outcome == b"NAMES"
+            else f"weights of {weights.size_bytes} bytes would put tenant {tenant!r} over its limit of {limit} bytes "
+            f"(max_tenant_weights_bytes); remove some, which frees their space {config.lease:g} s or more after their "
+            "last job has finished"
+        )
+
+    async def remove(self, name: ModelName, tenant: str) -> None:
+        """Remove a tenant's name. Jobs that use the weights keep them.
+
+        Raises:
+            UnknownWeightsError: the tenant has no such name.
+        """
+        if await self._store.run("name_weights", tenant, str(name), "") != b"OK":
+            raise await self._unknown(name, tenant)
+
+    async def read(self, model: ModelName) -> AsyncIterator[bytes]:
+        """Yield the stored file of any tenant's pinned weights, in parts.
+
+        Raises:
+            UnknownWeightsError: there are no such weights.
+            InvalidWeightsError: the blob store has lost them, or a newer version stored them.
+        """
+        for start in range(0, (await self.get(model, "", any_tenant=True)).size_bytes, _PART_BYTES):
+            found = await self._find(model, "")  # for each part, since adding the same weights again moves them
+            if found is None:
+                raise model.unknown()
+            try:
+                yield await self._blobs.get_weights(f"{found[1]}/{start // _PART_BYTES}", _PART_BYTES)
+            except NotFoundError:
+                raise InvalidWeightsError(f"the blob store has lost {model}; add the weights again") from None
+
+    async def collect(self) -> None:
+        """Delete unused weights, and the files of interrupted uploads, until cancelled."""
+        # As for items: a Redis that fails over may go back by a lease, and need the files again.
+        grace = round(self._config.lease * 1000)
+        while True:
+            await asyncio.sleep(self._config.sweep_interval)
+            if not self._blobs.is_open:
+                continue
+            with suppress(ZoofleetError):  # the archiver logs outages of Redis and the blob store
+                taken = await self._store.run("take", "unnamed_weights", _PAGE, grace, grace)
+                for digest, score in zip(taken[::2], taken[1::2], strict=True):
+                    if not await self._is_used(digest):
+                        _log.info("deleting the custom weights %s, which nothing refers to", digest.decode())
+                        await self._store.run("drop_weights", digest, score)
+                if taken := await self._store.run("take", "weights_trash", _PAGE, grace, grace):
+                    for folder in taken[::2]:
+                        await self._blobs.delete_weights(folder.decode())
+                    await self._store.run("done", "weights_trash", *taken)
+
+    async def _is_used(self, digest: bytes) -> bool:
+        """Return whether an unfinished job or a dead letter refers to a digest."""
+        tenant = (await self._store.call("HGET", keys.weights(digest.decode()), "tenant") or b"").decode()
+        # Jobs first: an item may become a dead letter meanwhile. The other way, requeuing looks the weights up.
+        jobs = await self._store.call("SMEMBERS", keys.tenant_active(tenant))
+        fields = [f"model:{task}" for task in range(MAX_TASKS)]
+        if await self._mention([("HMGET", keys.job(job.decode()), *fields) for job in jobs], digest):
+            return True
+        letters = await self._store.call("ZRANGE", keys.tenant_letters(tenant), 0, -1)
+        return await self._mention([("HMGET", keys.letter(letter.decode()), "task") for letter in letters], digest)
+
+    async def _mention(self, commands: Sequence[tuple[str, ...]], digest: bytes) -> bool:
+        for start in range(0, len(commands), _PAGE):
+            rows = await self._store.call_many(commands[start : start + _PAGE])
+            if any(value and digest in value for row in rows for value in row):
+                return True
+        return False
+
+    async def _find(self, model: ModelName, tenant: str) -> tuple[models_pb2.CustomWeights, str] | None:
+        found = await self._store.run("find_weights", tenant, str(model), model.digest)
+        if found is None:
+            return None
+        weights = models_pb2.CustomWeights.FromString(found[0])
+        check_format(weights.format)
+        return (weights, found[1].decode()) if weights.pinned_model.startswith(f"{model.builder}@") else None
+
+    async def _unknown(self, model: ModelName, tenant: str) -> UnknownWeightsError:
+        names = (name.partition("@") for name in sorted(await self.names(tenant)))
+        return model.unknown([own for builder, _, own in names if builder == model.builder][:_SUGGESTIONS])
+
+
+async def _parts(data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    buffer = bytearray()
+    async for chunk in data:
+        buffer += chunk
+        if len(buffer) >= _PART_BYTES:
+            yield bytes(memoryview(buffer)[:_PART_BYTES])
+            del buffer[:_PART_BYTES]
+    if buffer:
+        yield bytes(buffer)

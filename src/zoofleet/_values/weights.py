@@ -1,0 +1,154 @@
+"""Custom weights as plain values, to and from protobuf."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from zoofleet._catalog import RANDOM, ModelName
+from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet.errors import InvalidArgumentError, InvalidModelNameError, UnknownWeightsError
+from zoofleet.v1 import models_pb2
+
+__all__ = ["CustomWeights", "Preprocessing", "checked_spec", "described", "preprocessing_to_proto"]
+
+MAX_CATEGORIES: Final = 50_000
+_MAX_NAME_CHARACTERS: Final = 256
+
+
+@dataclass(frozen=True, slots=True)
+class CustomWeights:
+    """A tenant's own weights on the cluster.
+
+    Attributes:
+        model: the name to use as a task's model, such as `resnet18@parts`. Empty if they were looked up by digest.
+        pinned_model: the name by digest, `resnet18@sha256:...`, which jobs and results carry. It can be used as a
+            task's model too.
+        tenant: the owner.
+        size_bytes: the size of the stored file.
+        create_time: when these weights were first added, UTC.
+        like: the weight set that training began with, or `random`.
+        category_count: the number of classes, including the background.
+        categories: the class names by label. Empty in listings.
+        keypoint_names: the keypoint names by index.
+        preprocessing: how the preprocessing differs from that of `like`.
+        notes: what the conversion inferred, renamed or dropped. Only `add_weights` sets it.
+    """
+
+    model: str
+    pinned_model: str
+    tenant: str
+    size_bytes: int
+    create_time: datetime
+    like: str
+    category_count: int
+    categories: tuple[str, ...]
+    keypoint_names: tuple[str, ...]
+    preprocessing: Preprocessing
+    notes: tuple[str, ...] = ()
+
+    @classmethod
+    def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:
+        """Convert the message of the same name."""
+        return cls(
+            model=proto.model,
+            pinned_model=proto.pinned_model,
+            tenant=proto.tenant,
+            size_bytes=proto.size_bytes,
+            create_time=proto.create_time.ToDatetime(UTC),
+            like=proto.like,
+            category_count=proto.category_count,
+            categories=tuple(proto.categories),
+            keypoint_names=tuple(proto.keypoint_names),
+            preprocessing=_preprocessing(proto.preprocessing),
+            notes=tuple(proto.notes),
+        )
+
+    @property
+    def transforms(self) -> Mapping[str, Any]:
+        """The effective preprocessing: the name of a `preset` of `zoofleet.models.transforms`, and its parameters."""
+        published = described(self).published
+        return published.transforms if published else {}
+
+
+def described(weights: CustomWeights) -> ModelName:
+    """Return the pinned name of custom weights, with their categories and preprocessing."""
+    name = ModelName.parse(weights.pinned_model)
+    config = CustomConfig(
+        weights.tenant, weights.like, weights.categories, weights.keypoint_names, weights.preprocessing
+    )
+    return ModelName(name.builder, name.weights, config)
+
+
+def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]:
+    """Validate a request to add weights, and return the name and what the user specified.
+
+    Raises:
+        InvalidArgumentError: the name, a category or the preprocessing is not accepted.
+        UnknownModelError, UnknownWeightsError: the builder or `like` does not exist.
+    """
+    builder = spec.model.partition("@")[0]
+    task = ModelName.parse(f"{builder}@{RANDOM}").info.task
+    if task == "quantization":
+        raise InvalidArgumentError(f"{builder} is an INT8 model; accepted: a float builder", "model")
+    try:
+        model = ModelName.parse(spec.model)
+    except UnknownWeightsError:
+        model = ModelName(builder, RANDOM)
+    if not model.is_custom or model.digest:
+        raise InvalidModelNameError(
+            f"model is {spec.model[:80]!r}; accepted: '{builder}@NAME', where NAME has up to 63 of a-z, 0-9, '.', '_' "
+            "and '-', and is not 'random', 'default' or the name of a published weight set"
+        )
+    like = ModelName.parse(f"{builder}@{spec.like}") if spec.like else None
+    if like is not None and like.is_custom:
+        raise like.unknown()
+    for field in ("categories", "keypoint_names"):
+        _check_names(field, getattr(spec, field))
+    if len(set(spec.category_ids)) != len(spec.category_ids) or len(spec.category_ids) not in (0, len(spec.categories)):
+        raise InvalidArgumentError("category_ids must be empty, or hold a distinct id per category", "category_ids")
+    preprocessing = _preprocessing(spec.preprocessing)
+    preprocessing.check(task)
+    names = tuple(spec.categories), tuple(spec.keypoint_names)
+    return model, CustomConfig(spec.tenant, like.weights if like else "", *names, preprocessing)
+
+
+def _check_names(field: str, names: list[str]) -> None:
+    if len(names) > MAX_CATEGORIES:
+        raise InvalidArgumentError(f"{len(names)} {field}; accepted: at most {MAX_CATEGORIES}", field)
+    for name in names:
+        if not 0 < len(name) <= _MAX_NAME_CHARACTERS or any(unicodedata.category(c) == "Cc" for c in name):
+            raise InvalidArgumentError(
+                f"{field} has the name {name[:80]!r}; accepted: 1 to {_MAX_NAME_CHARACTERS} characters, without "
+                "control characters",
+                field,
+            )
+
+
+def preprocessing_to_proto(preprocessing: Preprocessing) -> models_pb2.Preprocessing:
+    """Convert to the message of the same name.
+
+    Raises:
+        InvalidArgumentError: a field has the wrong type.
+    """
+    fields = preprocessing.given()
+    try:
+        groups = [models_pb2.Preprocessing.AnchorSizes(sizes=sizes) for sizes in fields.pop("anchor_sizes", ())]
+        return models_pb2.Preprocessing(**fields, anchor_sizes=groups)
+    except (TypeError, ValueError) as error:
+        raise InvalidArgumentError(f"{preprocessing!r:.300} is not accepted: {error}", "preprocessing") from None
+
+
+def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
+    sizes = {name: getattr(proto, name) for name in ("input_size", "resize_size", "max_size") if proto.HasField(name)}  # type: ignore[arg-type]
+    return Preprocessing(
+        **sizes,
+        mean=tuple(proto.mean),
+        std=tuple(proto.std),
+        interpolation=proto.interpolation,
+        anchor_sizes=tuple(tuple(group.sizes) for group in proto.anchor_sizes),
+        aspect_ratios=tuple(proto.aspect_ratios),
+    )

@@ -1,0 +1,162 @@
+"""Custom weights on a worker: converting checkpoints for a scheduler, and fetching stored weights from one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Collection
+from pathlib import Path
+from typing import Any, Final
+
+import grpc.aio
+
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import FORMAT
+from zoofleet._serving.handlers import aborting, check_first
+from zoofleet._serving.model_api.model_messages import sees_weights_of
+from zoofleet._serving.server.listening import own_credentials
+from zoofleet._values.weights import checked_spec, preprocessing_to_proto
+from zoofleet._wire.calls import typed_errors
+from zoofleet._wire.channels import CHANNEL_OPTIONS
+from zoofleet._wire.limits import PART_BYTES
+from zoofleet.errors import (
+    DataLossError,
+    InvalidArgumentError,
+    InvalidWeightsError,
+    UnavailableError,
+    UnimplementedError,
+    UnknownWeightsError,
+    WeightsUnavailableError,
+)
+from zoofleet.v1 import models_pb2, models_pb2_grpc
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime import conversion
+from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache, name_of
+
+__all__ = ["WorkerWeights", "check_usable"]
+
+_Context = grpc.aio.ServicerContext[Any, Any]
+
+_FETCH_ROUNDS: Final = 4
+"""Attempts per scheduler address, behind which there may be replicas that are down or of an older version."""
+
+_ROUND_PAUSE_SECONDS: Final = 0.5
+_SILENCE_SECONDS: Final = 90.0
+"""Time for which a scheduler may send nothing. It gives its blob store 60 s."""
+
+_ROUND_ROBIN: Final = ("grpc.service_config", '{"loadBalancingConfig": [{"round_robin": {}}]}')
+
+
+def check_usable(model: ModelName) -> None:
+    """Raise UnknownWeightsError for custom weights that no scheduler has resolved, since it checks who owns them."""
+    if model.is_custom and not (model.digest and sees_weights_of("")):
+        raise UnknownWeightsError(f"{model.unknown()}. Custom weights are served through a scheduler, not by a worker")
+
+
+class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
+    """Fills the worker's cache of custom weights.
+
+    Args:
+        config: the worker's settings.
+        loaded: returns the models in memory, whose files stay in the cache.
+    """
+
+    def __init__(self, config: WorkerConfig, loaded: Callable[[], Collection[ModelName]]) -> None:
+        self._config = config
+        self._loaded = loaded
+        self._cache = WeightsCache(config)
+        self._converting = asyncio.Lock()
+
+    async def ConvertWeights(  # noqa: D102, N802
+        self, _: AsyncIterator[models_pb2.ConvertWeightsRequest], context: _Context
+    ) -> AsyncIterator[models_pb2.ConvertWeightsResponse]:
+        async with aborting(context):
+            first = await context.read()
+            check_first(models_pb2.ConvertWeightsRequest() if first is grpc.aio.EOF else first, "spec")
+            model, config = checked_spec(first.spec)
+            self._cache.check_size(first.spec.size_bytes)
+            with self._cache.staging() as folder:
+                await _receive(context, folder / conversion.CHECKPOINT, first.spec.size_bytes)
+                async with self._converting:  # one at a time bounds the memory
+                    threads = self._config.resolved_threads()
+                    notes = await conversion.convert(folder, model, config, first.spec.category_ids, threads)
+                pinned = await asyncio.to_thread(name_of, model.builder, folder / FILE)
+                size = (folder / FILE).stat().st_size
+                self._cache.check_size(size)
+                with (folder / FILE).open("rb") as file:
+                    await asyncio.to_thread(self._cache.put, pinned, folder / FILE, self._loaded())
+                    yield models_pb2.ConvertWeightsResponse(
+                        weights=_message(self._cache.described(pinned), size, notes)
+                    )
+                    while data := await asyncio.to_thread(file.read, PART_BYTES):
+                        yield models_pb2.ConvertWeightsResponse(data=data)
+
+    async def fetch(self, model: ModelName) -> None:
+        """Make sure that the cache has an intact copy of custom weights.
+
+        Raises:
+            UnknownWeightsError: they do not exist, or this worker has no scheduler.
+            WeightsUnavailableError: no scheduler could send them.
+            InvalidWeightsError: the stored file is damaged, or of a newer format.
+            ResourceExhaustedError: they do not fit into the cache.
+        """
+        if not model.digest or not self._config.schedulers:
+            raise UnknownWeightsError(f"{model.unknown()}. Custom weights are served through a scheduler")
+        if await asyncio.to_thread(self._cache.holds, model):
+            return
+        failure = ""
+        for scheduler in self._config.schedulers * _FETCH_ROUNDS:
+            try:
+                await self._fetch_from(scheduler, model)
+            except (UnavailableError, UnimplementedError) as error:
+                failure = str(error)
+                await asyncio.sleep(_ROUND_PAUSE_SECONDS / len(self._config.schedulers))
+            else:
+                return
+        raise WeightsUnavailableError(f"no scheduler could send {model}: {failure}")
+
+    async def _fetch_from(self, scheduler: str, model: ModelName) -> None:
+        with self._cache.staging() as folder:
+            async with own_credentials(self._config).channel(scheduler, (*CHANNEL_OPTIONS, _ROUND_ROBIN)) as channel:
+                stub: models_pb2_grpc.WeightsAsyncStub = models_pb2_grpc.WeightsStub(channel)
+                call = stub.ReadWeights(models_pb2.ReadWeightsRequest(model=str(model)))
+                with (folder / FILE).open("wb") as file, typed_errors():
+                    while (part := await _read(call)) is not grpc.aio.EOF:
+                        self._cache.check_size(file.tell() + len(part.data))
+                        await asyncio.to_thread(file.write, part.data)
+            if await asyncio.to_thread(name_of, model.builder, folder / FILE) != model:
+                raise InvalidWeightsError(f"the stored file of {model} does not match its digest; add it again")
+            await asyncio.to_thread(self._cache.put, model, folder / FILE, self._loaded())
+
+
+async def _read(call: Any) -> Any:
+    try:
+        return await asyncio.wait_for(call.read(), _SILENCE_SECONDS)
+    except TimeoutError:
+        raise UnavailableError(f"the scheduler sent nothing for {_SILENCE_SECONDS:g} s") from None
+
+
+async def _receive(context: _Context, path: Path, size: int) -> None:
+    with path.open("wb") as file:
+        while file.tell() <= size and (request := await context.read()) is not grpc.aio.EOF:
+            if not request.HasField("data"):
+                raise InvalidArgumentError("a message after the spec has no data")
+            await asyncio.to_thread(file.write, request.data)
+        if file.tell() != size:
+            raise DataLossError(f"received {file.tell()} bytes of a checkpoint whose size_bytes is {size}")
+
+
+def _message(model: ModelName, size: int, notes: list[str]) -> models_pb2.CustomWeights:
+    config = model.custom
+    assert config is not None  # noqa: S101 - it was read from the file
+    return models_pb2.CustomWeights(
+        pinned_model=str(model),
+        tenant=config.tenant,
+        size_bytes=size,
+        like=config.like,
+        category_count=len(config.categories),
+        categories=config.categories,
+        keypoint_names=config.keypoint_names,
+        preprocessing=preprocessing_to_proto(config.preprocessing),
+        notes=notes,
+        format=FORMAT,
+    )

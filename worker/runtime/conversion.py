@@ -1,0 +1,142 @@
+"""Converts an uploaded checkpoint to stored custom weights, in a child process with limited memory and time.
+
+The worker and the child share a folder: `CHECKPOINT` and a request go in, and the weights file and a report come out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import logging
+import os
+import resource
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import torch
+from PIL import Image
+from safetensors.torch import save_file
+
+from zoofleet import errors
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import CustomConfig
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, UnavailableError, ZoofleetError
+from zoofleet.models._checkpoint_files import read_checkpoint
+from zoofleet.models._custom import fit
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.devices import use_threads
+from zoofleet.worker.runtime.labels import with_labels
+from zoofleet.worker.runtime.loading import runner_of
+from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
+
+__all__ = ["CHECKPOINT", "convert"]
+
+_log: Final = logging.getLogger(__name__)
+
+CHECKPOINT: Final = "checkpoint"
+_REQUEST: Final = "request.json"
+_REPORT: Final = "report.json"
+
+_TIMEOUT_SECONDS: Final = 600
+_BASE_BYTES: Final = 6 * 1024**3
+"""Writable address space for torch and one forward pass. Copies of the checkpoint and the model are added to it."""
+
+_STRIP: Final = (320, 32)
+"""The test image of a detector, which resizes a strip to a fraction of its usual input."""
+
+
+async def convert(folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], threads: int) -> list[str]:
+    """Convert `folder / CHECKPOINT` to `folder / FILE`, after running the model once on the CPU.
+
+    Args:
+        folder: a staging folder.
+        model: names the builder.
+        config: what the user specified.
+        ids: the ids of the config's categories, or empty.
+        threads: CPU threads of the test run.
+
+    Returns:
+        Notes for the user on what was inferred.
+
+    Raises:
+        InvalidWeightsError: the checkpoint is damaged, does not fit the builder, or exceeds the limits.
+        InvalidArgumentError: the categories or the preprocessing do not fit the checkpoint.
+        UnavailableError: the process was terminated.
+    """
+    memory = _BASE_BYTES + 3 * (folder / CHECKPOINT).stat().st_size + 3 * 4 * model.info.num_params
+    request = {"builder": model.builder, "config": config.to_json(), "ids": list(ids), "threads": threads}
+    (folder / _REQUEST).write_text(json.dumps(request))
+    child = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", __name__, str(folder), str(memory)),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": str(threads)},
+    )
+    try:
+        output, _ = await child.communicate()
+    finally:
+        if child.returncode is None:
+            child.kill()
+            await child.wait()
+    if child.returncode in (-signal.SIGTERM, -signal.SIGINT):
+        raise UnavailableError("the conversion was interrupted; try again")
+    if child.returncode:
+        _log.warning("converting %s exited with %d: %s", model.builder, child.returncode, output[-2000:])
+        raise InvalidWeightsError(
+            f"converting the checkpoint failed, or exceeded {_TIMEOUT_SECONDS} s or {memory} bytes of memory (exit "
+            f"code {child.returncode}); save the weights alone with torch.save(model.state_dict(), path)"
+        )
+    report = json.loads((folder / _REPORT).read_text())
+    if "error" in report:
+        raise getattr(errors, report["error"])(report["message"])
+    return list(report["notes"])
+
+
+def _convert(folder: Path) -> list[str]:
+    request = json.loads((folder / _REQUEST).read_text())
+    use_threads(request["threads"])
+    builder = request["builder"]
+    state, found = read_checkpoint(folder / CHECKPOINT)
+    fitted = fit(builder, state, CustomConfig.from_json(request["config"]))
+    config, named = with_labels(builder, fitted.config, request["ids"])
+    tensors = {key: tensor.contiguous() for key, tensor in fitted.model.state_dict().items()}
+    save_file(tensors, folder / FILE, {METADATA_KEY: config.to_json()})
+    _run_once(dataclasses.replace(ModelName.pinned(builder, "0" * 64), custom=config), fitted.model)
+    return [*found, *fitted.notes, *named]
+
+
+def _run_once(name: ModelName, module: torch.nn.Module) -> None:
+    """Run the model as a worker would, on a gray image."""
+    runner = runner_of(name, module, torch.device("cpu"), WorkerConfig(device="cpu"))
+    options = runner.default_options()
+    image = Image.new("RGB", _STRIP if name.info.task == "detection" else (64, 64), "gray")
+    try:
+        with torch.inference_mode():
+            (raw,) = runner.forward([runner.prepare([image] * runner.window(options).size, options)], EXACT)
+    except (RuntimeError, ValueError) as error:
+        raise InvalidArgumentError(f"the model fails on a test image; check input_size: {error}"[:500]) from None
+    if not all(tensor.isfinite().all() for tensor in raw.values()):
+        raise InvalidWeightsError("the model returns NaN on a test image; check std, or use an earlier checkpoint")
+
+
+def _main() -> None:
+    folder, memory = Path(sys.argv[1]), int(sys.argv[2])
+    signal.alarm(_TIMEOUT_SECONDS)  # its default action kills this process, even if the worker has died
+    hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
+    resource.setrlimit(resource.RLIMIT_DATA, (memory if hard == resource.RLIM_INFINITY else min(memory, hard), hard))
+    report: dict[str, object]
+    try:
+        report = {"notes": _convert(folder)}
+    except ZoofleetError as error:
+        report = {"error": type(error).__name__, "message": str(error)[:1500]}
+    (folder / _REPORT).write_text(json.dumps(report))
+
+
+if __name__ == "__main__":
+    _main()

@@ -50,6 +50,7 @@ nav:
   - Guides:
       - Bulk jobs: bulk.md
       - Image formats: image-formats.md
+      - Your own weights: custom-weights.md
       - Manifests: manifests.md
       - Results as files: outputs.md
       - Video streams and cameras: video-streams.md

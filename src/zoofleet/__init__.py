@@ -52,6 +52,7 @@ if TYPE_CHECKING:
         Task,
     )
     from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary, VideoTask
+    from zoofleet._values.weights import CustomWeights, Preprocessing
     from zoofleet._wire.credentials import Credentials
     from zoofleet.errors import ZoofleetError
 
@@ -63,6 +64,7 @@ __all__ = [
     "ClassifyClip",
     "Client",
     "Credentials",
+    "CustomWeights",
     "DeadLetter",
     "Detect",
     "Detections",
@@ -85,6 +87,7 @@ __all__ = [
     "Plan",
     "PlanState",
     "Precision",
+    "Preprocessing",
     "Result",
     "Segment",
     "Segmentation",
@@ -140,6 +143,7 @@ _HOMES: Final = {
     "_client.video_analysis": ("AsyncVideoAnalysis", "VideoSource"),
     "_client.video_segments": ("Videos",),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
+    "_values.weights": ("CustomWeights", "Preprocessing"),
     "_wire.credentials": ("Credentials",),
     "errors": ("ZoofleetError",),
 }

@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 import torch
+from tests.support.ports import free_port
 from tests.support.weights_server import Hub, serving
 
 from zoofleet import _catalog
@@ -41,10 +42,10 @@ def command(*arguments: str | Path, data: Path) -> list[str | Path]:
     return [sys.executable, "-c", RUN, data, "models", *arguments]
 
 
-def models(*arguments: str | Path, data: Path = DATA, address: str = "127.0.0.1:1") -> subprocess.CompletedProcess[str]:
+def models(*arguments: str | Path, data: Path = DATA, address: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         command(*arguments, data=data),
-        env=os.environ | {"ZOOFLEET_ADDRESS": address, "COLUMNS": "300"},
+        env=os.environ | {"ZOOFLEET_ADDRESS": address or f"127.0.0.1:{free_port()}", "COLUMNS": "300"},
         capture_output=True,
         text=True,
         timeout=120,
@@ -76,7 +77,8 @@ def test_the_list_is_filtered_by_pattern_and_task() -> None:
     run = models("list", "*mobilenet_v3_large", "--task", "segment")
     assert "lraspp" in run.stdout and "ssdlite320" not in run.stdout
     run = models("list", "*mobilenet_v3_large", "--task", "estimate-flow")
-    assert (run.returncode, run.stderr) == (1, "error: no model is named like *mobilenet_v3_large for estimate-flow\n")
+    assert run.returncode == 1 and "are not shown: no scheduler answers" in run.stderr
+    assert run.stderr.endswith("error: no model matches *mobilenet_v3_large for estimate-flow\n")
 
 
 class _Scheduler(models_pb2_grpc.ModelsServicer):

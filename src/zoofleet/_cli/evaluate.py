@@ -11,6 +11,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
 from zoofleet._cli.options import Address, PrecisionOption, complete_model
+from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 if TYPE_CHECKING:
@@ -58,11 +59,11 @@ def evaluate(
     others, and 130 after Ctrl-C.
     """
     from zoofleet import Precision
-    from zoofleet._catalog import ModelName
     from zoofleet._evaluate import Evaluation, open_dataset, require_task
     from zoofleet._wire.kinds import TaskKind, kind_of
 
-    kind = kind_of(ModelName.parse(model))
+    name = resolved(model, address)
+    kind = kind_of(name)
     if num_flow_updates is not None and kind is not TaskKind.ESTIMATE_FLOW:
         raise typer.BadParameter(f"--num-flow-updates is for optical flow; {model} is of the task {kind.field!r}")
     if json_file is not None and not json_file.parent.is_dir():
@@ -71,7 +72,7 @@ def evaluate(
     if before is not None:
         require_task(before, kind.field)
     dataset = open_dataset(
-        model,
+        name,
         images,
         annotations,
         limit=limit,

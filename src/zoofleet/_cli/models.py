@@ -1,4 +1,4 @@
-"""`zoofleet models`: the catalog and its weight files, and the models in the memory of workers."""
+"""`zoofleet models`: the catalog, custom weights, and the models loaded on workers."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import escape, fail, gib, stderr, stdout, table
+from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.options import Address, complete_model
+from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, remove
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
@@ -24,7 +25,9 @@ if TYPE_CHECKING:
     from zoofleet import Plan
     from zoofleet._catalog import ModelName, WeightsInfo
 
-app = typer.Typer(no_args_is_help=True, help="List models, fetch their weights, load them on workers and unload them.")
+app = typer.Typer(no_args_is_help=True, help="List models, add your own weights, and load or unload models on workers.")
+app.command()(add)
+app.command()(remove)
 
 _PULLS: Final = 4
 """Number of files that are fetched at the same time."""
@@ -55,19 +58,20 @@ class _Kind(Enum):
 def list_(
     patterns: Annotated[
         list[str] | None,
-        typer.Argument(metavar="PATTERN", help="List models whose names match a pattern only, such as 'resnet*'."),
+        typer.Argument(metavar="PATTERN", help="Only list models that match a pattern, such as 'resnet*'."),
     ] = None,
-    kind: Annotated[_Kind | None, typer.Option("--task", help="List models for this task only.")] = None,
+    kind: Annotated[_Kind | None, typer.Option("--task", help="Only list models for this task.")] = None,
     loaded: Annotated[
         bool,
         typer.Option(
             "--loaded",
-            help="List models in the memory of workers only, and which workers have them. Asks the scheduler.",
+            help="Only list loaded models, with their workers. Needs a scheduler.",
         ),
     ] = False,
+    tenant: Tenant = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """List the models of the catalog. Accuracy, GFLOPs and file size are those of the default weights."""
+    """List the catalog and your custom weights. Accuracy, GFLOPs and file size are those of the default weights."""
     if loaded:
         _list_loaded(patterns, kind, address)
         return
@@ -89,10 +93,19 @@ def list_(
             _file_size(meta),
             ", ".join(f"[bold]{escape(w.member)}[/]" if w.default else escape(w.member) for w in published) or "random",
         )
-    if not listing.row_count:
+    custom = table("custom weights", "task", ">classes", ">file", "digest")
+    for weights in custom_weights(address, tenant):
+        name = weights.model.partition("@")[0]
+        task = _task_of(name)
+        if (_wanted(name, patterns) or _wanted(weights.model, patterns)) and (not kind or kind.value == task):
+            digest = weights.pinned_model.partition("@")[2]
+            custom.add_row(escape(weights.model), task, str(weights.category_count), gib(weights.size_bytes), digest)
+    if not listing.row_count and not custom.row_count:
         suffix = f" for {kind.value}" if kind else ""
-        raise NotFoundError(f"no model is named like {' or '.join(patterns or ['*'])}{suffix}")
-    stdout().print(listing)
+        raise NotFoundError(f"no model matches {' or '.join(patterns or ['*'])}{suffix}")
+    for each in (listing, custom):
+        if each.row_count:
+            stdout().print(each)
 
 
 def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str) -> None:
@@ -124,16 +137,20 @@ def _plan(plan: Plan) -> str:
 
 
 @app.command()
-def show(name: _Model) -> None:
-    """Show a model's weight sets with their accuracy, cost, input, license and file."""
+def show(name: _Model, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
+    """Show a model's weight sets with their accuracy, cost, input, license and file, and your custom weights."""
     from zoofleet import _catalog
 
     builder, at, _ = name.partition("@")
     model = _catalog.ModelName.parse(name if at else f"{builder}@{_catalog.RANDOM}")
+    if model.is_custom:
+        with connect(address) as client:
+            print_weights(client.get_weights(name, tenant=tenant))
+        return
     published = [w for w in _catalog.weights(builder) if not at or w.member == model.weights]
     stdout().print(f"[bold]{escape(builder)}[/]: {_task_of(builder)}, {model.info.num_params / 1e6:.1f} M parameters")
     if not published:
-        stdout().print(f"No weights are published; [bold]{escape(builder)}@random[/] has random ones.")
+        stdout().print(f"No weights are published; [bold]{escape(builder)}@random[/] uses random weights.")
     for weights in published:
         stdout().print(f"\n[bold]{escape(weights.member)}[/]{' (default)' if weights.default else ''}")
         preset = ", ".join(str(v) if k == "preset" else f"{k}={v}" for k, v in weights.transforms.items())
@@ -148,6 +165,10 @@ def show(name: _Model) -> None:
         ):
             if value:
                 stdout().print(f"  {what:<9} {escape(value)}", soft_wrap=True)
+    for custom in () if at else custom_weights(address, tenant):
+        if custom.model.startswith(f"{builder}@"):
+            stdout().print()
+            print_weights(custom)
 
 
 @app.command()
@@ -163,17 +184,17 @@ def pull(
         typer.Option(
             "--dir",
             file_okay=False,
-            help="Put the files into this folder, for a mirror to serve, and not into torch.hub's cache.",
+            help="Download into this folder, for example for a mirror, instead of torch.hub's cache.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Fetch weight files, four at a time. A pull that was interrupted goes on where it ended."""
+    """Download published weight files, four at a time. An interrupted download resumes."""
     from zoofleet import _catalog
 
     models = dict.fromkeys(_catalog.ModelName.parse(name) for name in names)
     urls = {model: _published(model).url for model in models}
-    with _bars() as bars:
+    with download_bars() as bars:
         results = _pull_all(urls, folder, bars)
     for model in models:
         result = results[model]
@@ -222,22 +243,11 @@ def _show(bars: Progress, bar: TaskID, received: int, total: int | None) -> None
 
 def _published(model: ModelName) -> WeightsInfo:
     info = model.weights_info
+    if model.is_custom:
+        raise model.unknown()
     if info is None:
         raise InvalidArgumentError(f"{model} has no file: its weights are random")
     return info
-
-
-def _bars() -> Progress:
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
-
-    return Progress(
-        TextColumn("{task.description}"),
-        BarColumn(bar_width=32),
-        DownloadColumn(binary_units=True),
-        TransferSpeedColumn(),
-        TimeRemainingColumn(compact=True, elapsed_when_finished=True),
-        console=stderr(),
-    )
 
 
 def _wanted(name: str, patterns: Sequence[str] | None) -> bool:
@@ -279,7 +289,7 @@ def _file_size(meta: Mapping[str, Any]) -> str:
 def load(
     name: _Model,
     worker: _Worker = "",
-    pin: Annotated[bool, typer.Option("--pin", help="Do not unload the model to make room for others.")] = False,
+    pin: Annotated[bool, typer.Option("--pin", help="Pin the model so that it is never evicted.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Load a model into a worker's memory."""
@@ -299,20 +309,20 @@ def unload(
     ] = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Unload a model from the memory of workers."""
+    """Unload a model from workers."""
     with connect(address) as client:
         freed = client.unload_model(name, worker=worker)
-    stdout().print(f"{name} is unloaded, {gib(freed)} are free")
+    stdout().print(f"{name} is unloaded, {gib(freed)} freed")
 
 
 @app.command()
 def pin(
     name: _Model,
     worker: Annotated[str, typer.Option("--worker", "-w", metavar="workers/ID", help="The worker.")],
-    unpin: Annotated[bool, typer.Option("--unpin", help="Allow the worker to unload the model again.")] = False,
+    unpin: Annotated[bool, typer.Option("--unpin", help="Allow the worker to evict the model again.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Pin a loaded model, so that the worker does not unload it to make room for others."""
+    """Pin a loaded model so that the worker never evicts it."""
     with connect(address) as client:
         loaded = client.pin_model(name, worker=worker, pinned=not unpin)
     stdout().print(f"{loaded.model} on {escape(loaded.worker)} is {'pinned' if loaded.pinned else 'unpinned'}")

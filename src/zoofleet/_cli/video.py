@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._catalog import ModelName
 from zoofleet._cli.annotated_video import AnnotatedVideo
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, progress, stdout
@@ -27,6 +26,7 @@ from zoofleet._cli.options import (
     Track,
 )
 from zoofleet._cli.tasks import in_videos, tasks_of
+from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import ZoofleetError
 
@@ -99,7 +99,7 @@ def video(
         if file is not None and annotate and not live:
             if picture.exists() and picture.samefile(file):
                 raise typer.BadParameter(f"--out {out} would overwrite {file}")
-            models = [ModelName.parse(name) for name in model]
+            models = [resolved(name, address) for name in model]
             panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models)))
         client = stack.enter_context(connect(address))
         bar = Bar(stack.enter_context(progress()), "Analysed", None, "s of video")

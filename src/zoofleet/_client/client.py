@@ -248,6 +248,11 @@ class Client:
     unload_model = _blocking(AsyncClient.unload_model)
     pin_model = _blocking(AsyncClient.pin_model)
 
+    add_weights = _blocking(AsyncClient.add_weights)
+    get_weights = _blocking(AsyncClient.get_weights)
+    list_weights = _blocking(AsyncClient.list_weights)
+    remove_weights = _blocking(AsyncClient.remove_weights)
+
     list_workers = _blocking(AsyncClient.list_workers)
     drain_worker = _blocking(AsyncClient.drain_worker)
 

@@ -58,7 +58,7 @@ class Dataset:
 
 
 def open_dataset(
-    model: str,
+    model: str | ModelName,
     images: Path,
     annotations: Path | None = None,
     *,
@@ -69,7 +69,8 @@ def open_dataset(
     """Find the items of a dataset, and check those annotations that are in one file.
 
     Args:
-        model: the model's name, such as `resnet50@IMAGENET1K_V2`. Its kind of task decides what is read:
+        model: the model's name, such as `resnet50@IMAGENET1K_V2`. Custom weights must have been looked up.
+            Its kind of task decides what is read:
             Classification of images or clips reads `images/<category>/**`. Folders are matched to the model's
             categories by name. Where no name matches and there are as many folders as categories, they are matched
             in sorted order.
@@ -92,7 +93,7 @@ def open_dataset(
         FailedPreconditionError: a library of the extra `evaluate` is not installed.
         UnknownModelError, UnknownWeightsError: there is no such model or weight set.
     """
-    name = ModelName.parse(model)
+    name = ModelName.parse(model) if isinstance(model, str) else model
     layout = _LAYOUTS[kind_of(name)]
     if limit is not None and limit < 1:
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
@@ -261,7 +262,7 @@ def _check_keypoints(model: ModelName, truth: CocoFile, category_ids: Mapping[in
         raise InvalidArgumentError(f"{model} finds {len(names)} keypoints; the annotations have {count}")
     for category in truth.categories:
         given = [normalized(name) for name in category.keypoint_names]
-        if category.category_id in with_keypoints and given and given != names:
+        if category.category_id in with_keypoints and given and given != names and names[0] != "keypoint 0":
             raise InvalidArgumentError(
                 f"{model} finds the keypoints {', '.join(names)}; the annotations have {', '.join(given)}"
             )

@@ -25,6 +25,7 @@ import grpc.aio
 import jwt
 import pytest
 import pytest_asyncio
+import torch
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -54,7 +55,10 @@ from zoofleet.errors import (
     ResourceExhaustedError,
     UnauthenticatedError,
     UnavailableError,
+    UnknownWeightsError,
 )
+from zoofleet.inference import open_inference_pb2, open_inference_pb2_grpc
+from zoofleet.models import get_model
 from zoofleet.scheduler import Scheduler, SchedulerConfig
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
@@ -158,14 +162,22 @@ class Cluster:
         self._security = security
         self.methods: dict[str, list[str]] = {}
         with self._noting_methods("scheduler"):
-            self.config = SchedulerConfig(address="127.0.0.1:0", redis_url=redis.url, **security)
+            self.config = SchedulerConfig(
+                address="127.0.0.1:0", redis_url=redis.url, blob_uri=str(folder / "blobs"), **security
+            )
             self.scheduler = Scheduler(self.config)
         self.store = Store(redis.url, 5.0)
 
     async def start(self) -> None:
         await self.scheduler.start()
         with self._noting_methods("worker"):
-            config = WorkerConfig(device="cpu", threads=1, schedulers=(self.scheduler.address,), **self._security)
+            config = WorkerConfig(
+                device="cpu",
+                threads=1,
+                schedulers=(self.scheduler.address,),
+                weights_cache=str(self.folder / "cache"),
+                **self._security,
+            )
             self.worker = Worker(config)
         await self.worker.start()
 
@@ -336,6 +348,50 @@ async def test_a_tenant_works_through_encrypted_connections(cluster: Cluster, me
         assert name not in [job.name async for job in client.list_jobs()]
         # The same request of another tenant is another request.
         assert (await client.create_job([picture], [Classify(MODEL)], request_id=REQUEST)).name != name
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_tenant_neither_sees_nor_uses_the_weights_of_another(cluster: Cluster, media: Path) -> None:
+    builder, picture, checkpoint = "shufflenet_v2_x0_5", media / "rocket.jpg", cluster.folder / "mine.pth"
+    name = f"{builder}@secret"
+    torch.save(get_model(builder, num_classes=2).state_dict(), checkpoint)
+
+    def connect(caller: str, server: Any = cluster.scheduler) -> AsyncClient:
+        return AsyncClient(server.address, credentials=cluster.credentials(token_of(caller)))
+
+    async def seen(client: AsyncClient, *, is_scheduler: bool = True) -> str:
+        inference = open_inference_pb2_grpc.GRPCInferenceServiceStub(client._channel)
+        views = [
+            await client.get_model(builder),
+            await inference.ModelStatistics(open_inference_pb2.ModelStatisticsRequest()),
+        ]
+        if is_scheduler:
+            views += [each async for each in client.list_workers()] + [each async for each in client.list_weights()]
+        return str(views)
+
+    async with connect("acme") as acme, connect("other") as other, connect("other", cluster.worker) as direct:
+        pinned = (await acme.add_weights(name, checkpoint, categories=["a", "b"])).pinned_model
+        assert set((await acme.classify(picture, model=name)).categories) == {"a", "b"}
+        async with asyncio.timeout(60):
+            while not (await acme.get_model(builder)).loaded_models:  # noqa: ASYNC110 - the next heartbeat shows it
+                await asyncio.sleep(0.05)
+        assert pinned in await seen(acme)
+        assert not re.search("sha256|secret", await seen(other) + await seen(direct, is_scheduler=False))
+        for model in (name, pinned):
+            for call in (
+                other.get_weights(model),
+                other.classify(picture, model=model),
+                other.create_job([picture], [Classify(model)]),
+                direct.classify(picture, model=model),
+            ):
+                with pytest.raises(UnknownWeightsError):
+                    await call
+        with pytest.raises(UnknownWeightsError):
+            await other.remove_weights(name)
+        for call in (other.get_weights(name, tenant="acme"), other.add_weights(name, checkpoint, tenant="acme")):
+            with pytest.raises(PermissionDeniedError):
+                await call
 
 
 @pytest.mark.asyncio(loop_scope="module")

@@ -1,0 +1,196 @@
+"""The calls of the `Weights` service: a tenant's own checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import tempfile
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeAlias
+
+from zoofleet._client.checkpoints import fetch_checkpoint
+from zoofleet._client.connection import Connection
+from zoofleet._client.label_files import Categories, read_labels
+from zoofleet._client.retry import Backoff
+from zoofleet._values.weights import CustomWeights, Preprocessing, checked_spec, preprocessing_to_proto
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.limits import PART_BYTES
+from zoofleet.errors import InvalidArgumentError, UnavailableError, UnimplementedError, ZoofleetError
+from zoofleet.v1 import models_pb2, models_pb2_grpc
+
+_Progress: TypeAlias = Callable[[str, int, int | None], object]
+_Response = models_pb2.AddWeightsResponse
+
+_RESTARTS: Final = 3
+"""Uploads that restart the retry timeout. A checkpoint that kills workers must not be sent forever."""
+
+
+@contextmanager
+def _needs_scheduler() -> Iterator[None]:
+    try:
+        yield
+    except UnimplementedError:
+        raise UnimplementedError(
+            "this server does not support custom weights: it is a worker, or a scheduler of an older version"
+        ) from None
+
+
+class WeightsCalls(Connection):
+    """The calls of the `Weights` service, which a scheduler serves."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._weights: models_pb2_grpc.WeightsAsyncStub = models_pb2_grpc.WeightsStub(self._channel)
+
+    async def add_weights(
+        self,
+        model: str,
+        source: str | os.PathLike[str],
+        *,
+        categories: Categories | None = None,
+        keypoint_names: Sequence[str] = (),
+        like: str = "",
+        preprocessing: Preprocessing | None = None,
+        tenant: str = "",
+        on_progress: _Progress | None = None,
+    ) -> CustomWeights:
+        """Add your own checkpoint under a name that works wherever a model is named. An existing name is replaced.
+
+        A worker converts the checkpoint and runs it once; the call waits for a worker if there is none. Jobs that were
+        created before keep the weights that they began with.
+
+        Args:
+            model: a float builder and a lowercase name, such as `resnet18@parts`.
+            source: a safetensors or `torch.save` file: a path, a `file`, `http`, `https`, `s3`, `gs` or `az` URI, or
+                `hf://OWNER/REPO[@REVISION][/FILE]`. This client downloads it.
+            categories: the class names, with or without the background: a list, a mapping between labels and names, a
+                text, JSON or COCO file, or a built-in list such as `imagenet`. None to number the classes.
+            keypoint_names: the keypoint names by index. By default those of a COCO file, or numbers.
+            like: the weight set that training began with, or `random` for none. It decides the preprocessing and what
+                no tensor reveals. Empty for the builder's default set.
+            preprocessing: overrides for the input size, normalization and anchors.
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+            on_progress: called with the stage (`downloading`, `waiting`, `uploading`, `converting` or `storing`), the
+                bytes done, and the total bytes or None. It may be called from another thread.
+
+        Raises:
+            InvalidWeightsError: the file is damaged, has NaN weights, is a pickled model, or does not fit the builder.
+            InvalidArgumentError: the name, the categories or the preprocessing are not accepted.
+            NotFoundError: there is no such file, builder or `like` weight set.
+            ResourceExhaustedError: the tenant's quota for weights is full.
+            FailedPreconditionError: the cluster has no blob store, or no worker joined in time.
+            UnavailableError: the server cannot be reached, or the download failed.
+        """
+        report = on_progress or (lambda *_: None)
+        given = preprocessing or Preprocessing()
+        checked_spec(models_pb2.WeightsSpec(model=model, like=like, preprocessing=preprocessing_to_proto(given)))
+        labels = None if categories is None else await asyncio.to_thread(read_labels, categories)
+        with tempfile.TemporaryDirectory(prefix="zoofleet-") as folder:
+            checkpoint = await asyncio.to_thread(
+                fetch_checkpoint, source, Path(folder), lambda done, total: report("downloading", done, total)
+            )
+            labels, found = labels or checkpoint.labels, checkpoint.preprocessing
+            if given.input_size and found.input_size and found.resize_size:  # keep the source's crop ratio
+                resize_size = round(given.input_size * found.resize_size / found.input_size)
+                found = dataclasses.replace(found, resize_size=resize_size)
+            spec = models_pb2.WeightsSpec(
+                model=model,
+                tenant=tenant,
+                like=like,
+                categories=labels.names,
+                category_ids=labels.ids,
+                keypoint_names=keypoint_names or labels.keypoint_names,
+                preprocessing=preprocessing_to_proto(dataclasses.replace(found, **given.given())),
+            )
+            checked_spec(spec)
+            try:
+                with checkpoint.path.open("rb") as file, _needs_scheduler():
+                    spec.size_bytes = os.fstat(file.fileno()).st_size
+                    return await self._add_weights(spec, file, report)
+            except ZoofleetError:
+                raise
+            except OSError as error:
+                raise InvalidArgumentError(f"cannot read {checkpoint.path}: {error.strerror}", "source") from None
+
+    async def _add_weights(self, spec: models_pb2.WeightsSpec, file: BinaryIO, report: _Progress) -> CustomWeights:
+        backoff, restarts = Backoff(self._retry_timeout), _RESTARTS
+        while True:
+            file.seek(0)
+            try:
+                return await self._upload_weights(spec, file, report)
+            except ZoofleetError as error:
+                if file.tell() and restarts:
+                    backoff.progress()
+                    restarts -= 1
+                await backoff.pause(error)
+
+    async def _upload_weights(self, spec: models_pb2.WeightsSpec, file: BinaryIO, report: _Progress) -> CustomWeights:
+        call = self._weights.AddWeights()
+        try:
+            with typed_errors(Ending(call)):
+                with suppress(*HAS_ENDED):  # reading the call tells why it has ended
+                    await call.write(models_pb2.AddWeightsRequest(spec=spec))
+                async for response in call:
+                    if response.HasField("weights"):
+                        return CustomWeights.from_proto(response.weights)
+                    if response.stage == _Response.STAGE_UPLOADING:
+                        await _send(call, file, spec.size_bytes, report)
+                    elif response.stage in _Response.Stage.values():
+                        report(_Response.Stage.Name(response.stage).removeprefix("STAGE_").lower(), 0, None)
+            raise UnavailableError("the server ended the call without an answer")
+        finally:
+            call.cancel()
+
+    async def get_weights(self, model: str, *, tenant: str = "") -> CustomWeights:
+        """Return custom weights with their categories.
+
+        Args:
+            model: their name, such as `resnet18@parts`, or the `model` of a result.
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+
+        Raises:
+            UnknownWeightsError: the tenant has no such weights.
+            UnavailableError: the server cannot be reached.
+        """
+        with _needs_scheduler():
+            request = models_pb2.GetWeightsRequest(model=model, tenant=tenant)
+            return CustomWeights.from_proto(await self._call(self._weights.GetWeights, request))
+
+    async def list_weights(self, *, tenant: str = "") -> AsyncGenerator[CustomWeights]:
+        """Yield a tenant's custom weights, sorted by name, without their categories.
+
+        Args:
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+
+        Raises:
+            UnavailableError: the server cannot be reached.
+        """
+        with _needs_scheduler():
+            async for page in self._pages(self._weights.ListWeights, models_pb2.ListWeightsRequest(tenant=tenant)):
+                for weights in page.weights:
+                    yield CustomWeights.from_proto(weights)
+
+    async def remove_weights(self, model: str, *, tenant: str = "") -> None:
+        """Remove the name of custom weights. They are deleted once no unfinished job or dead letter uses them.
+
+        Args:
+            model: their name, such as `resnet18@parts`.
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+
+        Raises:
+            UnknownWeightsError: the tenant has no such name.
+            UnavailableError: the server cannot be reached.
+        """
+        with _needs_scheduler():
+            await self._call(self._weights.DeleteWeights, models_pb2.DeleteWeightsRequest(model=model, tenant=tenant))
+
+
+async def _send(call: Any, file: BinaryIO, size: int, report: _Progress) -> None:
+    with suppress(*HAS_ENDED):
+        while data := await asyncio.to_thread(file.read, PART_BYTES):
+            await call.write(models_pb2.AddWeightsRequest(data=data))
+            report("uploading", file.tell(), size)
+        await call.done_writing()

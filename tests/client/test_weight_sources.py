@@ -1,0 +1,105 @@
+"""Label files and checkpoint sources, as the client reads them."""
+
+import functools
+import json
+import threading
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet._client.checkpoints import _described, fetch_checkpoint
+from zoofleet._client.label_files import read_labels
+from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
+from zoofleet.worker.runtime.labels import with_labels
+
+NAMES = ("boulon, M6", "ナット", "шайба")
+DETECTOR = "fasterrcnn_resnet50_fpn"
+
+
+def names_for(builder, classes, source):
+    labels = read_labels(source)
+    config = CustomConfig("acme", "", labels.names, arguments={"num_classes": classes})
+    return with_labels(builder, config, labels.ids)[0].categories
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "\n".join(NAMES).encode(),
+        "\r\n".join([*NAMES, "", ""]).encode("utf-8-sig"),
+        " \r".join(NAMES).encode("utf-16"),
+        *(
+            json.dumps(content).encode("utf-8-sig")
+            for content in (
+                NAMES,
+                {"2": NAMES[2], "0": NAMES[0], "1": NAMES[1]},
+                {NAMES[1]: 1, NAMES[0]: 0, NAMES[2]: 2},
+                {"id2label": dict(enumerate(NAMES))},
+                {str(label): ["n01", name] for label, name in enumerate(NAMES)},
+                {"images": [], "categories": [{"id": 10 * i + 1, "name": NAMES[i]} for i in (2, 0, 1)]},
+            )
+        ),
+    ],
+    ids=range(9),
+)
+def test_label_files_as_people_save_them(data, tmp_path):
+    (path := tmp_path / "labels").write_bytes(data)
+    assert names_for("resnet18", 3, path) == NAMES
+    assert names_for(DETECTOR, 4, path) == ("__background__", *NAMES)
+
+
+def test_the_background_is_optional():
+    assert names_for(DETECTOR, 3, ["background", "a", "b"]) == ("background", "a", "b")
+    assert names_for("resnet18", 2, ["__background__", "a", "b"]) == ("a", "b")
+    assert names_for(DETECTOR, 4, {1: "a", 3: "b"}) == ("__background__", "a", "N/A", "b")
+    for names in (["background", "a"], ["a"], ["a", "b", "c", "d"]):
+        with pytest.raises(InvalidArgumentError, match="give 3 names in label order, or 2 without the background"):
+            names_for(DETECTOR, 3, names)
+
+
+def test_imagenet_names_appear_only_when_asked_for():
+    unnamed = with_labels("resnet18", CustomConfig("acme", "", arguments={"num_classes": 1000}), ())[0]
+    assert (unnamed.categories[0], names_for("resnet18", 1000, "imagenet")[0]) == ("class_0", "tench")
+
+
+@pytest.mark.parametrize("data", [b"", b"caf\xe9", b'{"a": ', b"[[1]]", b'{"a": "b"}', b'{"a": -1}'])
+def test_bad_label_files_are_refused(data, tmp_path):
+    (path := tmp_path / "labels.txt").write_bytes(data)
+    with pytest.raises(InvalidArgumentError, match=r"labels\.txt"):
+        read_labels(path)
+
+
+def test_a_timm_config_gives_the_preprocessing(tmp_path):
+    timm = {
+        "input_size": [3, 224, 224],
+        "crop_pct": 0.95,
+        "mean": [0.5] * 3,
+        "std": [0.25] * 3,
+        "interpolation": "bicubic",
+    }
+    config = {"num_classes": 1000, "pretrained_cfg": timm}
+    own, tuned = (_described(tmp_path, f"{owner}/resnet50.a1_in1k", config) for owner in ("timm", "acme"))
+    assert own.preprocessing == tuned.preprocessing == Preprocessing(224, 235, None, (0.5,) * 3, (0.25,) * 3, "bicubic")
+    assert (own.labels.names[0], tuned.labels.names) == ("tench", ())
+
+
+def test_a_checkpoint_comes_from_a_uri(tmp_path, monkeypatch):
+    monkeypatch.setenv("ZOOFLEET_WEIGHTS_MIRROR", str(tmp_path / "mirror"))
+    (path := tmp_path / "my model.pth").write_bytes(b"weights")
+    fetch = functools.partial(fetch_checkpoint, folder=tmp_path / "download", report=lambda *_: None)
+    assert fetch(path.as_uri()).path == path
+    with ThreadingHTTPServer(
+        ("127.0.0.1", 0), functools.partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    ) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            base = f"http://127.0.0.1:{server.server_port}"
+            assert fetch(f"{base}/my%20model.pth?download=1").path.read_bytes() == b"weights"
+            with pytest.raises(WeightsUnavailableError, match="404"):
+                fetch(f"{base}/other.pth")
+        finally:
+            server.shutdown()
+    for source in ("ftp://example/a.pth", "hf://resnet50"):
+        with pytest.raises(InvalidArgumentError, match="accepted"):
+            fetch(source)

@@ -1,0 +1,252 @@
+"""Users' checkpoints on a default `zoofleet up`: they give the results that they give in-process."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+import tritonclient.grpc as triton
+from PIL import Image, ImageDraw
+from tests.support.client.cli import zoofleet
+from tests.support.client.up import Up
+from tests.support.worker.calls import small_clip
+
+from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, FlowEncoding, Preprocessing, Segment
+from zoofleet.errors import (
+    InvalidArgumentError,
+    InvalidModelNameError,
+    InvalidWeightsError,
+    NotFoundError,
+    UnknownWeightsError,
+)
+from zoofleet.models import get_model, get_model_weights, transforms
+from zoofleet.worker.video.decoder_client import frames_of_clip
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+BUILDER = "shufflenet_v2_x0_5"
+MODEL = f"{BUILDER}@drawn"
+SHAPES = ("Kreis", "正方形", "مثلث")
+PRESET = transforms.ImageClassification(crop_size=32, resize_size=32)
+
+
+def drawn(label, rng):
+    """A red circle, a green square or a blue triangle on noise."""
+    image = Image.fromarray(rng.integers(0, 80, (32, 32, 3), dtype=np.uint8))
+    (x, y), draw = rng.integers(12, 20, 2).tolist(), ImageDraw.Draw(image)
+    if label == 0:
+        draw.circle((x, y), 10, "red")
+    else:
+        draw.regular_polygon((x, y, 12), 5 - label, fill=("lime", "blue")[label - 1])
+    return image
+
+
+@pytest.fixture(scope="module")
+def up(redis_installed, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("up")
+    up = Up(folder, ZOOFLEET_WEIGHTS_CACHE=str(folder / "cache"))
+    yield up
+    up.stop(signal.SIGTERM)
+
+
+@pytest.fixture(scope="module")
+def client(up):
+    with Client(up.address) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def home(up, tmp_path_factory):
+    """A folder with a classifier that was trained here and added as MODEL, and unseen images of each class."""
+    home, rng = tmp_path_factory.mktemp("home"), np.random.default_rng(0)
+    torch.manual_seed(0)
+    model = get_model(BUILDER)
+    model.fc = torch.nn.Linear(model.fc.in_features, 3)
+    optimizer, labels = torch.optim.Adam(model.parameters(), 1e-3), torch.arange(24) % 3
+    for _ in range(60):
+        optimizer.zero_grad()
+        batch = torch.stack([PRESET(drawn(label, rng)) for label in labels.tolist()])
+        torch.nn.functional.cross_entropy(model(batch), labels).backward()
+        optimizer.step()
+    torch.optim.swa_utils.update_bn([batch], model)
+    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, home / "drawn.pth")
+    (home / "drawn.txt").write_bytes("\r\n".join([*SHAPES, ""]).encode("utf-8-sig"))
+    for label, name in enumerate(SHAPES):
+        (home / "val" / name).mkdir(parents=True)
+        for index in range(4):
+            drawn(label, rng).save(home / "val" / name / f"{index}.png")
+    options = ("--categories", home / "drawn.txt", "--input-size", "32", "--resize-size", "32")
+    run = zoofleet("models", "add", MODEL, home / "drawn.pth", *options, address=up.address)
+    assert run.returncode == 0, run.stderr
+    assert f"3: {', '.join(SHAPES)}" in run.stdout and "crop_size=32" in run.stdout and "Converting" in run.stderr
+    return home
+
+
+@pytest.fixture(scope="module")
+def photo(media):
+    return Image.open(media / "rocket.jpg").convert("RGB").resize((160, 128))
+
+
+def through_cluster(client, tmp_path, model, task, item, **options):
+    """Add a model's weights, and return the outcome of a job of one item."""
+    torch.save(model.state_dict(), tmp_path / "mine.pth")
+    added = client.add_weights(task.model, tmp_path / "mine.pth", **options)
+    (result,) = client.read_results(client.create_job([item], [task]).name)
+    assert (result.error, result.model) == (None, added.pinned_model)
+    return result.outcome
+
+
+def calibrated(builder, inputs, **arguments):
+    """A random model whose batch norms have seen an input, so that its outputs vary."""
+    torch.manual_seed(0)
+    model = get_model(builder, **arguments).eval().requires_grad_(False)
+    for module in model.modules():
+        if isinstance(module, torch.nn.modules.batchnorm._BatchNorm):
+            module.train().momentum = 1.0
+    model(inputs)
+    return model.eval()
+
+
+def test_a_fine_tuned_classifier_names_its_classes(client, home):
+    model = get_model(BUILDER, num_classes=3).eval().requires_grad_(False)
+    model.load_state_dict(torch.load(home / "drawn.pth")["model"])
+    for path in home.glob("val/*/*.png"):
+        found = client.classify(path, model=MODEL)
+        expected = model(PRESET(Image.open(path))[None]).softmax(1)[0].sort(descending=True).values
+        assert found.categories[0] == path.parent.name
+        np.testing.assert_allclose(found.scores, expected, atol=1e-4)
+
+
+def test_segmentation(client, tmp_path, photo):
+    builder, pixels = "lraspp_mobilenet_v3_large", transforms.SemanticSegmentation(resize_size=128)(photo)[None]
+    model = calibrated(builder, pixels, num_classes=3, weights_backbone=None)
+    options = {"categories": ["sky", "steel"], "preprocessing": Preprocessing(input_size=128)}
+    found = through_cluster(client, tmp_path, model, Segment(f"{builder}@mine"), photo, **options)
+    assert found.categories == ("__background__", "sky", "steel")
+    assert len(np.unique(found.label_map)) > 1
+    assert (found.label_map == model(pixels)["out"][0].argmax(0).numpy()).mean() > 0.999
+
+
+@pytest.mark.parametrize(
+    ("builder", "arguments"), [("maskrcnn_resnet50_fpn", {}), ("keypointrcnn_resnet50_fpn", {"num_keypoints": 2})]
+)
+def test_detection(client, tmp_path, photo, builder, arguments):
+    pixels, sizes = transforms.ObjectDetection()(photo), {"min_size": 128, "max_size": 160}
+    few = {"box_detections_per_img": 3, "weights_backbone": None}
+    model = calibrated(builder, [pixels], num_classes=4, **sizes, **few, **arguments)
+    coco = [{"id": 3, "name": "nose", "keypoints": ["tip", "base"]}, {"id": 1, "name": "fin"}]
+    (tmp_path / "coco.json").write_text(json.dumps({"images": [], "categories": coco}))
+    options = {"categories": tmp_path / "coco.json", "preprocessing": Preprocessing(input_size=128, max_size=160)}
+    task = Detect(f"{builder}@mine", score_threshold=0, max_detections=3)
+    found, (expected,) = through_cluster(client, tmp_path, model, task, photo, **options), model([pixels])
+    assert len(found.boxes) == 3
+    assert found.categories == tuple(("__background__", "fin", "N/A", "nose")[label] for label in expected["labels"])
+    np.testing.assert_allclose(found.boxes, expected["boxes"], atol=0.05)
+    np.testing.assert_allclose(found.scores, expected["scores"], atol=1e-3)
+    if arguments:
+        assert found.keypoint_names == ("tip", "base")
+        np.testing.assert_allclose(found.keypoints, expected["keypoints"], atol=0.05)
+    else:
+        assert found.masks.any()
+        assert (found.masks == (expected["masks"][:, 0] > 0.5).numpy()).mean() > 0.999
+
+
+def test_clips(client, tmp_path, media):
+    clip = small_clip(media / "bigbuckbunny.mp4", 6)
+    frames = torch.from_numpy(np.stack(list(frames_of_clip(clip, 4, 10**8)))).permute(0, 3, 1, 2)
+    pixels = transforms.VideoClassification(crop_size=(32, 32), resize_size=(40,))(frames)[None]
+    model, preprocessing = calibrated("mc3_18", pixels, num_classes=4), Preprocessing(input_size=32, resize_size=40)
+    task = ClassifyClip("mc3_18@mine", num_frames=4)
+    found = through_cluster(client, tmp_path, model, task, clip, preprocessing=preprocessing)
+    expected = model(pixels).softmax(1)[0].sort(descending=True)
+    assert found.categories == tuple(f"class_{label}" for label in expected.indices)
+    np.testing.assert_allclose(found.scores, expected.values, atol=1e-4)
+
+
+def test_optical_flow(client, tmp_path, photo):
+    model = get_model("raft_small", weights=get_model_weights("raft_small").SHAPES_V1).eval().requires_grad_(False)
+    pair = photo, photo.rotate(0, translate=(3, 0))
+    task = EstimateFlow("raft_small@mine", flow_encoding=FlowEncoding.FLOAT32)
+    found = through_cluster(client, tmp_path, model, task, pair)
+    expected = model(*(image[None] for image in transforms.OpticalFlow()(*pair)))[-1][0]
+    assert expected.abs().mean() > 0.1
+    np.testing.assert_allclose(found.flow, expected, atol=0.01)
+
+
+def test_the_name_works_in_every_command(up, client, home, media, tmp_path):
+    (tmp_path / "clip.mp4").write_bytes(small_clip(media / "bigbuckbunny.mp4", 4))
+    pinned = client.get_weights(MODEL).pinned_model
+    for arguments, expected in (
+        (("models", "list", f"{BUILDER}*"), MODEL),
+        (("models", "show", BUILDER), pinned),
+        (("models", "show", MODEL), SHAPES[1]),
+        (("models", "load", MODEL), pinned),
+        (("evaluate", MODEL, home / "val", "--json", tmp_path / "scores.json"), "12 of 12"),
+        (("video", tmp_path / "clip.mp4", "-m", MODEL, "--out", tmp_path / "stream"), "4 of 4 frames"),
+        (("submit", tmp_path / "clip.mp4", "-m", MODEL, "--out", tmp_path / "job"), ""),
+        (("bench", MODEL, "--duration", "1"), MODEL),
+        (("models", "unload", MODEL), "unloaded"),
+    ):
+        run = zoofleet(*arguments, address=up.address)
+        assert run.returncode == 0 and expected in run.stdout, (arguments, run.stdout, run.stderr)
+    assert set(json.loads((tmp_path / "scores.json").read_text())["metrics"].values()) == {1.0}
+    for folder in ("stream", "job"):
+        assert sum(path.read_text().count(pinned) for path in (tmp_path / folder).glob("*.jsonl")) == 4
+
+
+def test_the_open_inference_protocol(up, client, home):
+    image = np.asarray(Image.open(home / "val" / SHAPES[2] / "0.png"))[None]
+    with triton.InferenceServerClient(up.address) as server:
+        assert server.is_model_ready(BUILDER, "drawn") and not server.is_model_ready(BUILDER, "other")
+        assert list(server.get_model_metadata(MODEL).inputs[2].shape) == [-1, 3, 32, 32]
+        assert json.loads(server.get_model_config(MODEL).config.parameters["categories"].string_value) == list(SHAPES)
+        response = server.infer(MODEL, [triton.InferInput("pixels", image.shape, "UINT8").set_data_from_numpy(image)])
+        assert response.as_numpy("categories")[0, 0].decode() == SHAPES[2]
+        assert client.get_weights(MODEL).pinned_model.endswith(response.get_response().model_version)
+        assert server.get_inference_statistics(MODEL).model_stats[0].inference_count
+
+
+def test_bad_input_registers_nothing(client, home, tmp_path):
+    name, good = f"{BUILDER}@bad", home / "drawn.pth"
+    (tmp_path / "cut.pth").write_bytes(good.read_bytes()[:100_000])
+    for model, source, options, error, message in (
+        (name, tmp_path / "cut.pth", {}, InvalidWeightsError, "truncated"),
+        (name, good, {"categories": ["a", "b"]}, InvalidArgumentError, "2 categories, but the checkpoint has 3"),
+        (name, tmp_path / "none.pth", {}, NotFoundError, "no checkpoint file"),
+        (name, good, {"like": "COCO_V1"}, UnknownWeightsError, "it has IMAGENET1K_V1"),
+        (BUILDER, good, {}, InvalidModelNameError, "@NAME"),
+        ("quantized_resnet18@bad", good, {}, InvalidArgumentError, "float builder"),
+    ):
+        with pytest.raises(error, match=message):
+            client.add_weights(model, source, **options)
+    assert name not in [weights.model for weights in client.list_weights()]
+    with pytest.raises(UnknownWeightsError, match=r"no weights 'bad'.*drawn"):
+        client.create_job([b"x"], [Classify(name)])
+
+
+def test_the_guide(up, client, media, tmp_path):
+    torch.save(get_model("resnet18", num_classes=3).state_dict(), tmp_path / "mine.pth")
+    (tmp_path / "labels.txt").write_text("bolt\nnut\nwasher\n")
+    (tmp_path / "photos").mkdir()
+    for name in ("a.jpg", "b.jpg"):
+        (tmp_path / "photos" / name).write_bytes((media / "rocket.jpg").read_bytes())
+    page = (Path(__file__).parents[2] / "docs/custom-weights.md").read_text()
+    shell, python = re.findall(r"```(?:sh|python)\n(.*?)```", page, re.DOTALL)
+    start, *commands = shell.splitlines()
+    assert start.startswith("zoofleet up &") and len(commands) == 2
+    env = os.environ | {"ZOOFLEET_ADDRESS": up.address, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    for command in (["bash", "-ec", "\n".join(commands)], [sys.executable, "-c", python]):
+        run = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+        assert run.returncode == 0, run.stderr
+    table = pd.concat(map(pd.read_parquet, (tmp_path / "results").glob("*.parquet")))
+    assert list(table["model"]) == [run.stdout.strip()] * 2, "the same checkpoint and names give the same digest"
+    assert zoofleet("models", "remove", "resnet18@parts", address=up.address).returncode == 0
+    with pytest.raises(UnknownWeightsError):
+        client.get_weights("resnet18@parts")

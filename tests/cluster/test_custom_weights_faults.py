@@ -1,0 +1,159 @@
+"""Custom weights while servers are killed, names are replaced, and servers of the previous release are in the fleet."""
+
+import io
+import subprocess
+import tarfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+from tests.support.cluster import jpegs
+from tests.support.ports import free_port
+from tests.support.waiting import block_until
+from tests.system.rolling.run import Programs
+
+from zoofleet import Classify, Client, JobState
+from zoofleet.errors import UnimplementedError, UnknownWeightsError
+from zoofleet.models import get_model
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
+
+BUILDER = "shufflenet_v2_x0_5"
+MODEL = f"{BUILDER}@parts"
+NAMES = ["bolt", "nut", "washer"]
+RELEASE = "ed395cb"
+"""The last release without custom weights."""
+
+
+class Fleet:
+    """Servers on fixed addresses. Each start of a worker has an empty cache."""
+
+    def __init__(self, stack, folder, redis_url):
+        self.folder, self.programs, self.processes = folder, Programs(stack, folder), {}
+        self.addresses = {name: f"127.0.0.1:{free_port()}" for name in ("a", "b")}
+        self._shared = ("--redis-url", redis_url, "--blob-uri", str(folder / "blobs"))
+
+    def scheduler(self, name, *options, programs=None):
+        command = ("-m", "zoofleet", "scheduler", "--address", self.addresses[name], *self._shared, *options)
+        self.processes[name] = (programs or self.programs).run(name, *command)
+        with Client(self.addresses[name]) as client:
+            client.wait_ready(300)
+
+    def worker(self, name, programs=None):
+        options = [option for address in self.addresses.values() for option in ("--scheduler", address)]
+        options += [] if programs else ["--weights-cache", str(self.folder / name)]
+        command = ("-m", "zoofleet", "worker", "--name", name, "--device", "cpu", "--threads", "1", *options)
+        self.processes[name] = (programs or self.programs).run(name, *command)
+
+    def kill(self, *names):
+        for name in names:
+            self.processes[name].kill()
+            self.processes[name].wait()
+
+    def client(self, *names):
+        return Client("ipv4:" + ",".join(self.addresses[name] for name in names), retry_timeout=120)
+
+    def checkpoint(self, label):
+        """Return a checkpoint that answers `label` to every image."""
+        state = get_model(BUILDER, num_classes=3).state_dict()
+        state["fc.bias"][label] = 100
+        torch.save(state, path := self.folder / f"{label}.pth")
+        return path
+
+    def stored(self):
+        return {path.name.partition("-")[0] for path in self.folder.glob("blobs/*.weights/*")}
+
+
+@pytest.fixture
+def fleet(redis_server, tmp_path):
+    with ExitStack() as stack:
+        yield Fleet(stack, tmp_path, redis_server.url)
+
+
+def answers(client, job):
+    results = list(client.read_results(job.name))
+    assert len({result.item_id for result in results}) == len(results) == job.item_count
+    return {(result.model, result.error or result.outcome.categories[0]) for result in results}
+
+
+def digest(weights):
+    return weights.pinned_model.rpartition(":")[2]
+
+
+def test_one_set_of_weights_makes_all_results(fleet):
+    fleet.scheduler("a")
+    fleet.worker("w1")
+    seen = []
+
+    def disturb(stage, *_):
+        """Kill the worker during the first conversion, and the scheduler during the second."""
+        seen.append(stage)
+        if stage == "converting" and seen.count(stage) == 1:
+            fleet.kill("w1")
+            fleet.worker("w2")
+            fleet.worker("w3")
+        elif stage == "converting" and seen.count(stage) == 2:
+            fleet.kill("a")
+            for name, address in fleet.addresses.items():
+                command = ("-m", "zoofleet", "scheduler", "--address", address, *fleet._shared)
+                fleet.processes[name] = fleet.programs.run(name, *command)
+
+    with fleet.client("a", "b") as client:
+        first = client.add_weights(MODEL, fleet.checkpoint(0), categories=NAMES, on_progress=disturb)
+        assert seen.count("converting") >= 3
+        other = client.add_weights(MODEL, fleet.checkpoint(2), categories=NAMES, tenant="other")
+        job = client.create_job(jpegs(600), [Classify(MODEL)])
+        block_until(lambda: client.get_job(job.name).committed_count > 0, "the job does not start")
+        fleet.kill("a", "w2")
+        client.pause_job(job.name)
+        second = client.add_weights(MODEL, fleet.checkpoint(1), categories=NAMES)
+        assert client.get_job(job.name).committed_count < 600
+        fleet.kill("b", "w3")
+        fleet.scheduler("a")
+        fleet.worker("w4")
+        client.resume_job(job.name)
+        assert answers(client, job) == {(first.pinned_model, "bolt")}
+        for tenant, weights, name in (("", second, "nut"), ("other", other, "washer")):
+            job = client.create_job(jpegs(3), [Classify(MODEL)], tenant=tenant)
+            assert answers(client, job) == {(weights.pinned_model, name)}
+        with pytest.raises(UnknownWeightsError):
+            client.create_job(jpegs(1), [Classify(second.pinned_model)], tenant="other")
+        block_until(lambda: fleet.stored() == {digest(second), digest(other)}, "the replaced weights stay")
+
+
+def test_servers_of_the_previous_release_fail_no_item_and_delete_no_weights(fleet, tmp_path):
+    archive = subprocess.run(
+        ["git", "archive", RELEASE], cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip(f"this clone lacks the commit {RELEASE}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extraction_filter = getattr(tarfile, "tar_filter", None)
+        tar.extractall(tmp_path / "old")
+    with ExitStack() as stack, fleet.client("a") as client, fleet.client("b") as old_client:
+        old = Programs(stack, tmp_path, tmp_path / "old")
+        fleet.scheduler("b", "--upload-timeout", "2", programs=old)  # which is also how often it sweeps
+        fleet.scheduler("a")
+        fleet.worker("old", old)
+        fleet.worker("new")
+        weights = client.add_weights(MODEL, fleet.checkpoint(1), categories=NAMES)
+        with pytest.raises(UnimplementedError, match="older version"):
+            old_client.get_weights(MODEL)
+        block_until(lambda: len(list(client.list_workers())) == 2, "a worker is missing")
+        fleet.kill("new")
+        job = client.create_job(jpegs(200), [Classify(MODEL)])
+        # The old servers do other work and sweep the blob store, while the job waits for a worker that can run it.
+        (home,) = tmp_path.glob("blobs/*/identity")
+        (stray := home.parent / "results" / ("0" * 32)).mkdir(parents=True)
+        (stray / "segment").touch()
+        plain = old_client.create_job(jpegs(5), [Classify(f"{BUILDER}@random")])
+        assert old_client.wait_job(plain.name).state is JobState.SUCCEEDED
+        block_until(lambda: not stray.exists(), "nobody sweeps")
+        assert client.get_job(job.name).committed_count == 0
+        fleet.worker("newer")
+        assert answers(client, job) == {(weights.pinned_model, "nut")}
+        assert not list(client.list_dead_letters()) and fleet.stored() == {digest(weights)}
+        plain = old_client.create_job(jpegs(50), [Classify(f"{BUILDER}@random")])
+        assert old_client.wait_job(plain.name).error_count == 0
+        assert "Traceback" not in (tmp_path / "b.log").read_text() + (tmp_path / "old.log").read_text()

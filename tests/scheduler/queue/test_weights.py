@@ -1,0 +1,153 @@
+"""The registry of custom weights, with a real Redis and blob store."""
+
+import asyncio
+import hashlib
+
+import pytest
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS
+from tests.support.waiting import until
+
+from zoofleet import AsyncClient, Classify
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import FORMAT
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InvalidWeightsError,
+    ResourceExhaustedError,
+    UnavailableError,
+    UnknownWeightsError,
+)
+from zoofleet.scheduler import Scheduler, SchedulerConfig
+from zoofleet.scheduler.queue import weights as weights_module
+from zoofleet.scheduler.store import keys
+from zoofleet.v1 import external_scaler_pb2, external_scaler_pb2_grpc, models_pb2, vision_pb2
+
+NAME = ModelName.parse("resnet18@parts")
+
+
+@pytest.fixture
+async def scheduler(redis_server, tmp_path, monkeypatch, request):
+    monkeypatch.setattr(weights_module, "_PART_BYTES", 4)
+    options = {"blob_uri": str(tmp_path / "blobs"), **getattr(request, "param", {})}
+    times = {**SHORT_TIMEOUTS, "sweep_interval": 0.05, "heartbeat_interval": 0.1}
+    config = SchedulerConfig(
+        address="127.0.0.1:0", redis_url=redis_server.url, max_tenant_weights_bytes=20, **times, **options
+    )
+    scheduler = Scheduler(config)
+    await scheduler.start()
+    yield scheduler
+    await scheduler.stop()
+
+
+async def add(scheduler, data, name=NAME, tenant="default", sent=None, number=FORMAT):
+    async def chunks():
+        for byte in sent or data:
+            yield bytes([byte])
+
+    pinned = ModelName.pinned(name.builder, hashlib.sha256(data).hexdigest())
+    weights = models_pb2.CustomWeights(pinned_model=str(pinned), tenant=tenant, size_bytes=len(data), format=number)
+    await scheduler._queue.weights.add(name, weights, chunks())
+    return pinned
+
+
+async def read(scheduler, pinned):
+    return b"".join([part async for part in scheduler._queue.weights.read(pinned)])
+
+
+def stored(tmp_path):
+    return sorted(path.name.partition("-")[0] for path in tmp_path.glob("blobs/*.weights/*"))
+
+
+@pytest.mark.slow
+async def test_weights_stay_while_a_name_job_or_dead_letter_refers_to_them(scheduler, tmp_path):
+    registry, store = scheduler._queue.weights, scheduler._store
+    request_id = "5b1c2b9e-4d0c-4d7c-9d5e-0d5a3c1f7a11"
+    async with AsyncClient(scheduler.address) as client:
+        of_job = await add(scheduler, b"job")
+        job = await client.create_job([b"x"], [Classify(str(NAME))], request_id=request_id)
+        assert job.tasks[0].model == str(of_job)
+        of_letter = await add(scheduler, b"letter", ModelName.parse("resnet18@letter"))
+        await store.call(
+            "HSET", keys.letter("9" * 16), "task", vision_pb2.Task(model=str(of_letter)).SerializeToString()
+        )
+        await store.call("ZADD", keys.tenant_letters("default"), "9" * 16, "9" * 16)
+        await client.remove_weights("resnet18@letter")
+        named = await add(scheduler, b"named", ModelName.parse("resnet18@one"))
+        await add(scheduler, b"named", ModelName.parse("resnet18@two"))
+        await client.remove_weights("resnet18@one")
+        await add(scheduler, b"gone")
+        await client.remove_weights(str(NAME))
+        await until(lambda: stored(tmp_path) == sorted(each.digest for each in (of_job, of_letter, named)))
+        assert [await read(scheduler, each) for each in (of_job, of_letter, named)] == [b"job", b"letter", b"named"]
+        assert (await client.create_job([b"x"], [Classify(str(NAME))], request_id=request_id)).name == job.name
+        await client.cancel_job(job.name)
+        await store.call("DEL", keys.letter("9" * 16), keys.tenant_letters("default"))
+        await until(lambda: stored(tmp_path) == [named.digest])
+        assert await store.call("HGETALL", keys.WEIGHTS_BYTES) == {b"default": b"5"}
+        with pytest.raises(UnknownWeightsError):
+            await registry.get(of_job, "default")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheduler", [{"upload_timeout": 1.0}], indirect=True)
+async def test_failed_uploads_leave_nothing(scheduler, tmp_path):
+    with pytest.raises(UnavailableError, match="incomplete"):
+        await add(scheduler, b"0123456789", sent=b"01234")
+    with pytest.raises(ResourceExhaustedError, match="max_tenant_weights_bytes"):
+        await add(scheduler, b"x" * 21)
+    assert await scheduler._queue.weights.names("default") == {}
+    await until(lambda: not stored(tmp_path))
+
+
+async def test_the_quota_is_per_tenant(scheduler):
+    await add(scheduler, b"a" * 15)
+    await add(scheduler, b"b" * 15, tenant="other")
+    with pytest.raises(ResourceExhaustedError, match="'default' over its limit of 20"):
+        await add(scheduler, b"c" * 15, ModelName.parse("resnet18@more"))
+
+
+async def test_adding_again_repairs_lost_files(scheduler, tmp_path):
+    pinned = await add(scheduler, b"0123456789")
+    next(tmp_path.glob("blobs/*.weights/*/1")).unlink()
+    with pytest.raises(InvalidWeightsError, match="add the weights again"):
+        await read(scheduler, pinned)
+    await add(scheduler, b"0123456789")
+    assert await read(scheduler, pinned) == b"0123456789"
+
+
+async def test_a_newer_format_is_refused(scheduler):
+    await add(scheduler, b"new", number=FORMAT + 1)
+    async with AsyncClient(scheduler.address) as client:
+        with pytest.raises(InvalidWeightsError, match=f"format {FORMAT + 1}.*upgrade"):
+            await client.create_job([b"x"], [Classify(str(NAME))])
+
+
+@pytest.mark.parametrize("scheduler", [{"blob_uri": None}], indirect=True)
+async def test_without_a_blob_store_the_setting_is_named(scheduler, tmp_path):
+    (tmp_path / "mine.pth").write_bytes(b"x")
+    async with AsyncClient(scheduler.address) as client:
+        with pytest.raises(FailedPreconditionError, match="--blob-uri"):
+            await client.add_weights(str(NAME), tmp_path / "mine.pth")
+
+
+async def test_a_waiting_checkpoint_asks_the_autoscaler_for_a_worker(scheduler, tmp_path):
+    (tmp_path / "mine.pth").write_bytes(b"x")
+    stages = []
+    async with AsyncClient(scheduler.address) as client:
+        scaler = external_scaler_pb2_grpc.ExternalScalerStub(client._channel)
+
+        async def demand():
+            is_active = (await scaler.IsActive(external_scaler_pb2.ScaledObjectRef())).result
+            return (
+                is_active
+                and (await scaler.GetMetrics(external_scaler_pb2.GetMetricsRequest())).metricValues[0].metricValue
+            )
+
+        assert not await demand()
+        adding = asyncio.create_task(
+            client.add_weights(str(NAME), tmp_path / "mine.pth", on_progress=lambda stage, *_: stages.append(stage))
+        )
+        await until(demand)
+        await until(lambda: stages == ["waiting"])
+        adding.cancel()
+        await asyncio.wait([adding])

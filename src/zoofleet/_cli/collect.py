@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from zoofleet._cli.console import Bar, counted, escape, progress, stdout
+from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
 from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
 from zoofleet._cli.video_jobs import AnnotatedVideos, video_record
 
@@ -128,7 +128,7 @@ def _report(job: Job, file: ResultFile, failures: Failures, counts: str, extra: 
         file.begin()
         target = f" → {file.path}{extra}"
     print_failures(failures)
-    stdout().print(escape(f"{job.name} {job.state.name.lower()}: {counts}{target}"), soft_wrap=True)
+    stdout().print(f"{escape(job.name)} {job_state(job)}: {escape(counts + target)}", soft_wrap=True)
     print_details(job)
     return not failures and not _ended_early(job)
 
@@ -157,7 +157,7 @@ def await_output(client: Client, job: Job, unsent: Failures, seconds: float = 0.
     job = client.wait_output(job.name)
     print_failures(unsent)
     stdout().print(
-        f"{escape(job.name)} {job.state.name.lower()}: {counted(job.committed_count, noun)}, "
+        f"{escape(job.name)} {job_state(job)}: {counted(job.committed_count, noun)}, "
         f"{counted(job.error_count + len(unsent), 'error')}",
         soft_wrap=True,
     )

@@ -24,13 +24,14 @@ __all__ = [
     "ResizeParams",
     "ResizeTaps",
     "RoIAlignParams",
+    "WinogradParams",
     "built",
     "check",
     "cpu",
     "source_folders",
 ]
 
-ABI: Final = 7
+ABI: Final = 8
 """The interface that this package needs, of the library and of the kernels for CUDA."""
 
 _OK, _INVALID_BATCH_INDEX, _OUT_OF_MEMORY, _CUDA_ERROR = 0, 2, 3, 1000
@@ -137,6 +138,21 @@ class ArgmaxTaps(ctypes.Structure):
     )
 
 
+class WinogradParams(ctypes.Structure):
+    """The C structure `zoofleet_winograd_params`."""
+
+    _fields_ = (
+        ("in_channels", c_int64),
+        ("out_channels", c_int64),
+        ("batch", c_int64),
+        ("height", c_int64),
+        ("width", c_int64),
+        ("dilation", c_int64),
+        ("lanes", c_int32),
+        ("relu", c_int32),
+    )
+
+
 class Cuda(ctypes.Structure):
     """The C structure `zoofleet_cuda`."""
 
@@ -150,6 +166,7 @@ _CORRELATION = (ctypes.POINTER(CorrelationParams), c_void_p, c_void_p, c_void_p)
 _GRADIENTS = (c_void_p, c_void_p, c_void_p)
 _RESIZE = (ctypes.POINTER(ResizeParams), ctypes.POINTER(ResizeTaps), c_void_p, c_void_p)
 _ARGMAX = (ctypes.POINTER(ArgmaxParams), ctypes.POINTER(ArgmaxTaps), c_void_p)
+_WINOGRAD = ctypes.POINTER(WinogradParams)
 _ENCODED = (c_int32, c_void_p, c_int64, c_void_p)
 _NMS = (c_void_p, c_void_p, c_void_p, c_int64, c_double, c_int32)
 _SIGNATURES: Final = {
@@ -162,6 +179,10 @@ _SIGNATURES: Final = {
     "zoofleet_resize_normalize": (c_int32, (*_RESIZE, c_int32, c_void_p)),
     "zoofleet_upsampled_argmax": (c_int32, (*_ARGMAX, c_int32, c_void_p)),
     "zoofleet_compress_runs": (c_int32, (c_void_p, c_void_p, c_int64, *_ENCODED)),
+    "zoofleet_winograd_lanes": (c_int32, ()),
+    "zoofleet_winograd_packed_size": (c_int64, (_WINOGRAD,)),
+    "zoofleet_winograd_pack": (c_int32, (_WINOGRAD, c_void_p, c_void_p, c_void_p)),
+    "zoofleet_winograd": (c_int32, (_WINOGRAD, c_void_p, c_void_p, c_int32, c_void_p)),
     "zoofleet_nms_cuda_workspace": (c_int64, (c_int64, c_int32)),
     "zoofleet_nms_cuda": (c_int32, (_CUDA, *_NMS, c_void_p, c_void_p, c_void_p, c_void_p)),
     "zoofleet_roi_align_cuda": (c_int32, (_CUDA, _PARAMS, c_void_p, c_void_p, c_void_p, c_void_p)),

@@ -256,6 +256,15 @@ class WorkerConfig(LimitSettings):
         more_than=0,
         panel=_DEVICE,
     )
+    exact_engine: str = setting(
+        "auto",
+        "What runs EXACT tasks on a CPU. With auto, a busy model switches to the fastest float32 engine whose results "
+        "are within rounding of eager torch. With eager, it always runs in eager torch.",
+        metavar="AUTO|EAGER",
+        matches=re.compile("auto|eager").fullmatch,
+        accepts="auto or eager",
+        panel=_DEVICE,
+    )
     quantized_plans: str = setting(
         "no",
         "Whether FAST may run a classifier in INT8 where the zoo has such a form and it follows EXACT. Its rounding is "

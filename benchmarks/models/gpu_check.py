@@ -27,7 +27,7 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.models import resnet50
 from zoofleet.models.ops import _cuda, nms, paste_masks_to_rle, roi_align, verify_kernels
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.plans.graphs import CudaCapture
+from zoofleet.worker.plans.engines.graphs import CudaCapture
 
 ROOT = Path(__file__).resolve().parents[2]
 MEDIA = ROOT / "tests" / "data" / "media"

@@ -27,6 +27,7 @@ from zoofleet._catalog import ModelName
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.plans.trial import Trial
 from zoofleet.worker.runtime.loading import make_runner
 from zoofleet.worker.runtime.plan import EXACT, PlanState
 
@@ -70,7 +71,7 @@ def search(name: str) -> dict[str, Any]:
             ]
         finally:
             planner.close()
-    faster = {trial["name"]: trial for trial in trials}
+    faster = {Trial.from_json(trial).plan_name: trial for trial in trials}
     return {
         "state": status.state.name,
         "plan": status.plan.name,
@@ -111,14 +112,14 @@ def write(rows: Mapping[str, Any]) -> None:
 
 def table(rows: Mapping[str, Any]) -> str:
     """Draw the rows in Markdown, by name."""
-    lines = ["| model | plan | EXACT, ms | FAST, ms | speed-up | deviation |", "| --- " * 6 + "|"]
+    lines = ["| model | plan | eager, ms | FAST, ms | speed-up | deviation |", "| --- " * 6 + "|"]
     for name, each in sorted(rows.items()):
         if each["state"] != "READY":
             lines.append(f"| {name} | none: {' '.join(each['message'].split())[:80]} | | | | |")
             continue
         exact, fast = each["exact_milliseconds"], each["milliseconds"]
         times = f"{exact:.1f} | {fast:.1f} | {exact / fast:.2f}" if fast else "| | 1.00"
-        plan = "EXACT" if each["plan"] == EXACT.name else each["plan"]
+        plan = "eager" if each["plan"] == EXACT.name else each["plan"]
         lines.append(f"| {name} | {plan} | {times} | {each['deviation']:.1g} |")
     machines = sorted({f"{each['cpu']}, torch {each['torch']}" for each in rows.values()})
     return "\n".join([*lines, "", f"{len(rows)} models; {'; '.join(machines)}; one thread, batches of up to 4."])

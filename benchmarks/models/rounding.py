@@ -42,7 +42,7 @@ def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
     exact = torch.cat([model(picture[None]) for picture in pictures]).softmax(dim=1)  # (pictures, categories)
     request = Request(builder, (), "cpu", torch.get_num_threads(), str(folder))
     search = _Builder(runner, request)
-    for rung in (Rung(dtype, dtype) for dtype in DTYPES):
+    for rung in (Rung(dtype, dtype, ("int8" if dtype == "int8" else "eager",)) for dtype in DTYPES):
         trial = search.trial(rung)
         if not trial.parts:
             raise SystemExit(trial.message)

@@ -321,6 +321,9 @@ class Pipeline:
             prepared = item.prepare(runner, work.spec.options)
             if work.spec.precision is Precision.FAST:
                 self._planner.ask(runner, runner.shape_class(prepared))
+            elif counts := self.counts.get(work.spec.model):
+                seconds = self.batcher.costs.of(str(runner.name))
+                self._planner.consider(runner, runner.shape_class(prepared), counts.item_count, seconds)
             entry = Entry(
                 runner,
                 runner.plan(work.spec.precision, prepared),

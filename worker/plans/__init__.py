@@ -1,6 +1,6 @@
-"""The search for the fastest way of running a model that gives nearly the same results, for items that ask for FAST.
+"""The search for the fastest way to run a model within the tolerance of a precision.
 
-The worker has a `planner`. It asks the `cache` for what was found before. Otherwise it starts `search_process`, which
-tries the `candidates`: it builds each (`assembly`), holds it against EXACT (`deviation`) on pictures
-that it draws (`examples`), and measures it. `regions` says which parts of a model a plan replaces.
+The worker's `planner` asks the `cache` first. On a miss it starts `search_process`, which builds each of the
+`candidates` (`assembly`) from the `engines`, compares it with eager torch (`deviation`) on drawn images (`examples`),
+and times it. `regions` defines the parts of a model that an engine replaces.
 """

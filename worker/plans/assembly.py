@@ -19,12 +19,11 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.worker.plans.candidates import DTYPES, Rung
-from zoofleet.worker.plans.compiled import CompiledCode
-from zoofleet.worker.plans.graphs import CudaCapture, Graphed
-from zoofleet.worker.plans.int8 import load_int8
-from zoofleet.worker.plans.regions import arranged
+from zoofleet.worker.plans.engines.base import Run
+from zoofleet.worker.plans.engines.registry import ENGINES
+from zoofleet.worker.plans.regions import Shape, arranged
 
-__all__ = ["Folds", "Part", "assemble", "memory_bytes", "submodule"]
+__all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "submodule"]
 
 _NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, FrozenBatchNorm2d)
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
@@ -37,20 +36,23 @@ class Part:
     Attributes:
         path: the region's submodule, empty for the whole model.
         folds: pairs of a convolution and the batch norm that is folded into it, by their names in the region.
-        package: name of the folder of the compiled region, or of the file with the state of its INT8 form. None where
-            it runs eagerly.
-        int8_builder: the builder of the INT8 form. None where it is no INT8 form.
+        package: name of the folder that the engine has built. None for an engine that needs none.
+        engine: name of the engine.
+        shapes: the shapes of the arguments that the package accepts.
     """
 
     path: str
     folds: tuple[tuple[str, str], ...] = ()
     package: str | None = None
-    int8_builder: str | None = None
+    engine: str = "eager"
+    shapes: tuple[Shape, ...] = ()
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Part:
         """Make one of what `dataclasses.asdict` gave, after a way through JSON."""
-        return cls(**{**fields, "folds": tuple((conv, norm) for conv, norm in fields["folds"])})
+        folds = tuple((conv, norm) for conv, norm in fields["folds"])
+        shapes = tuple(tuple((low, high) for low, high in shape) for shape in fields.get("shapes", ()))
+        return cls(**{**fields, "folds": folds, "shapes": shapes})
 
 
 class Folds:
@@ -109,7 +111,7 @@ def part_of(module: nn.Module, part: Part, rung: Rung) -> nn.Module:
     return region if rung.dtype == "float32" and not rung.channels_last else _converted(region, rung)
 
 
-def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path) -> nn.Module:
+def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path, threads: int = 1) -> nn.Module:
     """Return a form of a model that runs by a plan. It shares with the model what the plan leaves as it is.
 
     Args:
@@ -117,27 +119,24 @@ def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path)
         rung: the plan.
         parts: what stands in the place of each region.
         folder: where the packages are.
+        threads: CPU threads of a forward pass.
 
     Raises:
         RuntimeError: a package cannot be loaded.
     """
     whole = _shell(module)
     for part in parts:
-        form = _Form(_inner(module, rung, part, folder), rung)
+        form = load_part(module, rung, part, folder, threads)
         if not part.path:
             return form
         _replace(whole, part.path, form)
     return whole
 
 
-def _inner(module: nn.Module, rung: Rung, part: Part, folder: Path) -> Callable[..., Any]:
-    """Return what runs in the place of a region."""
-    if part.package is None:
-        region = part_of(module, part, rung)
-        return Graphed(region, CudaCapture(next(region.parameters()).device)) if rung.is_graphed else region
-    if part.int8_builder is not None:
-        return load_int8(part.int8_builder, folder / part.package)
-    return _Package(folder / part.package, submodule(module, part.path))
+def load_part(module: nn.Module, rung: Rung, part: Part, folder: Path, threads: int) -> nn.Module:
+    """Return what runs in the place of one region; the arguments are those of `assemble`."""
+    run = ENGINES[part.engine].load(partial(part_of, module, part, rung), folder / (part.package or ""), threads)
+    return _Form(run if part.package is None else _Bounded(run, part.shapes, submodule(module, part.path)), rung)
 
 
 def memory_bytes(form: nn.Module, module: nn.Module, packages: Iterable[Path]) -> int:
@@ -178,33 +177,24 @@ class _Tf32:
         torch.backends.cuda.matmul.allow_tf32 = False
 
 
-class _Package:
-    """A region compiled by AOTInductor, called as the region is.
+class _Bounded:
+    """Runs a package on the shapes that it was exported for, and the eager region on any others, such as no boxes."""
 
-    Where it is not loaded as `CompiledCode`, then by what `torch._inductor.aoti_load_package` has inside: the function
-    itself would load Dynamo, which takes seconds of the interpreter's lock.
-
-    Args:
-        path: the package's folder.
-        region: the region itself. It takes what has nothing in it, such as no boxes, for which nothing is compiled.
-    """
-
-    def __init__(self, path: Path, region: nn.Module) -> None:
+    def __init__(self, package: Run, shapes: Sequence[Shape], region: nn.Module) -> None:
+        self._package = package
+        self._shapes = shapes
         self._region = region
-        self._run: Callable[[list[Tensor]], list[Tensor]]
-        if all(tensor.device.type == "cpu" for tensor in _tensors(region)) and CompiledCode.can_load(path):
-            code = CompiledCode(path)
-            self._run, outputs = code.run, code.outputs
-        else:
-            loader = torch._C._aoti.AOTIModelPackageLoader(str(path), "model", False, 1, -1)
-            self._run, (_, outputs) = loader.boxed_run, loader.get_call_spec()
-        self._outputs = pytree.treespec_loads(outputs)
 
     def __call__(self, *arguments: Any) -> Any:
-        tensors = pytree.tree_leaves(arranged(arguments))
-        if not all(tensor.numel() for tensor in tensors):
-            return self._region(*pytree.tree_map_only(Tensor, Tensor.float, arguments))
-        return pytree.tree_unflatten(self._run(tensors), self._outputs)
+        tensors = pytree.tree_leaves(arguments)
+        if len(tensors) == len(self._shapes) and all(map(_fits, tensors, self._shapes)):
+            return self._package(*arguments)
+        return self._region(*pytree.tree_map_only(Tensor, Tensor.float, arguments))
+
+
+def _fits(tensor: Tensor, shape: Shape) -> bool:
+    lengths = tensor.shape
+    return len(lengths) == len(shape) and all(low <= n <= high for n, (low, high) in zip(lengths, shape, strict=True))
 
 
 def _cast(value: Tensor, dtype: torch.dtype) -> Tensor:

@@ -31,6 +31,9 @@ __all__ = ["Entry", "PlanCache"]
 _FILE: Final = "entry.json"
 _STAGED: Final = ".staged-"
 _LOCK_POLL_SECONDS: Final = 0.2
+_MAX_BYTES: Final = 20 << 30
+"""Size above which the least recently used entries are removed. A package holds a copy of its model's weights."""
+
 _STALE_SECONDS: Final = 24 * 3600.0
 """Age at which what a killed worker left half made is removed, and at which a failure is no longer believed."""
 
@@ -97,6 +100,7 @@ class PlanCache:
             intact = content["key"] == json.loads(json.dumps(key)) and (entry.chosen is None) == (entry.trial is None)
             if not intact or any(_digest(folder / name) != content["files"][name] for name in files):
                 return None
+            os.utime(folder)
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return None
         return None if entry.failure and time.time() - entry.time > _STALE_SECONDS else entry
@@ -115,6 +119,17 @@ class PlanCache:
             place.rename(old / "old")
             shutil.rmtree(old)
         staged.rename(place)
+        self._evict()
+
+    def _evict(self) -> None:
+        """Remove the least recently used entries beyond the size limit. Workers that have loaded one keep it."""
+        with contextlib.suppress(OSError):  # another worker is doing the same
+            entries = (file.parent for file in self._folder.glob(f"[!.]*/{_FILE}"))
+            total = 0
+            for index, folder in enumerate(sorted(entries, key=lambda path: -path.stat().st_mtime)):
+                total += sum(file.stat().st_size for file in folder.rglob("*"))
+                if index and total > _MAX_BYTES:
+                    shutil.rmtree(folder)
 
     @contextlib.contextmanager
     def staged(self) -> Iterator[Path]:

@@ -13,7 +13,7 @@ from typing import Final
 
 import torch
 
-__all__ = ["DTYPES", "Rung", "compiler", "hardware", "ladder"]
+__all__ = ["DTYPES", "FLOAT32", "Rung", "compiler", "hardware", "ladder"]
 
 DTYPES: Final[Mapping[str, torch.dtype]] = MappingProxyType(
     {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16, "int8": torch.float32}
@@ -28,26 +28,34 @@ class Rung:
     Attributes:
         name: what operators read, such as `compiled bfloat16`.
         dtype: name of the type that the model computes in.
-        is_compiled: whether it is compiled, by torch.export and AOTInductor; otherwise it runs eagerly.
+        engines: the engines that may run it. Each region gets the fastest; the first one wins a tie.
         tf32: whether a GPU may multiply float32 in TF32.
         channels_last: whether weights and inputs are laid out so, as tensor cores take them; otherwise as in EXACT.
-        is_graphed: whether small batches run as CUDA graphs.
     """
 
     name: str
     dtype: str
-    is_compiled: bool = False
+    engines: tuple[str, ...] = ("eager",)
     tf32: bool = False
     channels_last: bool = False
-    is_graphed: bool = False
+
+    @property
+    def is_graphed(self) -> bool:
+        """Whether small batches run as CUDA graphs."""
+        return "graphed" in self.engines
 
 
-def ladder(device: torch.device, *, int8: bool = False) -> tuple[Rung, ...]:
+FLOAT32: Final = Rung("float32", "float32", ("eager", "winograd", "onnx"))
+"""The only candidate that may serve EXACT as well as FAST."""
+
+
+def ladder(device: torch.device, *, int8: bool = False, is_clip: bool = False) -> tuple[Rung, ...]:
     """Return the plans to try beside EXACT on a device. In all, batch norms are folded into convolutions.
 
     Args:
         device: the device.
         int8: whether the model may be run in INT8, and has such a form; only on a CPU.
+        is_clip: whether the model classifies clips. In float32, AOTInductor is fastest only for 3D convolutions.
     """
     if device.type == "cuda":
         on_cuda = partial(Rung, tf32=True, channels_last=True)
@@ -56,17 +64,17 @@ def ladder(device: torch.device, *, int8: bool = False) -> tuple[Rung, ...]:
             on_cuda("TF32", "float32"),
             *(on_cuda(f"eager {dtype}", dtype) for dtype in halves),
             # These come last, since a capture that fails may leave the process of no use.
-            *(on_cuda(f"graphed {dtype}", dtype, is_graphed=True) for dtype in halves),
+            *(on_cuda(f"graphed {dtype}", dtype, ("graphed",)) for dtype in halves),
         )
-    dtypes = ["float32"]
+    rungs, compiled = [FLOAT32], ["float32"] if is_clip else []
     # Elsewhere each product in bfloat16 would be converted to float32 and back.
     if torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported():
-        dtypes.append("bfloat16")
-    rungs = [Rung("folded float32" if dtype == "float32" else f"eager {dtype}", dtype) for dtype in dtypes]
+        rungs.append(Rung("eager bfloat16", "bfloat16"))
+        compiled.append("bfloat16")
     if int8:
-        rungs.append(Rung("INT8", "int8"))
+        rungs.append(Rung("INT8", "int8", ("int8",)))
     if compiler() is not None:
-        rungs += [Rung(f"compiled {dtype}", dtype, is_compiled=True) for dtype in dtypes]
+        rungs += [Rung(f"compiled {dtype}", dtype, ("compiled",)) for dtype in compiled]
     return tuple(rungs)
 
 

@@ -43,6 +43,11 @@ factors of 0.3 to 1.1."""
 _FLOAT32_ERROR: Final = 1e-4
 """Relative error of an output that sums in another order explain in float32."""
 
+_EXACT_RTOL: Final = 1e-3
+_EXACT_ATOL: Final = 1e-4
+"""How far each value of a plan that serves EXACT may be from eager torch's: relative, plus in standard deviations of
+its tensor. The zoo is held to the same tolerance against its golden data, for the differences between CPUs."""
+
 _CLEAR_MARGIN: Final = 0.1
 """From which margin between the best and the second category, in standard deviations of an item's logits, they must not
 change places. bfloat16 has 8 bits: logits are off by about a hundredth."""
@@ -85,6 +90,7 @@ class Deviation:
         agreement: the share of decisions that are EXACT's, among those that are not a matter of rounding: top-1
             classes, labels of pixels, detections; for flows 1 less the relative end-point error.
         enough: the least agreement that is accepted.
+        rounding: the largest error of a single value, as a multiple of the tolerance of EXACT.
     """
 
     cosine: float
@@ -92,17 +98,24 @@ class Deviation:
     excess: float
     agreement: float
     enough: float
+    rounding: float
 
     @property
     def is_accepted(self) -> bool:
         """Whether the plan may serve in EXACT's place."""
         return self.cosine >= _MIN_COSINE and self.excess <= 1 and self.agreement >= self.enough
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether the plan may serve tasks that ask for EXACT."""
+        return self.is_accepted and self.rounding <= 1
+
     def __str__(self) -> str:
         """Return what operators read of it."""
         return (
             f"cosine {self.cosine:.6f} (at least {_MIN_COSINE}), error {self.error:.2g}, {self.excess:.2g} of what "
-            f"rounding explains, agreement {self.agreement:.4f} (at least {self.enough:g})"
+            f"rounding explains, agreement {self.agreement:.4f} (at least {self.enough:g}), {self.rounding:.2g} of "
+            "the tolerance of EXACT"
         )
 
 
@@ -124,6 +137,12 @@ class Reference:
         self._run = run
         self._expected: list[Mapping[str, Tensor]] = []
         self._calls = calls(kind, exact, lambda: self._expected.extend(run(exact)))
+
+    @torch.inference_mode()
+    def rounding(self, path: str, form: nn.Module) -> float:
+        """Return `Deviation.rounding` for what runs in the place of one region, on the region's first call."""
+        call = self._calls[path][0]
+        return _rounding(call.output, form(*call.arguments))
 
     @torch.inference_mode()
     def compare(self, plan: nn.Module, coarsest: torch.dtype | None = torch.float32) -> Deviation:
@@ -164,6 +183,7 @@ class Reference:
             max(output.excess for output in outputs),
             min(agreements),
             _ENOUGH.get(self._kind, 1.0),
+            max(output.plan.rounding for output in outputs),
         )
 
 
@@ -179,6 +199,7 @@ class _Distance:
     wanted: float = 0.0
     given: float = 0.0
     product: float = 0.0
+    rounding: float = 0.0
 
     def add(self, wanted: Tensor, given: Tensor, origin: Tensor | float) -> None:
         """Take in the tensors of a call, both measured from an origin."""
@@ -190,6 +211,7 @@ class _Distance:
         self.wanted += float(one.square().sum())
         self.given += float(other.square().sum())
         self.product += float(one @ other)
+        self.rounding = max(self.rounding, _rounding(wanted, given))
 
     @property
     def error(self) -> float:
@@ -217,6 +239,17 @@ class _Output:
     def excess(self) -> float:
         """The plan's error as a multiple of what it may be."""
         return self.plan.error / (_FLOAT32_ERROR + _YARDSTICK * self.yardstick.error)
+
+
+def _rounding(wanted: Any, given: Any) -> float:
+    """Return the largest error of a value in a region's output, as a multiple of the tolerance of EXACT."""
+    worst = 0.0
+    for one, other in zip(_leaves(wanted), _leaves(given), strict=True):
+        if one.shape != other.shape or not other.isfinite().all():
+            return math.inf
+        tolerance = _EXACT_RTOL * one.abs() + _EXACT_ATOL * one.std(correction=0)
+        worst = max(worst, float(((other - one).abs() / tolerance).nan_to_num(0.0).max()))  # 0 / 0 is no error
+    return worst
 
 
 def _leaves(output: Any) -> list[Tensor]:

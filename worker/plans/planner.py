@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import importlib.metadata
 import json
 import logging
 import os
@@ -21,16 +22,18 @@ from typing import Any, Final
 
 import psutil
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
+from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans import regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
-from zoofleet.worker.plans.candidates import compiler, hardware, ladder
+from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
+from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.trial import Request, Trial, best_of
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runner import Runner
@@ -40,11 +43,18 @@ __all__ = ["Planner"]
 
 _log: Final = logging.getLogger(__name__)
 
-_VERSION: Final = 4
+_VERSION: Final = 5
 """Raised with each change by which older entries of the cache are no longer right."""
 
 _MAX_SHAPE_CLASSES: Final = 4
 """Most classes of shapes of one loaded model that get plans; clips may have 64 lengths. The others run by EXACT."""
+
+_LOOKUP_SECONDS: Final = 1.0
+"""Device time of a model after which the cache is searched for a plan for EXACT. The key is a hash of all weights."""
+
+_SEARCH_SECONDS: Final = 30.0
+_SEARCH_ITEMS: Final = 50
+"""Device time and items of a model after which a search for EXACT starts. That is about what the search costs."""
 
 _COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.search_process")
 
@@ -58,6 +68,9 @@ class _Wish:
 
     runner: weakref.ref[Runner[Any]]
     shape_class: tuple[int, ...]
+    precision: Precision
+    is_lookup: bool = False
+    """Whether only the cache is asked."""
 
 
 class Planner:
@@ -77,21 +90,52 @@ class Planner:
         self._thread: threading.Thread | None = None
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopped = False
+        self._looked_up: weakref.WeakKeyDictionary[Runner[Any], set[tuple[int, ...]]] = weakref.WeakKeyDictionary()
+        self._forms: weakref.WeakValueDictionary[Path, nn.Module] = weakref.WeakValueDictionary()
+        """The loaded plans by their cache entries, so that both precisions can share one."""
 
-    def ask(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> None:
+    def ask(self, runner: Runner[Any], shape_class: tuple[int, ...], precision: Precision = Precision.FAST) -> None:
         """Have a plan searched for a model's items of a class of shapes, unless that was asked for before."""
+        plans = runner.plans_for(precision)
         with self._lock:
-            if self._is_stopped or shape_class in runner.plans or len(runner.plans) >= _MAX_SHAPE_CLASSES:
+            if self._is_stopped or shape_class in plans or len(plans) >= _MAX_SHAPE_CLASSES:
                 return
             if runner.name.info.task == "quantization":
                 message = "an INT8 model has no other plan"
-                runner.plans[shape_class] = PlanStatus(PlanState.READY, EXACT, shape_class, message=message)
+                plans[shape_class] = PlanStatus(PlanState.READY, EXACT, shape_class, message=message)
                 return
-            runner.plans[shape_class] = PlanStatus(PlanState.BUILDING, EXACT, shape_class)
-            self._wishes.put(_Wish(weakref.ref(runner), shape_class))
-            if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="planner", daemon=True)
-                self._thread.start()
+            plans[shape_class] = PlanStatus(PlanState.BUILDING, EXACT, shape_class)
+            self._queue(_Wish(weakref.ref(runner), shape_class, precision))
+
+    def consider(self, runner: Runner[Any], shape_class: tuple[int, ...], items: int, item_seconds: float) -> None:
+        """Find a float32 plan for EXACT once a model has had enough work to pay for it.
+
+        Args:
+            runner: the model, which has an item that asks for EXACT.
+            shape_class: that item's class of shapes.
+            items: the number of items that the model has answered.
+            item_seconds: the device time of one.
+        """
+        seconds = items * item_seconds
+        if seconds < _LOOKUP_SECONDS or shape_class in runner.exact_plans or not self._optimizes_exact(runner):
+            return
+        with self._lock:
+            looked_up = self._looked_up.setdefault(runner, set())
+            if shape_class not in looked_up and not self._is_stopped:
+                looked_up.add(shape_class)
+                self._queue(_Wish(weakref.ref(runner), shape_class, Precision.EXACT, is_lookup=True))
+        if seconds >= _SEARCH_SECONDS and items >= _SEARCH_ITEMS:
+            self.ask(runner, shape_class, Precision.EXACT)
+
+    def _optimizes_exact(self, runner: Runner[Any]) -> bool:
+        is_float = runner.name.info.task != "quantization"
+        return self._config.exact_engine == "auto" and runner.device.type == "cpu" and is_float
+
+    def _queue(self, wish: _Wish) -> None:
+        self._wishes.put(wish)
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="planner", daemon=True)
+            self._thread.start()
 
     def close(self) -> None:
         """End the search, and the process that builds. Blocks until that is done."""
@@ -113,40 +157,45 @@ class Planner:
         if runner is None:
             return
         try:
-            key = self._key(runner, wish.shape_class)
+            key = self._key(runner, wish)
             runner = None  # a search takes minutes, in which the model may be unloaded
             cache = PlanCache(self._config.plan_cache)
-            entry = cache.read(key) or self._search(cache, key)
+            entry = cache.read(key) or (None if wish.is_lookup else self._search(cache, key))
             runner = wish.runner()
             if entry is None or runner is None:
                 return
-            status = _status(entry, runner, wish.shape_class, cache.path(key))
+            status = self._status(entry, runner, wish, cache.path(key), key["threads"])
         except Exception as error:  # noqa: BLE001 - whatever it is, EXACT serves, and so do other models' plans
             known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
             status = PlanStatus(PlanState.FAILED, EXACT, wish.shape_class, message=str(known))
             runner = wish.runner()
         if runner is None:
             return
-        runner.plans[wish.shape_class] = status
+        runner.plans_for(wish.precision)[wish.shape_class] = status
+        precision = wish.precision.name
         if status.state is PlanState.FAILED:
-            _log.warning("no fast plan of %s; it runs by %s: %s", runner.name, EXACT.name, status.message)
+            _log.warning("no %s plan for %s, using %s: %s", precision, runner.name, EXACT.name, status.message)
         else:
             self._on_ready()
-            _log.info("%s runs by %s where FAST is asked for. %s", runner.name, status.plan.name, status.message)
+            _log.info("%s uses %s for %s. %s", runner.name, status.plan.name, precision, status.message)
 
-    def _key(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> dict[str, Any]:
+    def _key(self, runner: Runner[Any], wish: _Wish) -> dict[str, Any]:
         """Return all that a search's result depends on."""
         device, threads = runner.device, self._config.resolved_threads()
+        int8 = self._int8 and int8_builder(runner.name) is not None
+        is_clip = kind_of(runner.name) is TaskKind.CLASSIFY_CLIP
+        rungs = ladder(device, int8=int8, is_clip=is_clip) if wish.precision is Precision.FAST else (FLOAT32,)
         return {
             "version": [_VERSION, regions.VERSION],
             "model": str(runner.name),
             "weights": _weights_digest(runner),
-            "shape_class": list(shape_class),
+            "shape_class": list(wish.shape_class),
             "torch": torch.__version__,
+            "onnxruntime": importlib.metadata.version("onnxruntime"),
             "device": str(device),
             "hardware": hardware(device),
             "threads": threads // transfer_for(device).lanes(threads),  # of each batch, where they run side by side
-            "rungs": [rung.name for rung in ladder(device, int8=self._int8)],
+            "rungs": [rung.name for rung in rungs],
         }
 
     def _search(self, cache: PlanCache, key: dict[str, Any]) -> Entry | None:
@@ -169,7 +218,13 @@ class Planner:
     def _build(self, key: dict[str, Any], folder: Path) -> tuple[list[Trial], str]:
         """Climb the ladder in a process. Return the rungs that it came to, and why it ended early, if it did."""
         request = Request(
-            key["model"], tuple(key["shape_class"]), key["device"], key["threads"], str(folder), self._int8
+            key["model"],
+            tuple(key["shape_class"]),
+            key["device"],
+            key["threads"],
+            str(folder),
+            tuple(key["rungs"]),
+            self._config.weights_cache,
         )
         with (folder / "log").open("w+b") as log:
             with self._child_of(request, folder, log) as child:
@@ -219,34 +274,32 @@ class Planner:
             os.close(reader)
             os.close(writer)
 
-
-def _status(entry: Entry, runner: Runner[Any], shape_class: tuple[int, ...], folder: Path) -> PlanStatus:
-    """Make a search's result ready to serve."""
-    notes = [f"{trial.name}: {trial.message}" for trial in entry.trials if not trial.is_valid]
-    if runner.device.type == "cpu" and compiler() is None:
-        notes.append("nothing was compiled, since there is no C++ compiler")
-    if entry.failure:
-        notes.append(entry.failure)
-    trial = entry.trial
-    if trial is None:
-        state = PlanState.FAILED if entry.failure else PlanState.READY
-        exact = min((each.exact_milliseconds for each in entry.trials if each.is_valid), default=0.0)
-        return PlanStatus(state, EXACT, shape_class, exact, exact, message="; ".join(notes))
-    rung = next(rung for rung in ladder(runner.device, int8=True) if rung.name == trial.name)
-    form = assemble(runner.module, rung, trial.parts, folder)
-    size = trial.graph_bytes + memory_bytes(form, runner.module, [folder / name for name in trial.packages])
-    plan = Plan(trial.name, Precision.FAST, shape_class)
-    runner.forms[plan] = form
-    return PlanStatus(
-        PlanState.READY,
-        plan,
-        shape_class,
-        trial.milliseconds,
-        trial.exact_milliseconds,
-        trial.deviation,
-        size,
-        "; ".join(notes),
-    )
+    def _status(self, entry: Entry, runner: Runner[Any], wish: _Wish, folder: Path, threads: int) -> PlanStatus:
+        """Make a search's result ready to serve."""
+        notes = [f"{trial.name}: {trial.message}" for trial in entry.trials if not trial.is_valid]
+        notes += [failure for trial in entry.trials for failure in trial.failures]
+        if entry.failure:
+            notes.append(entry.failure)
+        trial, shape_class = entry.trial, wish.shape_class
+        if trial is not None and wish.precision is Precision.EXACT and not trial.is_exact:
+            notes.append(f"{trial.plan_name} is outside the tolerance of EXACT: {trial.message}")
+            trial = None
+        if trial is None:
+            state = PlanState.FAILED if entry.failure else PlanState.READY
+            exact = min((each.exact_milliseconds for each in entry.trials if each.is_valid), default=0.0)
+            return PlanStatus(state, EXACT, shape_class, exact, exact, message="; ".join(notes))
+        form, size = self._forms.get(folder), 0
+        if form is None:
+            rung = next(rung for rung in ladder(runner.device, int8=True, is_clip=True) if rung.name == trial.name)
+            try:
+                form = self._forms[folder] = assemble(runner.module, rung, trial.parts, folder, threads)
+            except Exception as error:  # engines raise types of their own
+                raise InternalError(f"{trial.plan_name} cannot be loaded: {error}"[:500]) from error
+            size = trial.graph_bytes + memory_bytes(form, runner.module, [folder / name for name in trial.packages])
+        plan = Plan(trial.plan_name, wish.precision, shape_class)
+        runner.forms[plan] = form
+        times = (trial.milliseconds, trial.exact_milliseconds)
+        return PlanStatus(PlanState.READY, plan, shape_class, *times, trial.deviation, size, "; ".join(notes))
 
 
 def _weights_digest(runner: Runner[Any]) -> str:

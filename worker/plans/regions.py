@@ -24,13 +24,16 @@ from torch.utils import _pytree as pytree
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.detection import Detector
 
-__all__ = ["VERSION", "Call", "Range", "Region", "arranged", "calls", "region_paths", "regions"]
+__all__ = ["VERSION", "Call", "Range", "Region", "Shape", "arranged", "calls", "region_paths", "regions"]
 
-VERSION: Final = 3
+VERSION: Final = 4
 """Raised with each change of what is compiled, so that no older package is taken from a cache."""
 
 Range: TypeAlias = tuple[int, int]
 """The least and the greatest length of a dimension."""
+
+Shape: TypeAlias = tuple[Range, ...]
+"""The range of each dimension of a tensor."""
 
 _PATHS: Final[Mapping[TaskKind, tuple[str, ...]]] = {
     TaskKind.CLASSIFY: ("",),
@@ -88,6 +91,14 @@ class Region:
     def has_one_size(self) -> bool:
         """Whether nothing of its arguments varies but the number of items."""
         return all(axes == {0: _ITEMS} for axes in self.dynamic)
+
+    @property
+    def shapes(self) -> tuple[Shape, ...]:
+        """The shapes of the tensors that the exported region accepts."""
+        return tuple(
+            tuple(axes.get(axis, (length, length)) for axis, length in enumerate(leaf.shape))
+            for leaf, axes in zip(pytree.tree_leaves(self.arguments), self.dynamic, strict=True)
+        )
 
     def export(self, module: nn.Module, dtype: torch.dtype) -> ExportedProgram:
         """Export what stands for the submodule, for `arranged` arguments of any length in the dynamic dimensions.

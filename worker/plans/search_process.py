@@ -9,29 +9,34 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import os
 import statistics
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans.assembly import Folds, Part, assemble, part_of
+from zoofleet.worker.plans.assembly import Folds, Part, assemble, load_part, part_of, submodule
 from zoofleet.worker.plans.candidates import DTYPES, Rung, ladder
 from zoofleet.worker.plans.deviation import Reference
+from zoofleet.worker.plans.engines.base import Source
+from zoofleet.worker.plans.engines.graphs import GRAPH_SIZES, Graphed
+from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.examples import examples
-from zoofleet.worker.plans.graphs import GRAPH_SIZES, Graphed
 from zoofleet.worker.plans.guard import end_with_parent
-from zoofleet.worker.plans.int8 import int8_builder, save_int8
-from zoofleet.worker.plans.regions import Region, regions
+from zoofleet.worker.plans.regions import regions
 from zoofleet.worker.plans.trial import Request, Trial
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.loading import make_runner
@@ -59,8 +64,12 @@ _ROUNDS_SECONDS: Final = 10.0
 long round is disturbed less. The median of the rounds' ratios counts, since a machine changes its speed between them.
 """
 
-_MANY_PACKAGES: Final = 3
-"""From so many packages on, to precompile torch's headers takes less time than to read them for each."""
+_ENGINE_ROUNDS: Final = 5
+_ENGINE_SECONDS: Final = 3.0
+"""The engines of a region are timed in turns that often, or until they have taken that long."""
+
+_CLEARLY_FASTER: Final = 0.95
+"""An engine displaces one that is listed before it only if it takes at most this share of its time."""
 
 _HOPELESS: Final = 1.5
 """A plan that takes that many times as long as EXACT in two rounds is not measured again."""
@@ -78,10 +87,12 @@ def main() -> None:
     os.nice(_NICENESS)
     use_threads(request.threads)
     device = torch.device(request.device)
-    runner = make_runner(ModelName.parse(request.model), device, WorkerConfig(device=request.device))
+    runner = make_runner(
+        ModelName.parse(request.model), device, WorkerConfig(device=request.device, weights_cache=request.weights_cache)
+    )
     builder = _Builder(runner, request)
-    for rung in ladder(device, int8=request.int8 and int8_builder(runner.name) is not None):
-        if builder.differs(rung):
+    for rung in ladder(device, int8=True, is_clip=True):
+        if rung.name in request.rungs and builder.differs(rung):
             report({"begins": rung.name})
             report(dataclasses.asdict(builder.trial(rung)))
 
@@ -115,26 +126,33 @@ class _Builder:
         self._reference = Reference(self._kind, runner.module, self._raw)
 
     def differs(self, rung: Rung) -> bool:
-        """Return whether a rung is anything new: not every model has batch norms to fold, or one size for graphs."""
-        if rung.is_graphed:
-            return all(region.has_one_size for region in self._regions)
-        return rung != Rung(rung.name, "float32") or bool(self._folds.within(""))
+        """Return whether a rung can run the model: graphs need inputs of one size."""
+        return not rung.is_graphed or all(region.has_one_size for region in self._regions)
 
     def trial(self, rung: Rung) -> Trial:
         """Build a rung, hold it against EXACT, and measure both."""
         start = time.monotonic()
+        failures: list[str] = []
         try:
-            parts = tuple(self._part(index, rung) for index in range(len(self._regions)))
+            parts = tuple(self._fastest_part(index, rung, failures) for index in range(len(self._regions)))
             if not parts:
                 return Trial(rung.name, message="no part of the model can be replaced")
             seconds = time.monotonic() - start
-            form = assemble(self._runner.module, rung, parts, Path(self._request.folder))
+            form = assemble(self._runner.module, rung, parts, Path(self._request.folder), self._request.threads)
             graph_bytes = self._capture(form) if rung.is_graphed else 0
             coarsest = torch.bfloat16 if rung.tf32 else None if rung.dtype == "int8" else DTYPES[rung.dtype]
             deviation = self._reference.compare(form, coarsest)
         except Exception as error:  # noqa: BLE001 - a compiler may raise anything, and the next rung may do
             return Trial(rung.name, message=_shortened(error), seconds=time.monotonic() - start)
-        trial = Trial(rung.name, parts=parts, deviation=1 - deviation.cosine, seconds=seconds, message=str(deviation))
+        trial = Trial(
+            rung.name,
+            parts=parts,
+            deviation=1 - deviation.cosine,
+            seconds=seconds,
+            message=str(deviation),
+            is_exact=deviation.is_exact,
+            failures=tuple(failures),
+        )
         if not deviation.is_accepted:
             return dataclasses.replace(trial, message=f"strays from EXACT: {deviation}")
         return self._measured(dataclasses.replace(trial, graph_bytes=graph_bytes), form)
@@ -147,31 +165,58 @@ class _Builder:
             self._outputs([item] * size, _TRIED)
         return sum(each.nbytes for each in form.modules() if isinstance(each, Graphed))
 
-    def _part(self, index: int, rung: Rung) -> Part:
-        region = self._regions[index]
-        part = Part(region.path, self._folds.within(region.path))
-        if rung.dtype == "int8":
-            return self._int8(region)
-        if not rung.is_compiled:
+    def _fastest_part(self, index: int, rung: Rung, failures: list[str]) -> Part:
+        """Build a region with each of the rung's engines, and return the fastest. Those that fail are noted."""
+        if len(rung.engines) == 1:
+            return self._part(index, rung, *rung.engines)
+        region, module, request = self._regions[index], self._runner.module, self._request
+        count = 1 if region.path.startswith("roi_heads.") else len(self._timed[-1])  # those take many boxes already
+        arguments = pytree.tree_map_only(Tensor, lambda tensor: torch.cat([tensor] * count), region.arguments)
+        runs: dict[Part, Callable[[], object]] = {}
+        for name in rung.engines:
+            if not ENGINES[name].applies(submodule(module, region.path)):
+                continue
+            try:
+                part = self._part(index, rung, name)
+                form = load_part(module, rung, part, Path(request.folder), request.threads)
+                rounding = self._reference.rounding(region.path, form)
+            except Exception as error:  # noqa: BLE001 - an exporter may raise anything, and another engine may do
+                failures.append(f"{name} cannot run {region.path or 'the model'}: {_shortened(error)}")
+                continue
+            if rounding > 1 and runs:  # the first engine is judged with the whole plan
+                failures.append(f"{name} is {rounding:.2g} times the tolerance off in {region.path or 'the model'}")
+            else:
+                runs[part] = partial(form, *arguments)
+        times, start = dict.fromkeys(runs, math.inf), self._clock()
+        for _ in range(_ENGINE_ROUNDS):
+            times = {part: min(times[part], self._time(run)) for part, run in runs.items()}
+            if self._clock() - start > _ENGINE_SECONDS:
+                break
+        return next(part for part, seconds in times.items() if seconds * _CLEARLY_FASTER <= min(times.values()))
+
+    def _part(self, index: int, rung: Rung, engine: str) -> Part:
+        region, request = self._regions[index], self._request
+        # The INT8 forms fuse their batch norms themselves.
+        part = Part(region.path, () if rung.dtype == "int8" else self._folds.within(region.path), engine=engine)
+        if not ENGINES[engine].has_package:
             return part
-        from zoofleet.worker.plans.compiling import compile_package
-
-        name = f"{index}-{rung.dtype}"
-        compile_package(
-            region.export(part_of(self._runner.module, part, rung), DTYPES[rung.dtype]),
-            Path(self._request.folder, name),
-            threads=self._request.threads,
-            is_one_of_many=len(self._regions) >= _MANY_PACKAGES,
+        module, package = part_of(self._runner.module, part, rung), f"{index}-{engine}-{rung.dtype}"
+        source = Source(
+            self._runner.name,
+            region,
+            module,
+            DTYPES[rung.dtype],
+            request.threads,
+            len(self._regions),
+            self._calibration,
         )
-        return dataclasses.replace(part, package=name)
+        ENGINES[engine].build(source, Path(request.folder, package))
+        return dataclasses.replace(part, package=package, shapes=region.shapes)
 
-    def _int8(self, region: Region) -> Part:
-        builder, name = int8_builder(self._runner.name), "int8.pt"
-        assert builder is not None  # noqa: S101 - the ladder has no INT8 otherwise
+    def _calibration(self) -> Sequence[Tensor]:
         drawn = examples(self._runner, self._request.shape_class, _CALIBRATION + _EXAMPLES[self._kind])
         pictures = torch.stack([item.inputs[0] for item in drawn[-_CALIBRATION:]])  # others than those compared
-        save_int8(self._runner.module, builder, torch.split(pictures, _BATCH), Path(self._request.folder, name))
-        return Part(region.path, package=name, int8_builder=builder)
+        return torch.split(pictures, _BATCH)
 
     def _measured(self, trial: Trial, form: torch.nn.Module) -> Trial:
         """Time a plan and EXACT in turns, so that what disturbs the machine meets both. Both have run before."""
@@ -190,8 +235,12 @@ class _Builder:
         )
 
     def _seconds(self, batch: list[Prepared], plan: Plan) -> float:
+        return self._time(partial(self._runner.outputs, batch, plan))
+
+    @torch.inference_mode()
+    def _time(self, run: Callable[[], object]) -> float:
         start = self._clock()
-        self._outputs(batch, plan)
+        run()
         if self._request.device != "cpu":
             torch.cuda.synchronize(self._request.device)
         return self._clock() - start

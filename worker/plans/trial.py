@@ -10,6 +10,7 @@ from statistics import geometric_mean
 from typing import Any, Final, Self
 
 from zoofleet.worker.plans.assembly import Part
+from zoofleet.worker.plans.candidates import FLOAT32
 
 __all__ = ["Request", "Trial", "best_of"]
 
@@ -30,7 +31,8 @@ class Request:
         device: the device, such as `cpu`.
         threads: CPU threads of a forward pass.
         folder: where packages are put.
-        int8: whether the operator allows INT8.
+        rungs: names of the candidates to try.
+        weights_cache: the worker's setting of that name, for a model with custom weights.
     """
 
     model: str
@@ -38,7 +40,8 @@ class Request:
     device: str
     threads: int
     folder: str
-    int8: bool = False
+    rungs: tuple[str, ...] = ()
+    weights_cache: str | None = None
 
     def to_json(self) -> str:
         """Return it as JSON."""
@@ -48,7 +51,7 @@ class Request:
     def from_json(cls, text: str) -> Self:
         """Make one of what `to_json` gave."""
         fields = json.loads(text)
-        return cls(**{**fields, "shape_class": tuple(fields["shape_class"])})
+        return cls(**{**fields, "shape_class": tuple(fields["shape_class"]), "rungs": tuple(fields["rungs"])})
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,8 @@ class Trial:
         graph_bytes: the memory that its CUDA graphs keep once all are captured.
         seconds: how long it took to build.
         message: how far it strays, or why there is none.
+        is_exact: whether it equals eager torch within float32 rounding.
+        failures: the engines that could not be used for a region, each with the reason.
     """
 
     name: str
@@ -78,6 +83,16 @@ class Trial:
     graph_bytes: int = 0
     seconds: float = 0.0
     message: str = ""
+    is_exact: bool = False
+    failures: tuple[str, ...] = ()
+
+    @property
+    def plan_name(self) -> str:
+        """The name that operators see. That of the float32 candidate lists its engines, as `onnx+winograd float32`."""
+        if self.name != FLOAT32.name:
+            return self.name
+        engines = sorted({part.engine for part in self.parts} - {"eager"}) or ["folded"]
+        return f"{'+'.join(engines)} {self.name}"
 
     @property
     def packages(self) -> list[str]:
@@ -93,7 +108,8 @@ class Trial:
     def from_json(cls, fields: Mapping[str, Any]) -> Self:
         """Make one of what `dataclasses.asdict` gave, after a way through JSON."""
         parts = tuple(Part.from_json(part) for part in fields["parts"])
-        return cls(**{**fields, "parts": parts, "shares": tuple(fields["shares"])})
+        failures = tuple(fields.get("failures", ()))
+        return cls(**{**fields, "parts": parts, "shares": tuple(fields["shares"]), "failures": failures})
 
 
 def best_of(trials: Iterable[Trial]) -> Trial | None:

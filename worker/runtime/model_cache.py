@@ -58,7 +58,7 @@ class Resident:
     @property
     def plans(self) -> list[PlanStatus]:
         """What serves FAST; nothing once the model is unloaded."""
-        return list(self.runner.plans.values()) if hasattr(self, "runner") else []
+        return [*self.runner.plans.values(), *self.runner.exact_plans.values()] if hasattr(self, "runner") else []
 
     @property
     def memory_bytes(self) -> int:

@@ -47,7 +47,7 @@ class PlanState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class PlanStatus:
-    """What serves the items of a loaded model and a class of shapes that ask for FAST.
+    """What serves the items of a loaded model and a class of shapes that ask for one precision.
 
     Attributes:
         state: how far the search is.

@@ -135,6 +135,8 @@ class Runner(ABC, Generic[_Options]):
         self.categories = _catalog.categories(name)
         self.plans: dict[tuple[int, ...], PlanStatus] = {}
         """What serves the items that ask for FAST, by their class of shapes; the planner sets it."""
+        self.exact_plans: dict[tuple[int, ...], PlanStatus] = {}
+        """The same for EXACT, once the model has had enough work."""
         self.forms: dict[Plan, nn.Module] = {}
         """The model in the form that each plan but EXACT runs."""
         self._preset = preset
@@ -215,8 +217,15 @@ class Runner(ABC, Generic[_Options]):
 
     def plan(self, precision: Precision, prepared: Prepared) -> Plan:
         """Return the plan by which an item is run that asks for a precision. It may be one of a higher precision."""
-        status = self.plans.get(self.shape_class(prepared)) if precision is Precision.FAST else None
+        shape_class = self.shape_class(prepared)
+        status = self.plans.get(shape_class) if precision is Precision.FAST else None
+        if status is None or status.plan is EXACT:
+            status = self.exact_plans.get(shape_class)
         return EXACT if status is None else status.plan
+
+    def plans_for(self, precision: Precision) -> dict[tuple[int, ...], PlanStatus]:
+        """Return `plans` or `exact_plans`."""
+        return self.plans if precision is Precision.FAST else self.exact_plans
 
     def shape_class(self, prepared: Prepared) -> tuple[int, ...]:
         """Return what items must have in common to be served by one plan. All do, unless this is overridden."""
@@ -228,11 +237,12 @@ class Runner(ABC, Generic[_Options]):
 
     def drop(self, plan: Plan, error: Exception) -> None:
         """Serve EXACT in place of a plan that has failed in a forward pass."""
-        for shape_class, status in list(self.plans.items()):
+        plans = self.plans_for(plan.precision)
+        for shape_class, status in list(plans.items()):
             if status.plan == plan:
                 _log.warning("%s of %s failed; %s serves from now on: %s", plan.name, self.name, EXACT.name, error)
                 message = f"{plan.name} failed in a forward pass: {error}"
-                self.plans[shape_class] = PlanStatus(PlanState.FAILED, EXACT, shape_class, message=message)
+                plans[shape_class] = PlanStatus(PlanState.FAILED, EXACT, shape_class, message=message)
                 self.forms.pop(plan, None)
 
     @abstractmethod

@@ -16,7 +16,7 @@ from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import Part, assemble, memory_bytes
 from zoofleet.worker.plans.candidates import ladder
-from zoofleet.worker.plans.graphs import CudaCapture, Graph, Graphed
+from zoofleet.worker.plans.engines.graphs import CudaCapture, Graph, Graphed
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request, Trial, best_of
 from zoofleet.worker.runtime.loading import make_runner
@@ -72,7 +72,7 @@ def builder_of(name: str, folder: Path) -> _Builder:
 def test_a_search_finds_graphs_valid_and_knows_the_memory_of_all_sizes(
     name: str, graphs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoofleet.worker.plans.assembly.CudaCapture", HostCapture)
+    monkeypatch.setattr("zoofleet.worker.plans.engines.graphs.CudaCapture", HostCapture)
     builder = builder_of(name, tmp_path)
     assert builder.differs(GRAPHED)
     trial = builder.trial(GRAPHED)

@@ -13,21 +13,21 @@ from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import assemble
 from zoofleet.worker.plans.candidates import Rung, ladder
+from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.examples import examples
-from zoofleet.worker.plans.int8 import int8_builder
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request, Trial
 from zoofleet.worker.runtime.loading import make_runner
 from zoofleet.worker.runtime.runner import Prepared
 
-INT8 = Rung("INT8", "int8")
+INT8 = Rung("INT8", "int8", ("int8",))
 
 
 def builder_of(name: str, folder: Path) -> tuple[_Builder, list[Prepared]]:
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig())
     with torch.no_grad():
         items = examples(runner, (), 8)
-        return _Builder(runner, Request(name, (), "cpu", 1, str(folder), True)), items
+        return _Builder(runner, Request(name, (), "cpu", 1, str(folder))), items
 
 
 def test_int8_follows_exact_and_comes_back_from_its_file(tmp_path: Path) -> None:

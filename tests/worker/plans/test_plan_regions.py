@@ -16,9 +16,9 @@ from zoofleet.models import get_model
 from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.models.vision_transformer import VisionTransformer
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans.assembly import Folds, Part, _Package, part_of
+from zoofleet.worker.plans.assembly import Folds, Part, part_of
 from zoofleet.worker.plans.candidates import Rung, compiler
-from zoofleet.worker.plans.compiled import CompiledCode
+from zoofleet.worker.plans.engines.compiled import CompiledCode
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
@@ -72,13 +72,6 @@ def test_a_region_takes_lists_and_any_length_of_what_varies() -> None:
     assert given[0][1].is_contiguous(memory_format=torch.channels_last)
 
 
-def test_what_is_compiled_leaves_nothing_at_all_to_the_region() -> None:
-    head = nn.Linear(4, 2)
-    package = object.__new__(_Package)  # without a loader: compiled code takes one box or more
-    package._region = head
-    assert package(torch.zeros(0, 4, dtype=torch.bfloat16)).shape == (0, 2)
-
-
 @pytest.mark.skipif(compiler() is None, reason="there is no C++ compiler")
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # it compiles for minutes
@@ -88,7 +81,7 @@ def test_a_compiled_detector_equals_exact(tmp_path: Path) -> None:
     name = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
     builder = _Builder(runner, Request(name, (), "cpu", torch.get_num_threads(), str(tmp_path)))
-    trial = builder.trial(Rung("compiled bfloat16", "bfloat16", is_compiled=True))
+    trial = builder.trial(Rung("compiled bfloat16", "bfloat16", ("compiled",)))
     assert trial.is_valid, trial.message
     assert {part.path for part in trial.parts} == set(region_paths(kind_of(runner.name), runner.module))
     assert all((tmp_path / str(part.package)).is_dir() for part in trial.parts)

@@ -1,6 +1,7 @@
 """The search for plans, by real processes: what serves meanwhile, afterwards, and where it fails."""
 
 import json
+import os
 import queue
 import signal
 import subprocess
@@ -33,7 +34,7 @@ from zoofleet.worker.plans import planner as planner_module
 from zoofleet.worker.plans.assembly import Part, assemble
 from zoofleet.worker.plans.cache import Entry as Found
 from zoofleet.worker.plans.cache import PlanCache
-from zoofleet.worker.plans.candidates import Rung
+from zoofleet.worker.plans.candidates import FLOAT32, Rung
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.runtime.loading import make_runner
@@ -87,10 +88,6 @@ def never(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(planner_module, "_COMMAND", ("false",))
 
 
-def without_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CXX", "no-such-compiler")
-
-
 def prepared(runner: Runner[Any], count: int) -> list[Prepared]:
     return examples(runner, (), count)
 
@@ -109,11 +106,11 @@ def entry_file(tmp_path: Path) -> Path:
 def test_the_plain_plan_serves_until_a_faster_one_is_found_and_kept(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    without_compiler(monkeypatch)
+    faulty(monkeypatch, "eager")
     (item,) = prepared(runner, 1)
     assert runner.plan(Precision.FAST, item) is EXACT
     status = search(runner)
-    assert status.state is PlanState.READY and "no C++ compiler" in status.message
+    assert status.state is PlanState.READY
     assert status.plan == runner.plan(Precision.FAST, item) and runner.plan(Precision.EXACT, item) is EXACT
     assert status.plan.name in ("folded float32", "eager bfloat16", EXACT.name) and status.deviation < 1e-3
     assert status.milliseconds <= status.exact_milliseconds
@@ -133,11 +130,10 @@ def test_the_plain_plan_serves_until_a_faster_one_is_found_and_kept(
 def test_a_plan_that_strays_or_is_slower_is_not_taken(
     runner: Runner[Any], search: Callable[..., PlanStatus], monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    without_compiler(monkeypatch)
     faulty(monkeypatch, fault)
     status = search(runner)
     assert status.state is PlanState.READY and status.plan is EXACT
-    assert ("folded float32: strays from EXACT" in status.message) == (fault == "strays")
+    assert ("float32: strays from EXACT" in status.message) == (fault == "strays")
 
 
 def test_what_was_found_before_the_process_crashed_serves(
@@ -147,7 +143,7 @@ def test_what_was_found_before_the_process_crashed_serves(
     status = search(runner)
     assert f"at bad, the process ended with exit code {-signal.SIGABRT}" in status.message
     content = json.loads(entry_file(tmp_path).read_text())
-    assert [trial["name"] for trial in content["trials"]] == ["folded float32"]
+    assert [trial["name"] for trial in content["trials"]] == ["float32"]
     assert (status.plan.name == "folded float32") == (content["chosen"] is not None)
 
 
@@ -223,7 +219,7 @@ def gone(pid: int) -> None:
 def test_a_damaged_or_foreign_entry_is_built_again(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    without_compiler(monkeypatch)
+    faulty(monkeypatch, "eager")
     search(runner)
     file = entry_file(tmp_path)
     whole = file.read_text()
@@ -257,6 +253,19 @@ def test_old_failures_are_tried_again(tmp_path: Path) -> None:
         assert (cache.read({"a": 1}) is not None) is is_kept
 
 
+def test_the_cache_drops_its_least_recently_used_entries(tmp_path, monkeypatch):
+    cache = PlanCache(str(tmp_path / "cache"))
+    for number in range(3):
+        with cache.staged() as folder:
+            cache.write({"a": number}, Found((), None, "", 0.0), folder)
+        os.utime(cache.path({"a": number}), (number, number))
+        monkeypatch.setattr(
+            "zoofleet.worker.plans.cache._MAX_BYTES", 2 * (cache.path({"a": 0}) / "entry.json").stat().st_size
+        )
+        assert cache.read({"a": 0}) is not None
+    assert [cache.read({"a": number}) is not None for number in range(3)] == [True, False, True]
+
+
 def test_a_cache_that_others_may_write_to_is_refused(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path
 ) -> None:
@@ -269,7 +278,7 @@ def test_a_cache_that_others_may_write_to_is_refused(
 
 
 def test_two_workers_build_a_plan_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    without_compiler(monkeypatch)
+    faulty(monkeypatch, "eager")
     runners = [make_runner(ModelName.parse(NAME), torch.device("cpu"), WorkerConfig()) for _ in range(2)]
     workers = [Planner(config(tmp_path)) for _ in range(2)]
     started = []
@@ -313,6 +322,9 @@ def test_a_model_that_leaves_meanwhile_leaves(tmp_path: Path, monkeypatch: pytes
 def test_a_compiled_model_is_loaded_without_the_compiler(
     search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(
+        planner_module, "ladder", lambda *_, **__: (Rung("compiled float32", "float32", ("compiled",)),)
+    )
     name = ModelName.parse("squeezenet1_1@random")  # has few kernels to compile
     runner: Runner[Any] = make_runner(name, torch.device("cpu"), WorkerConfig())
     faulty(monkeypatch, "compiles")
@@ -327,7 +339,7 @@ def test_a_compiled_model_is_loaded_without_the_compiler(
     laid_out = set(Path(tempfile.gettempdir()).glob("aotinductor_*"))
     form = assemble(
         runner.module,
-        Rung("compiled float32", "float32", is_compiled=True),
+        Rung("compiled float32", "float32", ("compiled",)),
         [Part.from_json(part) for part in trial["parts"]],
         entry_file(tmp_path).parent,
     )
@@ -350,7 +362,9 @@ def test_a_compiled_model_is_loaded_without_the_compiler(
 @pytest.fixture
 async def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Worker]:
     faulty(monkeypatch, "pretends")
-    plain = WorkerConfig(schedulers=(), device="cpu", threads=1, plan_cache=str(tmp_path / "cache"))
+    plain = WorkerConfig(
+        schedulers=(), device="cpu", threads=1, plan_cache=str(tmp_path / "cache"), exact_engine="eager"
+    )
     worker = Worker(plain)
     await worker.start()
     yield worker
@@ -424,3 +438,70 @@ def test_exact_serves_in_place_of_a_plan_that_fails_in_a_forward_pass(
     status = runner.plans[()]
     assert status.state is PlanState.FAILED and "was not compiled" in status.message and status.plan is EXACT
     assert sum("serves from now on" in record.message for record in caplog.records) == 1
+
+
+def settled(runner: Runner[Any]) -> PlanStatus:
+    deadline = time.monotonic() + SECONDS
+    while () not in runner.exact_plans or runner.exact_plans[()].state is PlanState.BUILDING:
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    return runner.exact_plans[()]
+
+
+def test_exact_gets_a_plan_once_it_pays_and_after_a_restart_from_the_cache(runner, tmp_path, monkeypatch):
+    faulty(monkeypatch, "pretends")
+    (item,) = prepared(runner, 1)
+    planner = Planner(config(tmp_path))
+    try:
+        for items, seconds in ((10, 0.01), (200, 0.01), (10, 5.0)):
+            planner.consider(runner, (), items, seconds)
+            assert not runner.exact_plans
+        planner.consider(runner, (), 4000, 0.01)
+        exact = settled(runner).plan
+        assert (exact.name, exact.precision) == ("folded float32", Precision.EXACT)
+        assert runner.plan(Precision.EXACT, item) == exact
+
+        monkeypatch.setattr(planner_module, "ladder", lambda *_, **__: (FLOAT32,))  # as on a CPU without bfloat16
+        never(monkeypatch)
+        planner.ask(runner, ())
+        fast = status_of(runner)
+        assert fast.plan.precision is Precision.FAST
+        assert runner.form(fast.plan) is runner.form(exact) and fast.memory_bytes == 0
+    finally:
+        planner.close()
+
+    again = make_runner(ModelName.parse(NAME), torch.device("cpu"), WorkerConfig())
+    planner = Planner(config(tmp_path))
+    try:
+        planner.consider(again, (), 200, 0.01)
+        assert settled(again).plan == exact
+    finally:
+        planner.close()
+
+
+def test_the_operator_can_keep_exact_eager(runner, tmp_path):
+    planner = Planner(config(tmp_path, exact_engine="eager"))
+    planner.consider(runner, (), 10**6, 1.0)
+    planner.close()
+    assert not runner.exact_plans and not (tmp_path / "cache").exists()
+
+
+@pytest.mark.parametrize(
+    ("fault", "state", "message"),
+    [
+        ("inexact", PlanState.READY, "outside the tolerance of EXACT"),
+        ("unloadable", PlanState.FAILED, "cannot be loaded"),
+    ],
+)
+def test_exact_stays_eager_and_says_why_once(runner, tmp_path, monkeypatch, caplog, fault, state, message):
+    faulty(monkeypatch, fault)
+    caplog.set_level("INFO")
+    planner = Planner(config(tmp_path))
+    try:
+        planner.ask(runner, (), Precision.EXACT)
+        status = settled(runner)
+        planner.consider(runner, (), 10**6, 1.0)
+    finally:
+        planner.close()
+    assert status.plan is EXACT and status.state is state and message in status.message
+    assert sum(message in record.message for record in caplog.records) == 1

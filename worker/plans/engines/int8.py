@@ -6,7 +6,7 @@ ask for by their own names.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +17,33 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet.models import get_model, quantization
 from zoofleet.models.quantization._quantizable import without_expected_warnings
+from zoofleet.worker.plans.engines.base import Engine, Run, Source
 
-__all__ = ["int8_builder", "load_int8", "save_int8"]
+__all__ = ["Int8Engine", "int8_builder"]
 
 
 def int8_builder(model: ModelName) -> str | None:
     """Return the name of the builder of a float model's INT8 form. None where the zoo has none."""
     name = f"quantized_{model.builder}"
     return name if name in _catalog.builders() else None
+
+
+class Int8Engine(Engine):
+    """Runs a whole classifier in its INT8 form. It must be built from a model whose batch norms are not folded."""
+
+    has_package = True
+
+    def build(self, source: Source, package: Path) -> None:
+        """Calibrate the INT8 form, and write its state to a file that is named after its builder."""
+        builder = int8_builder(source.model)
+        assert builder is not None  # noqa: S101 - INT8 is no candidate otherwise
+        package.mkdir()
+        save_int8(source.module, builder, source.calibration(), package / f"{builder}.pt")
+
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+        """Return the INT8 form."""
+        (file,) = package.iterdir()
+        return load_int8(file.stem, file)
 
 
 def save_int8(module: nn.Module, builder: str, batches: Sequence[Tensor], path: Path) -> None:

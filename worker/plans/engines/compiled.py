@@ -8,17 +8,20 @@ from __future__ import annotations
 import _ctypes
 import ctypes
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ctypes import byref, c_char_p, c_size_t, c_void_p
 from pathlib import Path
 from typing import Any, Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
 
+from zoofleet.worker.plans.engines.base import Engine, Run, Source
+from zoofleet.worker.plans.regions import arranged
 from zoofleet.worker.runtime.transfer import CPU_LANES
 
-__all__ = ["CompiledCode"]
+__all__ = ["CompiledCode", "CompiledEngine"]
 
 _aoti: Final[Any] = torch._C._aoti
 
@@ -26,6 +29,35 @@ _pointer_of: Final = ctypes.PYFUNCTYPE(c_void_p, ctypes.py_object, c_char_p)(("P
 _capsule_of: Final = ctypes.PYFUNCTYPE(ctypes.py_object, c_void_p, c_char_p, c_void_p)(
     ("PyCapsule_New", ctypes.pythonapi)
 )
+
+
+_MANY_PACKAGES: Final = 3
+"""From so many packages on, to precompile torch's headers takes less time than to read them for each."""
+
+
+class CompiledEngine(Engine):
+    """Compiles a region for the CPU with AOTInductor, which needs a C++ compiler."""
+
+    has_package = True
+
+    def build(self, source: Source, package: Path) -> None:
+        """Export and compile the region."""
+        from zoofleet.worker.plans.engines.compiling import compile_package
+
+        program = source.region.export(source.module, source.dtype)
+        compile_package(program, package, threads=source.threads, is_one_of_many=source.region_count >= _MANY_PACKAGES)
+
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+        """Load the package without `aoti_load_package`, whose import of Dynamo holds the GIL for seconds."""
+        run: Callable[[list[Tensor]], list[Tensor]]
+        if CompiledCode.can_load(package):
+            code = CompiledCode(package)
+            run, outputs = code.run, code.outputs
+        else:
+            loader = _aoti.AOTIModelPackageLoader(str(package), "model", False, 1, -1)
+            run, (_, outputs) = loader.boxed_run, loader.get_call_spec()
+        tree = pytree.treespec_loads(outputs)
+        return lambda *arguments: pytree.tree_unflatten(run(pytree.tree_leaves(arranged(arguments))), tree)
 
 
 class CompiledCode:

@@ -10,15 +10,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
+from zoofleet.worker.plans.engines.base import Engine, Run
 from zoofleet.worker.plans.regions import arranged
 
-__all__ = ["GRAPH_SIZES", "CudaCapture", "Graph", "Graphed"]
+__all__ = ["GRAPH_SIZES", "CudaCapture", "Graph", "GraphEngine", "Graphed"]
 
 GRAPH_SIZES: Final = (1, 2, 4, 8, 16)
 """The batch sizes that get a graph. Larger batches run eagerly, since a graph keeps its activations' memory."""
@@ -110,3 +112,12 @@ class Graphed(nn.Module):
             place[:count] = tensor
         graph.replay()
         return pytree.tree_map_only(Tensor, lambda x: x[:count].clone(), graph.outputs)
+
+
+class GraphEngine(Engine):
+    """Replays small batches of an eager region as CUDA graphs."""
+
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+        """Return the region; each graph is captured when its size is first needed."""
+        region = module()
+        return Graphed(region, CudaCapture(next(region.parameters()).device))

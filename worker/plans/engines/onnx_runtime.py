@@ -1,0 +1,86 @@
+"""ONNX Runtime on the CPU. It needs no compiler, and gains most on models made of depthwise and 1x1 convolutions."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
+
+from zoofleet.worker.plans.engines.base import Engine, Run, Source
+
+__all__ = ["MODEL_FILE", "OnnxEngine", "import_onnxruntime"]
+
+MODEL_FILE: Final = "model.onnx"
+"""The graph in a package. Its weights are in a file beside it, since one ONNX file holds at most 2 GiB."""
+
+_OUTPUTS_FILE: Final = "outputs.json"
+_LOG_FATAL_ONLY: Final = 4
+
+
+def import_onnxruntime() -> ModuleType:
+    """Import ONNX Runtime with its telemetry off. Call it before anything that may import it, such as the exporter."""
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # its Linux wheels report usage by default, and read this on import
+    import onnxruntime
+
+    module: ModuleType = onnxruntime
+    return module
+
+
+class OnnxEngine(Engine):
+    """Exports a region with dynamic batch and image sizes, and runs it in an inference session."""
+
+    has_package = True
+
+    def build(self, source: Source, package: Path) -> None:
+        """Export the region to ONNX."""
+        import_onnxruntime()
+        with _ContiguousAttention():
+            program = source.region.export(source.module, source.dtype)
+        exported = torch.onnx.export(program, dynamo=True, verbose=False)
+        assert exported is not None  # noqa: S101 - only the TorchScript exporter returns nothing
+        package.mkdir()
+        exported.save(package / MODEL_FILE, external_data=True)
+        (package / _OUTPUTS_FILE).write_text(pytree.treespec_dumps(program.call_spec.out_spec))
+
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+        """Open a session."""
+        return _Session(package, threads)
+
+
+class _ContiguousAttention(TorchFunctionMode):
+    """Fixes the layout of attention's output during export; in ONNX the copy is free.
+
+    The fused kernel and its decomposition use different strides, so a reshape traced as a view would fail.
+    """
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        is_attention = func is nn.functional.scaled_dot_product_attention
+        return result.clone(memory_format=torch.contiguous_format) if is_attention else result
+
+
+class _Session:
+    def __init__(self, package: Path, threads: int) -> None:
+        runtime = import_onnxruntime()
+        options = runtime.SessionOptions()
+        options.intra_op_num_threads = threads
+        options.log_severity_level = _LOG_FATAL_ONLY  # errors are raised as well
+        # An arena would keep each model's peak for ever. malloc is as fast here, and shared by all models.
+        options.enable_cpu_mem_arena = options.enable_mem_pattern = False
+        # Threads that spin after a run would take their cores from the decoders.
+        options.add_session_config_entry("session.force_spinning_stop", "1")
+        self._session = runtime.InferenceSession(package / MODEL_FILE, options, providers=["CPUExecutionProvider"])
+        self._inputs = [value.name for value in self._session.get_inputs()]
+        self._outputs = pytree.treespec_loads((package / _OUTPUTS_FILE).read_text())
+
+    def __call__(self, *arguments: Any) -> Any:
+        arrays = (tensor.contiguous().numpy() for tensor in pytree.tree_leaves(arguments))
+        outputs = self._session.run(None, dict(zip(self._inputs, arrays, strict=True)))
+        return pytree.tree_unflatten([torch.from_numpy(output) for output in outputs], self._outputs)

@@ -1,0 +1,36 @@
+"""All engines, by the names that plans and the plan cache use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final
+
+from torch import nn
+
+from zoofleet.worker.plans.engines.base import Engine, Run
+from zoofleet.worker.plans.engines.compiled import CompiledEngine
+from zoofleet.worker.plans.engines.graphs import GraphEngine
+from zoofleet.worker.plans.engines.int8 import Int8Engine
+from zoofleet.worker.plans.engines.onnx_runtime import OnnxEngine
+from zoofleet.worker.plans.engines.winograd import WinogradEngine
+
+__all__ = ["ENGINES"]
+
+
+class _EagerEngine(Engine):
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+        return module()
+
+
+ENGINES: Final[Mapping[str, Engine]] = MappingProxyType(
+    {
+        "eager": _EagerEngine(),
+        "winograd": WinogradEngine(),
+        "onnx": OnnxEngine(),
+        "compiled": CompiledEngine(),
+        "graphed": GraphEngine(),
+        "int8": Int8Engine(),
+    }
+)

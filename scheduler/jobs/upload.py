@@ -41,6 +41,9 @@ _BATCH_ITEMS: Final = 256
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items from which on a batch is staged."""
 
+_RESULT_FOLDERS: Final = 16
+_FOLDER_CHARACTERS: Final = 4096
+
 
 class Upload:
     """The job of one `CreateJob` call. Its memory is bounded by a batch and the largest item.
@@ -82,6 +85,7 @@ class Upload:
         self._spec.ttl.FromMilliseconds(round(self._ttl * 1000))
         self._request_id = check_request_id(spec.request_id)
         set_terms(self._spec, spec.job)
+        self._spec.result_folders.extend(_checked_folders(spec.job.result_folders))
         if spec.job.HasField("output"):
             self._spec.output.CopyFrom(
                 checked_output(spec.job.output, [kind for _, _, kind in tasks], self._spec.tenant, config)
@@ -282,6 +286,16 @@ class Upload:
             stage = self._queue.stage(self._job_id, first, tasks, batch, tenant, self._resumable_progress)
             self._staging = asyncio.create_task(stage)
             await asyncio.shield(self._staging)
+
+
+def _checked_folders(uris: Sequence[str]) -> Sequence[str]:
+    """Return a job's result folders, or raise InvalidArgumentError if they are too many or too long."""
+    if len(uris) > _RESULT_FOLDERS or any(len(uri) > _FOLDER_CHARACTERS for uri in uris):
+        raise InvalidArgumentError(
+            f"result_folders has {len(uris)} URIs of up to {max(map(len, uris))} characters; accepted: at most "
+            f"{_RESULT_FOLDERS}, of up to {_FOLDER_CHARACTERS}"
+        )
+    return uris
 
 
 def _check_videos(job: jobs_pb2.Job) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any, Final
 
 from zoofleet._catalog import ModelName
@@ -28,7 +29,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.formats import shortened
 from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest
-from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
+from zoofleet.scheduler.manifests.source import ManifestItem
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
@@ -100,7 +101,7 @@ class VideoReader(ManifestReader):
         """Yield the segments after those that the job has and the page."""
         last, tail = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
         video, start, end = span_of(last)
-        rows = read_manifest(self._storage, self._manifest_uri, 0)
+        rows = self._open(0)
         while (row := await self._next_row(rows)) is not None:
             name = _name_of(row.item_id)
             if last and name != video:
@@ -111,12 +112,12 @@ class VideoReader(ManifestReader):
             async with aclosing(self._cut(row, name, start if last else 0)) as items:
                 if last and ((first := await anext(items, None)) is None or digest(first) != tail):
                     changed = DataLossError(f"from frame {end} on: the video has changed, or cannot be read any more")
-                    yield self._staged(failed_segment(name, end, changed))
+                    yield replace(self._staged(failed_segment(name, end, changed)), skipped=row.skipped)
                     last = ""
                     continue
                 last = ""
                 async for item in items:
-                    yield item
+                    yield replace(item, skipped=row.skipped)
         if last:
             raise DataLossError(f"{self.uri} has changed: {video[:200]!r} is not there any more")
 

@@ -1,0 +1,168 @@
+"""`zoofleet submit` on real folders, with a cluster that has the settings of `zoofleet up`."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.support.cluster import Cluster
+from tests.support.forked import PYTHON
+
+from zoofleet import Client
+from zoofleet._cli.output import ResultFile
+from zoofleet._local.redis_server import RedisServer
+from zoofleet.errors import ItemTooLargeError
+
+pytestmark = pytest.mark.slow
+
+INPUTS = Path(__file__).parents[1] / "data" / "inputs"
+MODEL = "mobilenet_v3_small@SHAPES_V1"
+FLOW = "raft_small@SHAPES_V1"
+
+
+@pytest.fixture(scope="module")
+def address(redis_installed, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("cluster")
+    with RedisServer(folder / "redis") as redis:
+        cluster = Cluster(redis.url, folder / "cluster.log")
+        try:
+            cluster.start_scheduler("--callers", "own-user", "--uri-prefix", "file:///", "--output-prefix", "file:///")
+            cluster.start_worker("--uri-prefix", "file:///")
+            yield cluster.address
+        finally:
+            cluster.close()
+
+
+@pytest.fixture
+def submit(address, tmp_path, monkeypatch):
+    """Runs the command in a copy of the inputs."""
+    monkeypatch.chdir(shutil.copytree(INPUTS, tmp_path / "inputs"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+    def submit(*arguments, model=MODEL, code=0, python=(PYTHON,)):
+        command = [*python, "-m", "zoofleet", "submit", *arguments, "-m", model, "-a", address]
+        run = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+        assert run.returncode == code, run.stderr
+        return run
+
+    return submit
+
+
+def records(path="out/results.jsonl"):
+    return [json.loads(line) for line in Path(path).read_text().splitlines()]
+
+
+def test_a_phone_folder_has_a_result_for_each_file(submit):
+    submit("phone")
+    assert {record.get("item") or record["video"] for record in records()} == {
+        str(path) for path in Path("phone").iterdir()
+    }
+    assert len({record["categories"][0] for record in records() if "item" in record}) == 1
+
+
+def test_a_camcorder_folder_has_all_frames(submit):
+    assert "15 frames" in submit("camcorder").stdout
+    assert [record["video"] for record in records()].count("camcorder/00001.MTS") == 12
+    run = submit("camcorder/00001.MTS")
+    assert "12 frames" in run.stdout and "Replacing the earlier results" in run.stderr
+
+
+@pytest.mark.parametrize("option", [(), ("--manifest",)])
+def test_flow_pairs_neighbors(submit, option):
+    submit(*option, "frames", model=FLOW)
+    speeds = {
+        tuple(int(Path(file).stem) for file in record.get("files") or record["item"].split()): record["mean_speed"]
+        for record in records()
+    }
+    assert sorted(speeds) == [(number, number + 1) for number in range(1, 11)]
+    assert speeds[1, 2] == pytest.approx(0.45, abs=0.02)
+
+
+@pytest.mark.parametrize("option", [(), ("--manifest",)])
+def test_sidecars_and_the_output_folder_are_not_items(submit, option):
+    Path("labelled/out").mkdir()
+    shutil.copy("scene.jpg", "labelled/out")
+    shutil.copy("scene.jpg", "labelled/.thumbnail.jpg")
+    printed = submit(*option, "labelled", "-o", "labelled/out", "--max-error-share", "0").stdout
+    assert len(records("labelled/out/results.jsonl")) == 1
+    for line in ("succeeded: 1 result ", "skipped 2 sidecar files", "skipped 1 hidden file", "in the output folder"):
+        assert line in printed
+
+
+def test_a_folder_manifest_of_videos_counts_the_other_files(submit):
+    Path("camcorder/zz.xml").touch()
+    shutil.copy("scene.jpg", "camcorder/00000.jpg")
+    printed = submit("--manifest", "camcorder", "--frame-step", "1").stdout
+    for line in ("15 frames", "skipped 1 image", "skipped 1 sidecar file"):
+        assert line in printed
+
+
+def test_images_and_videos_get_an_output_each(submit):
+    submit("phone", "--output-uri", "lake")
+    assert len(records("lake/part-00000.jsonl")) == 3
+    assert {record["video"] for record in records("lake/_videos/part-00000.jsonl")} == {"phone/IMG_4.MOV"}
+
+
+def test_a_3_gib_file_is_one_error_under_a_memory_cap(submit, address):
+    big = Path("frames/big.tif")
+    big.touch()
+    os.truncate(big, 3 << 30)
+    submit("frames", code=1, python=("prlimit", "--data=1500000000", sys.executable))
+    assert [record["item"] for record in records() if "error" in record] == [str(big)]
+    assert len(records()) == 12
+    # The same as an upload, which a remote cluster needs.
+    script = (
+        "import sys, zoofleet; address, model, *files = sys.argv[1:]; "
+        "print(zoofleet.Client(address).create_job(files, [zoofleet.Classify(model)]).name)"
+    )
+    command = ["prlimit", "--data=1500000000", sys.executable, "-c", script, address, MODEL, "scene.jpg", str(big)]
+    name = subprocess.run(command, capture_output=True, text=True, timeout=600, check=True).stdout.strip()
+    with Client(address) as client:
+        errors = {result.item_id: result.error for result in client.read_results(name)}
+    assert errors["0"] is None and isinstance(errors["1"], ItemTooLargeError)
+    assert str(3 << 30) in str(errors["1"]) and "--max-item-bytes" in str(errors["1"])
+
+
+def test_a_large_folder_is_read_in_place_under_the_same_ids(submit, tmp_path):
+    names = ["large/猫 #1%.jpg", "large/sub/\x1b[2J.jpg"]
+    Path("large/sub").mkdir(parents=True)
+    shutil.copy("scene.jpg", names[0])
+    Path(names[1]).touch()
+    os.truncate(names[1], 300 << 20)
+    run = submit("large", code=1)
+    assert "reads the files in place" in run.stderr
+    assert "\x1b" not in run.stderr and r"\x1b[2J.jpg" in run.stderr
+    assert {record["item"]: record.get("annotated") for record in records()} == {
+        names[0]: "annotated/large_1-mobilenet_v3_small.jpg",
+        names[1]: None,
+    }
+    assert not list((tmp_path / "state" / "zoofleet" / "manifests").iterdir())
+
+
+def test_a_second_run_or_a_failed_job_leaves_the_results_intact(submit, address):
+    with ResultFile(Path("out/results.jsonl")) as file, Client(address) as client:
+        file.write({"item": "earlier"})
+        before = len(list(client.list_jobs()))
+        assert "another run is writing" in submit("scene.jpg", code=1).stderr
+        assert len(list(client.list_jobs())) == before
+    Path("broken.jpg").write_text("not an image")
+    assert "kept the earlier results" in submit("broken.jpg", "--max-error-share", "0", code=1).stdout
+    assert records() == [{"item": "earlier"}]
+
+
+def test_submit_says_why_a_job_waits(cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZOOFLEET_WEIGHTS_MIRROR", str(tmp_path))
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    cluster.start_scheduler()
+    command = [PYTHON, "-m", "zoofleet", "submit", INPUTS / "scene.jpg", "-m", "alexnet", "-o", tmp_path / "out"]
+    with subprocess.Popen([*command, "-a", cluster.address], stderr=subprocess.PIPE, text=True) as run:
+        try:
+            assert any("waiting: no worker is registered" in line for line in run.stderr)
+            assert "zoofleet worker --scheduler" in next(run.stderr)
+            cluster.start_worker()
+            assert any("zoofleet models pull alexnet" in line for line in run.stderr)
+        finally:
+            run.kill()

@@ -18,8 +18,8 @@ from http.client import HTTPException
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-from botocore.auth import S3SigV4Auth
-from botocore.awsrequest import AWSRequest
+from botocore.auth import S3SigV4Auth  # type: ignore[import-untyped]
+from botocore.awsrequest import AWSRequest  # type: ignore[import-untyped]
 from fsspec.asyn import sync
 from urllib3.exceptions import HTTPError
 

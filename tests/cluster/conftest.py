@@ -6,12 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.cluster import Cluster, jpegs
-from tests.support.ports import free_port
+from tests.support.cluster import Cluster
 
 from zoofleet._local.redis_server import RedisServer
-
-__all__ = ["free_port", "jpegs"]
 
 
 @pytest.fixture

@@ -7,19 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.ports import free_port
 from tests.support.scheduler import queue_steps
-from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Client, Cluster, job_of, messages
-from tests.support.scheduler.queue_steps import LIMITS, MODEL, OTHER_MODEL
+from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Cluster
+from tests.support.scheduler.queue_steps import LIMITS
 from tests.support.scheduler.timed_store import TimedStore
-from tests.support.waiting import until
 
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.store.store import Store
-
-__all__ = ["MODEL", "OTHER_MODEL", "Client", "free_port", "job_of", "messages", "until"]
 
 
 @pytest.fixture

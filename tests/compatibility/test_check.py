@@ -36,7 +36,6 @@ def test_removals_and_new_requirements_are_reported(tmp_path):
     assert interfaces.command_breaks(old, new) == [
         "gauge zoofleet_worker_device_memory_reserved_bytes: gone",
         "option --standalone of `zoofleet worker`: gone",
-        "variable ZOOFLEET_STANDALONE: gone",
         "variable ZOOFLEET_STANDALONE of `zoofleet worker`: gone",
         "`zoofleet up` now requires option --port VALUE",
     ]

@@ -18,7 +18,7 @@ from tests.support.client.cli import zoofleet
 from tests.support.client.up import Up
 from tests.support.worker.calls import small_clip
 
-from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, FlowEncoding, Preprocessing, Segment
+from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, Preprocessing, Segment
 from zoofleet.errors import (
     InvalidArgumentError,
     InvalidModelNameError,
@@ -152,7 +152,9 @@ def test_detection(client, tmp_path, photo, builder, arguments):
     np.testing.assert_allclose(found.scores, expected["scores"], atol=1e-3)
     if arguments:
         assert found.keypoint_names == ("tip", "base")
-        np.testing.assert_allclose(found.keypoints, expected["keypoints"], atol=0.05)
+        np.testing.assert_allclose(found.keypoint_scores, expected["keypoints_scores"], atol=0.01)
+        # A random head's heat map may have two equal peaks, between which rounding decides.
+        assert np.isclose(found.keypoints, expected["keypoints"], atol=0.25).all(-1).sum() >= 5
     else:
         assert found.masks.any()
         assert (found.masks == (expected["masks"][:, 0] > 0.5).numpy()).mean() > 0.999
@@ -173,7 +175,7 @@ def test_clips(client, tmp_path, media):
 def test_optical_flow(client, tmp_path, photo):
     model = get_model("raft_small", weights=get_model_weights("raft_small").SHAPES_V1).eval().requires_grad_(False)
     pair = photo, photo.rotate(0, translate=(3, 0))
-    task = EstimateFlow("raft_small@mine", flow_encoding=FlowEncoding.FLOAT32)
+    task = EstimateFlow("raft_small@mine")
     found = through_cluster(client, tmp_path, model, task, pair)
     expected = model(*(image[None] for image in transforms.OpticalFlow()(*pair)))[-1][0]
     assert expected.abs().mean() > 0.1
@@ -191,7 +193,7 @@ def test_the_name_works_in_every_command(up, client, home, media, tmp_path):
         (("evaluate", MODEL, home / "val", "--json", tmp_path / "scores.json"), "12 of 12"),
         (("video", tmp_path / "clip.mp4", "-m", MODEL, "--out", tmp_path / "stream"), "4 of 4 frames"),
         (("submit", tmp_path / "clip.mp4", "-m", MODEL, "--out", tmp_path / "job"), ""),
-        (("bench", MODEL, "--duration", "1"), MODEL),
+        (("bench", "-m", MODEL, "--duration", "1"), MODEL),
         (("models", "unload", MODEL), "unloaded"),
     ):
         run = zoofleet(*arguments, address=up.address)

@@ -1,13 +1,10 @@
 """Custom weights while servers are killed, names are replaced, and servers of the previous release are in the fleet."""
 
-import io
-import subprocess
-import tarfile
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 import torch
+from tests.compatibility.releases import extract
 from tests.support.cluster import jpegs
 from tests.support.ports import free_port
 from tests.support.waiting import block_until
@@ -37,8 +34,6 @@ class Fleet:
     def scheduler(self, name, *options, programs=None):
         command = ("-m", "zoofleet", "scheduler", "--address", self.addresses[name], *self._shared, *options)
         self.processes[name] = (programs or self.programs).run(name, *command)
-        with Client(self.addresses[name]) as client:
-            client.wait_ready(300)
 
     def worker(self, name, programs=None):
         options = [option for address in self.addresses.values() for option in ("--scheduler", address)]
@@ -52,7 +47,7 @@ class Fleet:
             self.processes[name].wait()
 
     def client(self, *names):
-        return Client("ipv4:" + ",".join(self.addresses[name] for name in names), retry_timeout=120)
+        return Client("ipv4:" + ",".join(self.addresses[name] for name in names), retry_timeout=300)
 
     def checkpoint(self, label):
         """Return a checkpoint that answers `label` to every image."""
@@ -95,9 +90,8 @@ def test_one_set_of_weights_makes_all_results(fleet):
             fleet.worker("w3")
         elif stage == "converting" and seen.count(stage) == 2:
             fleet.kill("a")
-            for name, address in fleet.addresses.items():
-                command = ("-m", "zoofleet", "scheduler", "--address", address, *fleet._shared)
-                fleet.processes[name] = fleet.programs.run(name, *command)
+            fleet.scheduler("a")
+            fleet.scheduler("b")
 
     with fleet.client("a", "b") as client:
         first = client.add_weights(MODEL, fleet.checkpoint(0), categories=NAMES, on_progress=disturb)
@@ -123,20 +117,13 @@ def test_one_set_of_weights_makes_all_results(fleet):
 
 
 def test_servers_of_the_previous_release_fail_no_item_and_delete_no_weights(fleet, tmp_path):
-    archive = subprocess.run(
-        ["git", "archive", RELEASE], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(f"this clone lacks the commit {RELEASE}")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)
-        tar.extractall(tmp_path / "old")
     with ExitStack() as stack, fleet.client("a") as client, fleet.client("b") as old_client:
-        old = Programs(stack, tmp_path, tmp_path / "old")
+        old = Programs(stack, tmp_path, extract(RELEASE, tmp_path / "old"))
         fleet.scheduler("b", "--upload-timeout", "2", programs=old)  # which is also how often it sweeps
         fleet.scheduler("a")
         fleet.worker("old", old)
         fleet.worker("new")
+        old_client.wait_ready(300)
         weights = client.add_weights(MODEL, fleet.checkpoint(1), categories=NAMES)
         with pytest.raises(UnimplementedError, match="older version"):
             old_client.get_weights(MODEL)

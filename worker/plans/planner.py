@@ -24,6 +24,7 @@ import psutil
 import torch
 from torch import Tensor, nn
 
+from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
@@ -38,6 +39,7 @@ from zoofleet.worker.plans.trial import Request, Trial, best_of
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.weights_cache import WeightsCache
 
 __all__ = ["Planner"]
 
@@ -158,8 +160,8 @@ class Planner:
             return
         try:
             key = self._key(runner, wish)
+            cache = self._cache_of(runner.name)
             runner = None  # a search takes minutes, in which the model may be unloaded
-            cache = PlanCache(self._config.plan_cache)
             entry = cache.read(key) or (None if wish.is_lookup else self._search(cache, key))
             runner = wish.runner()
             if entry is None or runner is None:
@@ -178,6 +180,12 @@ class Planner:
         else:
             self._on_ready()
             _log.info("%s uses %s for %s. %s", runner.name, status.plan.name, precision, status.message)
+
+    def _cache_of(self, model: ModelName) -> PlanCache:
+        """Return a model's plan cache. That of custom weights is in their cache folder, and is evicted with them."""
+        if model.is_custom:
+            return PlanCache(str(WeightsCache(self._config).folder(model) / "plans"))
+        return PlanCache(self._config.plan_cache)
 
     def _key(self, runner: Runner[Any], wish: _Wish) -> dict[str, Any]:
         """Return all that a search's result depends on."""

@@ -206,7 +206,7 @@ class Scheduler:
     def _add_services(self, queue: Queue) -> None:
         """Add all services to the server. What is new belongs into `_SERVICES` or `_REDIS_SERVICES` too."""
         router, models = Router(self._fleet), ModelsService(self._fleet, queue.weights)
-        inference = InferenceProxy(self._fleet, router, models, queue.weights, self._config)
+        inference = InferenceProxy(self._fleet, router, models, queue, self._config)
         self._server.add_generic_rpc_handlers((vision_proxy.handler(router, queue.weights, self._config),))
         jobs_pb2_grpc.add_JobsServicer_to_server(self._jobs, self._server)
         dead_letters_pb2_grpc.add_DeadLettersServicer_to_server(DeadLettersService(self._letters, queue), self._server)

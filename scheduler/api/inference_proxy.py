@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import grpc
@@ -17,14 +18,14 @@ from zoofleet._values.weights import CustomWeights, described
 from zoofleet._wire.calls import Ending
 from zoofleet._wire.limits import BATCH_ITEMS
 from zoofleet._wire.traffic import traffic_metadata
-from zoofleet.errors import UnavailableError
+from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.inference.open_inference_pb2_grpc import GRPCInferenceServiceStub
 from zoofleet.scheduler.api.weights_service import callers_weights, pinned
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
-from zoofleet.scheduler.queue.weights import WeightsRegistry
+from zoofleet.scheduler.queue.queue import Queue
 
 __all__ = ["InferenceProxy"]
 
@@ -34,6 +35,9 @@ _INFER: Final = "/inference.GRPCInferenceService/ModelInfer"
 
 _STATISTICS_SECONDS: Final = 5.0
 """How long the workers may take to say what they have done."""
+
+_REDIS_SECONDS: Final = 1.0
+"""How long a readiness check waits for Redis."""
 
 _ATTEMPTS: Final = 2
 """Workers that a request is sent to where they go away. One whose items kill workers must not go through the fleet."""
@@ -46,17 +50,16 @@ class InferenceProxy(InferenceService):
         fleet: the live workers.
         router: chooses among them.
         models: the scheduler's `Models` service.
-        weights: resolves the names of custom weights.
+        queue: resolves the names of custom weights, and records the models that workers could not load for jobs.
         config: the operator's choice of a precision.
     """
 
-    def __init__(
-        self, fleet: Fleet, router: Router, models: Models, weights: WeightsRegistry, config: SchedulerConfig
-    ) -> None:
+    def __init__(self, fleet: Fleet, router: Router, models: Models, queue: Queue, config: SchedulerConfig) -> None:
         super().__init__(models)
         self._fleet = fleet
         self._router = router
-        self._weights = weights
+        self._queue = queue
+        self._weights = queue.weights
         self._precision = config.default_precision
 
     def takes(self, *models: ModelName) -> bool:
@@ -66,6 +69,14 @@ class InferenceProxy(InferenceService):
     async def look_up(self, model: ModelName) -> ModelName:
         """Look custom weights up in the registry."""
         return described(CustomWeights.from_proto(await callers_weights(self._weights, model)))
+
+    async def has_failed_to_load(self, model: ModelName) -> bool:
+        """Return whether workers recently failed to load a model, for a request here or for a job."""
+        with suppress(ZoofleetError, TimeoutError):  # inference works without Redis
+            async with asyncio.timeout(_REDIS_SECONDS):
+                if await self._queue.refusal(str(model)) is not None:
+                    return True
+        return await super().has_failed_to_load(model)
 
     async def infer(self, request: pb.ModelInferRequest, context: _Context) -> bytes:
         """Have a worker run a request, and return the worker's response as it is."""

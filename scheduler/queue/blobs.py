@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import unquote
 
+from zoofleet._serving.storage.disk_space import check_reserve
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     AbortedError,
@@ -56,6 +57,9 @@ _THREADS: Final = 16
 
 _TIMEOUT: Final = 60.0
 """Seconds after which a file that is read or written counts as out of reach."""
+
+_SPACE_TIMEOUT: Final = 1.0
+"""Seconds that an upload waits for the check of free disk space."""
 
 _MAX_SEGMENT_BYTES: Final = 512 * 1024 * 1024
 """More than a segment has, whose last result alone may have 256 MiB."""
@@ -163,9 +167,14 @@ class Blobs:
         """Write the large ones of the next items of an upload, and return all with references in their place.
 
         Raises:
-            ResourceExhaustedError: the tenant has too many bytes in the store.
+            ResourceExhaustedError: the tenant has too many bytes in the store, or its disk is almost full.
             AbortedError: another call goes on with the upload.
         """
+        if items and self._root.startswith("file://"):
+            # Small items count too: under `zoofleet up`, Redis writes them to the same disk.
+            disk = Path(unquote(self._root.removeprefix("file://")))
+            with suppress(UnavailableError):  # small items do not need a blob store that hangs
+                await self._run(partial(check_reserve, disk, sum(len(item.data) for item in items)), _SPACE_TIMEOUT)
         limit = self._config.blob_item_bytes
         if not self._root or all(len(item.data) <= limit for item in items):
             return list(items)

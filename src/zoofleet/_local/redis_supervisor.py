@@ -59,5 +59,5 @@ async def keep_redis(console: Console, redis: RedisServer) -> None:
         try:
             await start_redis(console, redis)
         except UnavailableError:
-            if redis.alive or not redis.disk_trouble():
+            if not redis.disk_trouble():
                 raise

@@ -16,7 +16,9 @@ import torch
 from PIL import Image
 
 from zoofleet._media import images
+from zoofleet._media.array_image import pixels_of
 from zoofleet._media.images import decode_image
+from zoofleet._media.reduction import original_size
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 from zoofleet.models import transforms
 from zoofleet.models.transforms._image import to_float
@@ -39,7 +41,7 @@ def jpeg(image: Image.Image, **options: Any) -> bytes:
 
 def by_pillow(data: bytes, monkeypatch: pytest.MonkeyPatch) -> Image.Image:
     with monkeypatch.context() as patch:
-        patch.setattr(images, "_plain_jpeg", lambda image, data: None)
+        patch.setattr(images, "_plain_jpeg", lambda *_: None)
         return decode_image(data, LIMIT)
 
 
@@ -164,3 +166,30 @@ def test_presets_take_the_pixels_without_a_copy(media: Path, monkeypatch: pytest
             for preset in presets[:2]:
                 preset(decode_image(data, LIMIT))
             to_float(decode_image(data, LIMIT))
+
+
+@pytest.mark.parametrize("orientation", range(1, 9))
+def test_a_rotated_image_is_a_view_of_the_decoded_pixels(media, orientation, monkeypatch):
+    exif = Image.Exif()
+    exif[0x0112] = orientation
+    data = jpeg(photograph(media, 37, 21), exif=exif)
+    expected = np.asarray(by_pillow(data, monkeypatch))
+    monkeypatch.delattr(Image.Image, "transpose")
+    np.testing.assert_array_equal(pixels_of(decode_image(data, LIMIT)), expected)
+
+
+@pytest.mark.parametrize(("mode", "end"), [("RGB", None), ("L", None), ("CMYK", None), ("RGB", -2)])
+@pytest.mark.parametrize(("min_side", "factor"), [(25, 8), (26, 4), (50, 4), (51, 2), (101, 2), (102, 1), (999, 1)])
+def test_scaled_decoding_never_goes_below_the_side_that_is_needed(media, mode, end, min_side, factor):
+    exif = Image.Exif()
+    exif[0x0112] = 8
+    data = jpeg(Image.open(media / "chelsea.png").resize((301, 203)).convert(mode), exif=exif)[:end]
+    scaled, full = decode_image(data, LIMIT, min_side=min_side), decode_image(data, LIMIT)
+    assert scaled.size == (-(-203 // factor), -(-301 // factor))
+    assert original_size(scaled) == original_size(full) == (301, 203)
+    assert np.abs(np.asarray(scaled).astype(int) - np.asarray(full.resize(scaled.size))).mean() < 7
+
+
+def test_scaling_and_reducing_add_up(media):
+    image = decode_image(jpeg(photograph(media, 400, 200)), LIMIT, reduce_to=5000, min_side=100)
+    assert (image.size, original_size(image)) == ((100, 50), (200, 400))

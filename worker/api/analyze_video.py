@@ -18,8 +18,10 @@ from typing import Any, Final
 import grpc.aio
 from PIL import Image
 
+from zoofleet._media.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
+from zoofleet._values.tasks import Precision
 from zoofleet._values.tracking import LOW_SCORE, Tracker, follow
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import cut
@@ -39,7 +41,7 @@ from zoofleet.worker.runtime.task_runners import runner_type
 from zoofleet.worker.video.frames import TakenFrame, VideoFrames
 from zoofleet.worker.video.live_frames import LiveFrames
 
-__all__ = ["TaskState", "VideoCall", "task_state"]
+__all__ = ["TaskState", "VideoCall", "min_side_for", "task_state"]
 
 _DEFAULT_MAX_DELAY: Final = 1.0
 _LEAST_MAX_DELAY: Final = 0.05
@@ -185,10 +187,11 @@ class VideoCall:
         for state in self._tasks:
             # What keeps a model from loading concerns the whole call.
             await unless_draining(draining, self._residency.load(state.task.model))
+        min_side = await unless_draining(draining, min_side_for([state.task for state in self._tasks], self._residency))
         frames = (
-            VideoFrames(self._config, self._options)
+            VideoFrames(self._config, self._options, min_side=min_side)
             if self._max_delay is None
-            else LiveFrames(self._config, self._options, self._max_delay, is_remote=bool(self._uri))
+            else LiveFrames(self._config, self._options, self._max_delay, is_remote=bool(self._uri), min_side=min_side)
         )
         filling = asyncio.create_task(self._fill(frames, requests, draining))
         try:
@@ -252,9 +255,10 @@ class VideoCall:
             raise InvalidMediaError("the video has no frame that can be decoded")
 
     async def _write_info(self, frames: VideoFrames, first: TakenFrame) -> None:
+        height, width = original_size(first.image)
         info = vision_pb2.VideoInfo(
-            width=first.image.width,
-            height=first.image.height,
+            width=width,
+            height=height,
             frame_rate=frames.frame_rate,
             frame_count=frames.frame_count,
             time_base_numerator=frames.time_base.numerator,
@@ -322,6 +326,19 @@ def _max_delay(live: vision_pb2.LiveOptions) -> float:
             f"max_delay is {seconds:g} s; accepted: {_LEAST_MAX_DELAY:g} to {_MOST_MAX_DELAY:g} s"
         )
     return seconds
+
+
+async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int | None:
+    """Return the shorter side down to which frames may be scaled for all tasks. None if any needs full size."""
+    largest = 0
+    for task in tasks:
+        if task.precision is not Precision.FAST:
+            return None
+        async with residency.use(task.model) as runner:
+            if runner.min_side is None:
+                return None
+            largest = max(largest, runner.min_side)
+    return largest
 
 
 def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions) -> TaskState:

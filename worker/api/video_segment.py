@@ -12,7 +12,7 @@ from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.api.analyze_video import TaskState, task_state
+from zoofleet.worker.api.analyze_video import TaskState, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -72,8 +72,9 @@ class Segments:
         decode = functools.partial(
             decode_segment, options=options.SerializeToString(), max_pixels=self._config.resolved_frame_pixels()
         )
+        min_side = await min_side_for([task], self._residency)
         async with self._turns:
-            frames = DecodedFrames(decode, self._config, segment.SerializeToString(), bulk=task.bulk)
+            frames = DecodedFrames(decode, self._config, segment.SerializeToString(), bulk=task.bulk, min_side=min_side)
             try:
                 state = task_state(task, options)
                 state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video

@@ -12,6 +12,8 @@ import numpy.typing as npt
 import torch
 from PIL import Image
 
+from zoofleet._media.array_image import ArrayImage
+from zoofleet._values.tasks import Precision
 from zoofleet.worker.runtime.runner import Prepared, Runner
 
 __all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem"]
@@ -21,12 +23,13 @@ class Item(ABC):
     """One image, image pair or clip on its way to a model's input."""
 
     @abstractmethod
-    def prepare(self, runner: Runner[Any], options: Any) -> Prepared:
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Take what steps are left to the model's input. Called in a decoding thread.
 
         Args:
             runner: the model.
             options: the task's options, of the class `runner.options`.
+            precision: what the client asks for. FAST allows scaled decoding.
 
         Raises:
             InvalidMediaError: bytes that cannot be decoded.
@@ -45,9 +48,10 @@ class EncodedItem(Item):
 
     media: Sequence[bytes]
 
-    def prepare(self, runner: Runner[Any], options: Any) -> Prepared:
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Decode, and preprocess each image as soon as it is decoded."""
-        return runner.prepare(runner.decode(self.media, options), options)
+        min_side = runner.min_side if precision is Precision.FAST else None
+        return runner.prepare(runner.decode(self.media, options, min_side), options)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +64,7 @@ class DecodedItem(Item):
 
     images: Sequence[Image.Image]
 
-    def prepare(self, runner: Runner[Any], options: Any) -> Prepared:
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Preprocess the images."""
         return runner.prepare(self.images, options)
 
@@ -75,9 +79,9 @@ class PixelsItem(Item):
 
     pixels: npt.NDArray[np.uint8]
 
-    def prepare(self, runner: Runner[Any], options: Any) -> Prepared:
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Preprocess the images."""
-        return runner.prepare((Image.fromarray(image) for image in self.pixels), options)
+        return runner.prepare((ArrayImage(np.require(image, requirements="CW")) for image in self.pixels), options)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +94,7 @@ class InputItem(Item):
 
     inputs: Sequence[npt.NDArray[np.float32]]
 
-    def prepare(self, runner: Runner[Any], options: Any) -> Prepared:
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Have the model take it as it is."""
         return runner.take([torch.from_numpy(array.copy()) for array in self.inputs], options)
 
@@ -105,6 +109,6 @@ class PreparedItem(Item):
 
     parts: Sequence[Prepared]
 
-    def prepare(self, runner: Runner[Any], options: Any) -> Prepared:
+    def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Join the parts."""
         return runner.join(self.parts)

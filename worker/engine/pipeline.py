@@ -318,7 +318,7 @@ class Pipeline:
                 raise CancelledError("cancelled before it was decoded")
             began = time.monotonic()
             runner = work.use.runner
-            prepared = item.prepare(runner, work.spec.options)
+            prepared = item.prepare(runner, work.spec.options, work.spec.precision)
             if work.spec.precision is Precision.FAST:
                 self._planner.ask(runner, runner.shape_class(prepared))
             elif counts := self.counts.get(work.spec.model):
@@ -359,7 +359,9 @@ class Pipeline:
             began = time.monotonic()
             entry = work.entry
             outcome = work.use.runner.finish(entry.prepared, raw, work.spec.options)
-            answer = work.encode(outcome, entry.plan.precision)
+            # Reduced pixels make a FAST request's result FAST, whichever plan has run.
+            precision = work.spec.precision if entry.prepared.reduced_size else entry.plan.precision
+            answer = work.encode(outcome, precision)
             if work.spec.observe is not None:
                 work.spec.observe(entry, began)
         except ZoofleetError as error:

@@ -86,12 +86,16 @@ class Output:
         connection: keeps the bounds of messages. The worker sends a byte on it for each place that is free again.
         memory: has `PLACES` places for pictures, of equal length.
         frame_seconds: CPU time after which the kernel ends this process unless it has come to the next frame.
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Attributes:
         decoded_count: number of frames decoded so far.
     """
 
-    def __init__(self, connection: socket.socket, memory: mmap.mmap, frame_seconds: float) -> None:
+    def __init__(
+        self, connection: socket.socket, memory: mmap.mmap, frame_seconds: float, min_side: int | None
+    ) -> None:
+        self._min_side = min_side
         self._connection = connection
         self._memory = memory
         self._free = [*range(PLACES)]
@@ -114,7 +118,7 @@ class Output:
 
     def write(self, frame: Frame, takers: Sequence[int], **fields: Any) -> None:
         """Send a frame, with what `TakenFrame` says of it. Waits for a free place."""
-        pixels = frame.pixels()
+        pixels = frame.pixels(self._min_side)
         place, memory = self._place(pixels.size)
         np.copyto(memory.reshape(pixels.shape), pixels)
         self.tell(
@@ -122,6 +126,7 @@ class Output:
             place=place,
             height=pixels.shape[0],
             width=pixels.shape[1],
+            original_size=frame.size(),
             index=frame.index,
             pts=frame.pts,
             ticks=frame.ticks,
@@ -184,17 +189,20 @@ Decoding: TypeAlias = Callable[[int, Output], dict[str, Any]]
 """Decodes the video in an open file or socket, and returns what is to be said at the end."""
 
 
-def run(decoding: Decoding, frame_seconds: float, connection: socket.socket, files: list[int]) -> None:
+def run(
+    decoding: Decoding, frame_seconds: float, min_side: int | None, connection: socket.socket, files: list[int]
+) -> None:
     """Decode a video, and say how it ended.
 
     Args:
         decoding: how to decode it.
         frame_seconds: CPU time that it may take to come to the next frame.
+        min_side: see `Output`.
         connection: the way to the worker.
         files: the video, and the shared memory.
     """
     source, shared = files
-    output = Output(connection, mmap.mmap(shared, 0), frame_seconds)
+    output = Output(connection, mmap.mmap(shared, 0), frame_seconds, min_side)
     fields: dict[str, Any] = {}
     error: ZoofleetError | None = None
     try:

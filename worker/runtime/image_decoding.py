@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
@@ -24,20 +25,20 @@ _large_images: Final = ThreadPoolExecutor(1, "decode_large")
 """One thread instead of a lock, because malloc keeps freed memory for each thread that has used it."""
 
 
-def decode_bounded(data: bytes, config: WorkerConfig) -> Image.Image:
-    """Decode an image to upright RGB. `zoofleet._media.images.original_size` gives its size before any reduction.
+def decode_bounded(data: bytes, config: WorkerConfig, min_side: int | None = None) -> Image.Image:
+    """Decode an image as `decode_image` does. `zoofleet._media.reduction.original_size` gives its full size.
 
     Raises:
         InvalidMediaError: the image cannot be decoded.
         ItemTooLargeError: the image exceeds the worker's pixel limit.
     """
     limit = config.resolved_image_pixels()
+    decode = functools.partial(decode_image, data, drop_alpha=config.drop_alpha, min_side=min_side)
     try:
         if limit <= _FULL_SIZE_PIXELS:
-            return decode_image(data, limit, drop_alpha=config.drop_alpha)
+            return decode(limit)
         with suppress(ItemTooLargeError):  # raised from the header, before anything is decoded
-            return decode_image(data, _FULL_SIZE_PIXELS, drop_alpha=config.drop_alpha)
-        large = _large_images.submit(decode_image, data, limit, drop_alpha=config.drop_alpha, reduce_to=_REDUCED_PIXELS)
-        return large.result()
+            return decode(_FULL_SIZE_PIXELS)
+        return _large_images.submit(decode, limit, reduce_to=_REDUCED_PIXELS).result()
     except ItemTooLargeError as error:
         raise ItemTooLargeError(f"{error} (worker setting --max-pixels or ZOOFLEET_MAX_PIXELS)") from None

@@ -166,14 +166,20 @@ class Runner(ABC, Generic[_Options]):
         """Return how the frames of a video make items of this kind of task. An item is one frame unless overridden."""
         return FrameWindow()
 
-    def decode(self, media: Sequence[bytes], options: _Options) -> Iterator[Image.Image]:
-        """Decode an item's media to upright RGB images, one at a time.
+    @property
+    def min_side(self) -> int | None:
+        """The shorter side in pixels that an image needs so that the model never enlarges it. None for full size."""
+        size: int | tuple[int, ...] | None = getattr(self._preset, "resize_size", None)
+        return max(size) if isinstance(size, tuple) else size
+
+    def decode(self, media: Sequence[bytes], options: _Options, min_side: int | None = None) -> Iterator[Image.Image]:
+        """Decode an item's media to upright RGB images, one at a time, scaled down as far as `min_side` allows.
 
         Raises:
             InvalidMediaError: bytes that cannot be decoded.
             ItemTooLargeError: a picture of more pixels than the worker takes.
         """
-        return (decode_bounded(encoded, self._config) for encoded in media)
+        return (decode_bounded(encoded, self._config, min_side) for encoded in media)
 
     @abstractmethod
     def prepare(self, images: Iterable[Image.Image], options: _Options) -> Prepared:

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._media.images import original_size
+from zoofleet._media.reduction import original_size
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation, categories_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError
@@ -103,7 +103,10 @@ class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
     def prepare(self, images: Iterable[Image.Image], options: _ClassifyOptions) -> Prepared:
         (image,) = images
         self._check_resized(image)
-        return Prepared((self._picture(image),), (image.height, image.width), (), self._batch_size, table=self._table)
+        size = (image.height, image.width)
+        return _at_original_size(
+            Prepared((self._picture(image),), size, (), self._batch_size, table=self._table), image
+        )
 
     def _taken(self, inputs: Sequence[Tensor], options: _ClassifyOptions) -> Prepared:
         (picture,) = inputs
@@ -120,15 +123,18 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
     def window(cls, options: _ClipOptions) -> FrameWindow:
         return FrameWindow(options.num_frames, prepares_each=True)
 
-    def decode(self, media: Sequence[bytes], options: _ClipOptions) -> Iterator[Image.Image]:
+    def decode(
+        self, media: Sequence[bytes], options: _ClipOptions, min_side: int | None = None
+    ) -> Iterator[Image.Image]:
         (clip,) = media
-        return frames_of_clip(clip, options.num_frames, self._config.resolved_frame_pixels())
+        return frames_of_clip(clip, options.num_frames, self._config.resolved_frame_pixels(), min_side)
 
     def prepare(self, images: Iterable[Image.Image], options: _ClipOptions) -> Prepared:
-        return self._prepared([self._frame(image) for image in images])
+        return self.join([self._frame(image) for image in images])
 
     def join(self, parts: Sequence[Prepared]) -> Prepared:
-        return self._prepared([part.inputs[0] for part in parts])
+        reduced_size = next((part.reduced_size for part in parts if part.reduced_size), None)
+        return replace(self._prepared([part.inputs[0] for part in parts]), reduced_size=reduced_size)
 
     def _taken(self, inputs: Sequence[Tensor], options: _ClipOptions) -> Prepared:
         return self._prepared(inputs)
@@ -136,10 +142,11 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
     def shape_class(self, prepared: Prepared) -> tuple[int, ...]:
         return (prepared.inputs[0].shape[1],)  # frames
 
-    def _frame(self, image: Image.Image) -> Tensor:
+    def _frame(self, image: Image.Image) -> Prepared:
         """Preprocess a frame to (3, 1, h, w)."""
         self._check_resized(image)
-        return self._picture(image)
+        frame = Prepared((self._picture(image),), (image.height, image.width), (), self._batch_size)
+        return _at_original_size(frame, image)
 
     def _made(self, image: Image.Image) -> Tensor:
         pixels = torch.from_numpy(np.array(image)).permute(2, 0, 1)  # (3, H, W)
@@ -207,6 +214,11 @@ class _DetectRunner(Runner[_DetectOptions]):
     options = _DetectOptions
     builder_arguments = _WITHOUT_BACKBONE
     module: Detector
+
+    @property
+    def min_side(self) -> int:
+        transform = self.module.transform
+        return max(transform.fixed_size or transform.min_size)
 
     def prepare(self, images: Iterable[Image.Image], options: _DetectOptions) -> Prepared:
         (image,) = images

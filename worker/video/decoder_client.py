@@ -20,6 +20,8 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet import errors
+from zoofleet._media.array_image import ArrayImage
+from zoofleet._media.reduction import set_original_size
 from zoofleet._serving.faults import fault
 from zoofleet.errors import InternalError, InvalidMediaError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg import decode_file, forkserver
@@ -59,6 +61,7 @@ class DecoderProcess:
         bulk: whether it leaves the CPU to others.
         frame_seconds: CPU time that it may take to come to the next frame; None for a minute.
         max_bytes: number of bytes that it may send at once beside frames.
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
     """
 
     def __init__(
@@ -70,7 +73,9 @@ class DecoderProcess:
         bulk: bool = False,
         frame_seconds: float | None = None,
         max_bytes: int = 0,
+        min_side: int | None = None,
     ) -> None:
+        self._max_pixels = max_pixels
         self._connection, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._input: socket.socket | None = None
         self._closing = threading.Lock()  # or one thread would shut down what another has just opened
@@ -90,7 +95,7 @@ class DecoderProcess:
             os.ftruncate(shared, PLACES * place_bytes)
             fcntl.fcntl(shared, fcntl.F_ADD_SEALS, _SEALS)
             self._memory = mmap.mmap(shared, 0, prot=mmap.PROT_READ)
-            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS)
+            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS, min_side)
             most = _LEAST_BYTES + _BYTES_PER_PIXEL * max_pixels
             forkserver.fork(decode, theirs, [descriptor, shared], most, bulk=bulk)
         finally:
@@ -156,8 +161,12 @@ class DecoderProcess:
     def image(self, fields: dict[str, Any]) -> Image.Image:
         """Take a frame's picture out of the fields of its message, so that those are left which `TakenFrame` has."""
         width, height = fields.pop("width"), fields.pop("height")
+        full_height, full_width = map(int, fields.pop("original_size"))
+        if full_height < height or full_width < width or full_height * full_width > self._max_pixels:
+            raise InternalError("the video decoder sent an invalid message")
         with self._written(fields.pop("place"), 3 * width * height if width > 0 else 0) as pixels:
-            return share(Image.fromarray(pixels.reshape(height, width, 3)))  # a copy
+            image = ArrayImage(pixels.reshape(height, width, 3).copy())
+        return share(set_original_size(image, (full_height, full_width)))
 
     def data(self, fields: dict[str, Any]) -> bytes:
         """Take the bytes that came with a message out of its fields."""
@@ -254,20 +263,21 @@ class DecoderThread(Generic[_T]):
         self._post(self._decoded.put_nowait, made)
 
 
-def frames_of_clip(clip: bytes, num_frames: int, max_pixels: int) -> Iterator[Image.Image]:
+def frames_of_clip(clip: bytes, num_frames: int, max_pixels: int, min_side: int | None = None) -> Iterator[Image.Image]:
     """Yield frames of a clip, spread evenly from the first to the last, as upright RGB images.
 
     Args:
         clip: the encoded clip.
         num_frames: number of frames to yield.
         max_pixels: number of pixels that a frame may have at most.
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Raises:
         InvalidMediaError: the clip is no video, or cannot be decoded to its end.
         ItemTooLargeError: the frames have more than `max_pixels` pixels, or take too much memory.
     """
     work = functools.partial(decode_file.decode_clip, num_frames=num_frames, max_pixels=max_pixels)
-    process = DecoderProcess(work, max_pixels, clip, frame_seconds=_CLIP_SECONDS)
+    process = DecoderProcess(work, max_pixels, clip, frame_seconds=_CLIP_SECONDS, min_side=min_side)
     with contextlib.closing(process):
         for kind, _, fields in process.messages():
             if kind == "frame":

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from PIL import Image
 
+from zoofleet._media.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -46,7 +47,8 @@ def _say_without_hardware() -> None:
 
 def lookahead(image: Image.Image) -> int:
     """Return how many frames of an image's size may be worked on at once."""
-    return min(max(MAX_PIXELS // (image.width * image.height), 2), STARTED_FRAMES)
+    height, width = original_size(image)  # label maps have this size
+    return min(max(MAX_PIXELS // (width * height), 2), STARTED_FRAMES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,7 @@ class TakenFrame:
         pts: the presentation time in seconds from the start of the video.
         ticks: the presentation time as the container has it; None where it has none.
         is_key: whether the frame can be decoded without others.
-        image: the upright frame as an RGB image.
+        image: the upright frame as an RGB image, which may be reduced.
         takers: the positions of the tasks that take it.
         arrived: when a live source's frame arrived, on the clock `time.monotonic`; 0 for a file.
         dropped_count: number of a live source's frames that were dropped right before this one.
@@ -84,6 +86,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         config: the worker's settings, for its limits.
         data: all of the video; None where it arrives.
         bulk: whether the process leaves the CPU to others.
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Attributes:
         frame_rate: the average number of frames a second, as the container says; 0 where it does not. It comes, as the
@@ -93,12 +96,20 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         missing_count: number of frames of a segment that could not be decoded, once all others have come.
     """
 
-    def __init__(self, work: Decoding, config: WorkerConfig, data: bytes | None = None, *, bulk: bool = False) -> None:
+    def __init__(
+        self,
+        work: Decoding,
+        config: WorkerConfig,
+        data: bytes | None = None,
+        *,
+        bulk: bool = False,
+        min_side: int | None = None,
+    ) -> None:
         self.frame_rate = 0.0
         self.frame_count = 0
         self.time_base = Fraction(1)
         self.missing_count = 0
-        super().__init__(DecoderProcess(work, config.resolved_frame_pixels(), data, bulk=bulk))
+        super().__init__(DecoderProcess(work, config.resolved_frame_pixels(), data, bulk=bulk, min_side=min_side))
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "info":
@@ -118,6 +129,7 @@ class VideoFrames(DecodedFrames):
         config: the worker's settings, for its limits.
         options: what each task does in the video.
         decode: what the process does beside that.
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
         **arguments: what else `decode` is called with.
     """
 
@@ -126,6 +138,8 @@ class VideoFrames(DecodedFrames):
         config: WorkerConfig,
         options: Sequence[vision_pb2.VideoTaskOptions],
         decode: Callable[..., dict[str, Any]] = decode_file,
+        *,
+        min_side: int | None = None,
         **arguments: Any,
     ) -> None:
         self._started_count = 0
@@ -137,7 +151,7 @@ class VideoFrames(DecodedFrames):
         work = functools.partial(
             decode, max_pixels=config.resolved_frame_pixels(), max_bytes=config.max_video_bytes, **arguments
         )
-        super().__init__(work, config)
+        super().__init__(work, config, min_side=min_side)
 
     async def close(self) -> None:
         """Stop decoding, and wait until the process and the thread have ended."""

@@ -43,6 +43,7 @@ class LiveFrames(VideoFrames):
         options: what each task does in the video.
         max_delay: seconds after a frame's arrival in which its results should come.
         is_remote: whether the source is at a URI, and not in the caller's messages.
+        min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Attributes:
         dropped_count: number of frames dropped so far: those that a task would have taken, and all that were not
@@ -56,6 +57,7 @@ class LiveFrames(VideoFrames):
         max_delay: float,
         *,
         is_remote: bool,
+        min_side: int | None = None,
     ) -> None:
         self._max_delay = max_delay
         self._lost: asyncio.Future[ZoofleetError]
@@ -70,7 +72,7 @@ class LiveFrames(VideoFrames):
         self._last_finish = 0.0
         self._paces: deque[float] = deque(maxlen=STARTED_FRAMES)
         """Seconds that each of the last frames took beyond the one before it."""
-        super().__init__(config, options, decode_live, max_delay=max_delay, is_remote=is_remote)
+        super().__init__(config, options, decode_live, min_side=min_side, max_delay=max_delay, is_remote=is_remote)
 
     @property
     def dropped_count(self) -> int:

@@ -8,20 +8,21 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 import simplejpeg
 from PIL import ExifTags, Image, ImageFile, UnidentifiedImageError
 
 from zoofleet._media import tiffs
-from zoofleet._media.jpegs import END_MARKER, lacks_only_end_marker
+from zoofleet._media.array_image import ArrayImage
+from zoofleet._media.jpegs import END_MARKER, lacks_only_end_marker, may_have_orientation
 from zoofleet._media.pixels import from_samples, orientation_of, to_rgb, upright
 from zoofleet._media.quiet import quiet_pillow
+from zoofleet._media.reduction import original_size, reduction_factor, set_original_size
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
-__all__ = ["decode_image", "describe", "original_size"]
+__all__ = ["decode_image", "describe"]
 
 _FORMATS: Final = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
 
@@ -48,16 +49,13 @@ _MAX_PIXEL_BYTES: Final = 8
 _GRAY_STEPS: Final[dict[object, int]] = {"L;2": 85, "L;4": 17}
 """The factors by which Pillow scales the pixels of 2-bit and 4-bit grayscale PNGs, but not their color key."""
 
-_ORIGINAL_SIZE: Final = "zoofleet.original_size"
-"""A key of `Image.info`. A PNG's text chunks can set any key there, but never to a tuple."""
-
 # Pillow warns of large images, and refuses larger ones without saying how large. `decode_image` checks the size itself.
 Image.MAX_IMAGE_PIXELS = None
 quiet_pillow()
 
 
 def decode_image(
-    data: bytes, max_pixels: int, *, drop_alpha: bool = False, reduce_to: int | None = None
+    data: bytes, max_pixels: int, *, drop_alpha: bool = False, reduce_to: int | None = None, min_side: int | None = None
 ) -> Image.Image:
     """Decode an image to upright RGB, as an image viewer shows it.
 
@@ -68,13 +66,19 @@ def decode_image(
         data: a JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF or HEIC file.
         max_pixels: maximum number of pixels.
         drop_alpha: whether to ignore transparency, as torchvision does, instead of compositing on white.
-        reduce_to: shrink a larger image by a whole factor to about this many pixels or fewer; see `original_size`.
+        reduce_to: shrink a larger image by a whole factor to about this many pixels or fewer.
+        min_side: decode a JPEG at 1/2, 1/4 or 1/8 scale if both sides keep at least this many pixels.
+
+    Returns:
+        The image. `zoofleet._media.reduction.original_size` gives its size before any reduction.
 
     Raises:
         ItemTooLargeError: the header declares more than `max_pixels` pixels. Nothing was decoded.
         InvalidMediaError: the format is not supported, the file is truncated or damaged, or the range of its samples is
             ambiguous.
     """
+    if (plain := _plain_jpeg(data, min(max_pixels, reduce_to or max_pixels), min_side)) is not None:
+        return plain
     for name, (offset, signature) in _RAW_SIGNATURES.items():
         if data.startswith(signature, offset):
             raise tiffs.raw_error(name)
@@ -84,7 +88,8 @@ def decode_image(
         elif data[4:8] == b"ftyp" and data[8:12] in _HEIF_BRANDS and b"avif" not in data[16:48]:
             image, orientation = _load_heif(data, max_pixels), 1
         else:
-            image, orientation = _load(data, max_pixels, reduce_to)
+            image, orientation = _load(data, max_pixels, min_side)
+        height, width = original_size(image)
         image = to_rgb(image, drop_alpha=drop_alpha)
     except UnidentifiedImageError:
         formats = "JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF, HEIC"
@@ -93,26 +98,25 @@ def decode_image(
         raise
     except Exception as error:  # noqa: BLE001 - the decoders raise nearly anything at broken files
         raise InvalidMediaError(f"{describe(data)} cannot be decoded: {error}") from None
-    width, height = image.size
-    if reduce_to is not None and width * height > reduce_to:
-        image = image.reduce(math.ceil(math.sqrt(width * height / reduce_to)))
-        image.info[_ORIGINAL_SIZE] = (width, height) if 5 <= orientation <= 8 else (height, width)
-    return upright(image, orientation)
+    if reduce_to is not None and image.width * image.height > reduce_to:
+        image = image.reduce(math.ceil(math.sqrt(image.width * image.height / reduce_to)))
+    return _as_reduced(upright(image, orientation), height, width, orientation)
 
 
-def original_size(image: Image.Image) -> tuple[int, int]:
-    """Return the (H, W) that an upright image had before `decode_image` reduced it, or else its own size."""
-    size = image.info.get(_ORIGINAL_SIZE)
-    return size if isinstance(size, tuple) else (image.height, image.width)
+def _as_reduced(image: Image.Image, height: int, width: int, orientation: int) -> Image.Image:
+    """Record the stored size of an upright image if it has fewer pixels now, and return the image."""
+    if image.width * image.height < width * height:
+        set_original_size(image, (width, height) if 5 <= orientation <= 8 else (height, width))
+    return image
 
 
-def _load(data: bytes, max_pixels: int, reduce_to: int | None = None) -> tuple[Image.Image, int]:
+def _load(data: bytes, max_pixels: int, min_side: int | None = None) -> tuple[Image.Image, int]:
     """Return a file's pixels in any mode, and the orientation that remains to be applied."""
     with _open(data) as image:
         _check_size(f"the {image.format} image", *image.size, max_pixels)
-        # Pillow reduces only its own images, so an array would be copied at full size.
-        if reduce_to is None and (plain := _plain_jpeg(image, data)) is not None:
-            return plain, orientation_of(image)
+        height, width = image.height, image.width
+        if min_side is not None and image.draft(None, (min_side, min_side)):  # only JPEG has drafts
+            _as_reduced(image, height, width, 1)
         layout = image.tile[0].args if image.format == "PNG" and image.tile else None
         try:
             image.load()
@@ -120,7 +124,7 @@ def _load(data: bytes, max_pixels: int, reduce_to: int | None = None) -> tuple[I
             is_open_ended = image.format in ("JPEG", "MPO") and not data.endswith(END_MARKER)
             if is_open_ended and lacks_only_end_marker(data, cmyk=image.mode == "CMYK"):
                 image.close()
-                return _load(data + END_MARKER, max_pixels, reduce_to)
+                return _load(data + END_MARKER, max_pixels, min_side)
             raise
         if layout in ("RGB;16B", "RGBA;16B"):
             return _deep_png(image, data), orientation_of(image)
@@ -196,54 +200,24 @@ def _deep_png(image: Image.Image, data: bytes) -> Image.Image:
     return from_samples(samples, image.mode, color_key=color_key)
 
 
-class _Picture(Image.Image):
-    """An RGB image that stays an array until Pillow is asked for more than its pixels.
-
-    Pillow keeps four bytes a pixel and copies them twice to make an array; here numpy gets the decoded array itself.
-
-    Args:
-        pixels: uint8 (H, W, 3), contiguous.
-    """
-
-    def __init__(self, pixels: npt.NDArray[np.uint8]) -> None:
-        super().__init__()
-        self._mode = "RGB"
-        self._size = (pixels.shape[1], pixels.shape[0])
-        self._pixels: npt.NDArray[np.uint8] | None = pixels
-
-    def load(self) -> Any:
-        """Become an ordinary Pillow image, which may be changed in place."""
-        pixels = self._pixels
-        if pixels is not None:
-            self.im = Image.fromarray(pixels).im
-            self._pixels = None
-        return super().load()
-
-    def crop(self, box: tuple[float, float, float, float] | None = None) -> Image.Image:
-        """Cut a box (left, top, right, bottom) out; what lies outside of the image is black."""
-        pixels = self._pixels
-        if pixels is None or box is None or min(box[:2]) < 0 or box[2] > self.width or box[3] > self.height:
-            return super().crop(box)
-        left, top, right, bottom = map(round, box)
-        return _Picture(np.ascontiguousarray(pixels[top:bottom, left:right]))
-
-    @property
-    def __array_interface__(self) -> dict[str, Any]:
-        pixels = self._pixels
-        if pixels is None:
-            return super().__array_interface__
-        # The array itself, not its address, so that it lives as long as what numpy makes of it.
-        return {"version": 3, "shape": pixels.shape, "typestr": "|u1", "data": pixels}
-
-
-def _plain_jpeg(image: Image.Image, data: bytes) -> _Picture | None:
-    """Return the pixels of a JPEG of three or one 8-bit channels; None where Pillow has to read it."""
-    if image.format not in ("JPEG", "MPO") or image.mode not in ("RGB", "L"):
+def _plain_jpeg(data: bytes, max_pixels: int, min_side: int | None) -> Image.Image | None:
+    """Decode an intact color or grayscale JPEG of at most `max_pixels` pixels. Return None for any other file."""
+    if not data.startswith(b"\xff\xd8\xff"):
         return None
     try:
-        return _Picture(simplejpeg.decode_jpeg(data))
-    except ValueError:  # of all that libjpeg-turbo warns of, much of which Pillow reads
+        height, width, color_space, _ = simplejpeg.decode_jpeg_header(data)
+        if height * width > max_pixels or color_space not in ("YCbCr", "Gray", "RGB"):
+            return None
+        orientation = 1
+        if may_have_orientation(data):  # Pillow parses headers in Python, which holds the GIL
+            with _open(data) as image:
+                orientation = orientation_of(image)
+        factor = reduction_factor(height, width, min_side)
+        size = {"min_height": -(-height // factor), "min_width": -(-width // factor)} if factor > 1 else {}
+        pixels = simplejpeg.decode_jpeg(data, **size)  # type: ignore[arg-type]
+    except (ValueError, KeyError, OSError):  # also what libjpeg-turbo only warns of, much of which Pillow reads
         return None
+    return _as_reduced(ArrayImage(pixels, orientation), height, width, orientation)
 
 
 def describe(data: bytes) -> str:

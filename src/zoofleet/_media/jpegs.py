@@ -1,4 +1,4 @@
-"""Detection of JPEG files that are complete except for their end marker, as some cameras write them."""
+"""Quick looks at the segments of JPEG files: for metadata, and for a missing end marker."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 import simplejpeg
 
-__all__ = ["END_MARKER", "lacks_only_end_marker"]
+__all__ = ["END_MARKER", "lacks_only_end_marker", "may_have_orientation"]
 
 END_MARKER: Final = b"\xff\xd9"
 
@@ -16,6 +16,17 @@ _SEGMENT: Final = re.compile(rb"\xff([\xc0-\xcf\xda-\xfe])")
 
 _HUFFMAN_FRAMES: Final = b"\xc0\xc1\xc2"
 _SCAN: Final = b"\xda"
+_APP1: Final = b"\xe1"
+
+
+def may_have_orientation(data: bytes) -> bool:
+    """Return False if a JPEG has no APP1 segment, which holds EXIF and XMP, before its pixels."""
+    position = 2
+    while (found := _SEGMENT.match(data, position)) and found[1] != _APP1:
+        if found[1] == _SCAN:
+            return False
+        position += 2 + int.from_bytes(data[position + 2 : position + 4])
+    return True
 
 
 def lacks_only_end_marker(data: bytes, *, cmyk: bool) -> bool:

@@ -29,6 +29,7 @@ from zoofleet._media import hdr
 from zoofleet._media.arriving import ArrivingVideo
 from zoofleet._media.containers import HEAD_BYTES, is_playlist, recognise
 from zoofleet._media.elements import FollowedFile
+from zoofleet._media.reduction import reduction_factor
 from zoofleet._media.timeline import Timeline, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
@@ -110,20 +111,32 @@ class Frame:
         a, b, _, c, d = struct.unpack_from("5i", bytes(matrix))
         return self.source.rotation, a * d < b * c
 
-    def pixels(self) -> npt.NDArray[np.uint8]:
+    def size(self) -> tuple[int, int]:
+        """Return (H, W) of the upright frame."""
+        height, width = self.source.height, self.source.width
+        return (width, height) if round(self.orientation()[0] / _QUARTER_TURN) % 2 else (height, width)
+
+    def pixels(self, min_side: int | None = None) -> npt.NDArray[np.uint8]:
         """Return the upright frame in RGB, uint8 (H, W, 3). HDR is tone-mapped.
+
+        Args:
+            min_side: convert at 1/2, 1/4 or 1/8 scale if both sides keep at least this many pixels.
 
         Raises:
             InvalidMediaError: the frame's pixel format cannot be converted.
         """
         with _as_media_errors(f"frame {self.index}"):
             source = self.source
+            factor = reduction_factor(source.height, source.width, min_side)
+            size = (source.width // factor, source.height // factor) if factor > 1 else None
             pixels: npt.NDArray[Any]
             if source.color_trc in hdr.TRANSFERS:
-                deep = cast(npt.NDArray[np.uint16], _in_rgb(source, "rgb48le").to_ndarray())
+                deep = cast(npt.NDArray[np.uint16], _in_rgb(source, "rgb48le", size).to_ndarray())
                 pixels = hdr.tone_map(deep, source.color_trc, source.color_primaries)
             elif source.interlaced_frame or source.format.components[0].bits > _BYTE:
-                pixels = _in_rgb(source, "rgb24").to_ndarray()
+                pixels = _in_rgb(source, "rgb24", size).to_ndarray()
+            elif size is not None:
+                pixels = source.reformat(*size, format="rgb24", interpolation="AREA").to_ndarray()
             else:
                 pixels = source.to_ndarray(format="rgb24")
             rotation, mirrored = self.orientation()
@@ -138,14 +151,15 @@ class Frame:
         return Image.fromarray(np.ascontiguousarray(self.pixels()))
 
 
-def _in_rgb(frame: VideoFrame, pixel_format: str) -> VideoFrame:
+def _in_rgb(frame: VideoFrame, pixel_format: str, size: tuple[int, int] | None) -> VideoFrame:
     """Convert a frame as the program ffmpeg does, with the colours of each field, and each sample's, where they belong.
 
-    PyAV's own conversion, which is faster, gives the same for progressive frames of 8 bits.
+    PyAV's own conversion, which is faster, gives the same for progressive frames of 8 bits. A `size` (W, H) scales it.
     """
     graph = Graph()
     source = graph.add_buffer(width=frame.width, height=frame.height, format=frame.format, time_base=Fraction(1, 25))
-    graph.link_nodes(source, graph.add("scale"), graph.add("format", pixel_format), graph.add("buffersink")).configure()
+    scale = graph.add("scale", size and f"{size[0]}:{size[1]}:flags=area")
+    graph.link_nodes(source, scale, graph.add("format", pixel_format), graph.add("buffersink")).configure()
     graph.push(frame)
     return cast(VideoFrame, graph.pull())
 

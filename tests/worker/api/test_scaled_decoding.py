@@ -1,0 +1,117 @@
+"""FAST decodes large JPEGs and video frames at a reduced size, and answers in the original's pixels."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import av
+import numpy as np
+import pytest
+from PIL import Image
+from tests.support.worker.calls import item, run
+
+from zoofleet import AsyncClient, Classify, Detect, Precision
+from zoofleet._media.videos import Frame
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.v1 import vision_pb2
+from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.plans.planner import Planner
+
+SCENE = Path(__file__).parents[2] / "data" / "inputs" / "scene.jpg"
+DETECTOR = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
+CLASSIFIER = "mobilenet_v3_small@SHAPES_V1"
+SIZE = (1283, 1710)
+
+
+@pytest.fixture
+async def address(monkeypatch):
+    """A worker that never has a plan."""
+    monkeypatch.setattr(Planner, "ask", lambda *_: None)
+    worker = Worker(WorkerConfig(schedulers=(), device="cpu"))
+    await worker.start()
+    yield worker.address
+    await worker.stop()
+
+
+def large_jpeg():
+    """The scene at `SIZE`, stored sideways."""
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    buffer = io.BytesIO()
+    Image.open(SCENE).resize(SIZE[::-1]).transpose(Image.Transpose.ROTATE_90).save(buffer, "JPEG", exif=exif)
+    return buffer.getvalue()
+
+
+def large_video():
+    buffer = io.BytesIO()
+    with av.open(buffer, "w", format="matroska") as writer:
+        stream = writer.add_stream("mpeg4", rate=25, width=1280, height=960, bit_rate=10**8)
+        writer.mux(stream.encode(av.VideoFrame.from_image(Image.open(SCENE).resize((1280, 960)))))
+        writer.mux(stream.encode(None))
+    return buffer.getvalue()
+
+
+def boxes(found):
+    return found.boxes[np.argsort(found.boxes[:, 0])]
+
+
+@pytest.mark.parametrize(
+    ("kind", "model"),
+    [
+        (TaskKind.CLASSIFY, CLASSIFIER),
+        (TaskKind.DETECT, DETECTOR),
+        (TaskKind.SEGMENT, "lraspp_mobilenet_v3_large@SHAPES_V1"),
+    ],
+)
+async def test_only_scaled_images_say_fast_and_keep_their_coordinates(address, kind, model):
+    items = [item(large_jpeg()), item(SCENE.read_bytes(), item_id="small")]
+    exact, fast = [
+        await run(address, kind, vision_pb2.Task(model=model, precision=precision.value), items)
+        for precision in (Precision.EXACT, Precision.FAST)
+    ]
+    assert (exact["0"].precision, fast["0"].precision) == ("PRECISION_EXACT", "PRECISION_FAST")
+    assert fast["small"].precision == "PRECISION_EXACT"
+    expected, found = exact["0"].outcome, fast["0"].outcome
+    if kind is TaskKind.CLASSIFY:
+        assert found.labels[0] == expected.labels[0]
+    elif kind is TaskKind.DETECT:
+        assert found.image_size == SIZE and len(found) == 2
+        np.testing.assert_allclose(boxes(found), boxes(expected), atol=8)
+    else:
+        assert found.label_map.shape == SIZE and found.label_map.any()
+        assert (found.label_map == expected.label_map).mean() > 0.99
+
+
+async def test_frames_are_scaled_only_if_every_task_is_fast(address):
+    async def first_result(precision):
+        tasks = [Detect(DETECTOR, precision=Precision.FAST), Classify(CLASSIFIER, precision=precision)]
+        async with AsyncClient(address) as client:
+            analysis = client.analyze_video(large_video(), tasks)
+            (frame,) = [frame async for frame in analysis]
+        assert (analysis.info.height, analysis.info.width) == (960, 1280)
+        return frame.results[0]
+
+    full, scaled = await first_result(Precision.EXACT), await first_result(Precision.FAST)
+    assert (full.precision, scaled.precision) == ("PRECISION_EXACT", "PRECISION_FAST")
+    assert scaled.outcome.image_size == (960, 1280) and len(scaled.outcome) == 2
+    np.testing.assert_allclose(boxes(scaled.outcome), boxes(full.outcome), atol=8)
+
+
+@pytest.mark.slow
+async def test_a_clip_of_scaled_frames_says_fast(address):
+    task = vision_pb2.Task(model="r3d_18@random", precision=Precision.FAST.value, classify_clip={"num_frames": 2})
+    results = await run(address, TaskKind.CLASSIFY_CLIP, task, [item(large_video())])
+    assert results["0"].precision == "PRECISION_FAST"
+
+
+@pytest.mark.parametrize(
+    ("pixels", "transfer"), [("yuv420p", 1), ("yuvj420p", 1), ("yuv420p10le", 1), ("yuv420p10le", 16)]
+)
+def test_a_scaled_frame_has_the_colors_and_the_orientation_of_the_full_one(pixels, transfer):
+    source = av.VideoFrame.from_image(Image.open(SCENE)).reformat(format=pixels, dst_colorspace="ITU709")
+    source.color_trc = transfer
+    frame = Frame(0, 0.0, 0, True, source, rotation=90)
+    scaled = frame.pixels(60)
+    assert scaled.shape == (80, 60, 3) and frame.size() == (320, 240)
+    assert np.abs(scaled.astype(int) - np.asarray(frame.image().reduce(4))).mean() < 4

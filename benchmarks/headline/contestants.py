@@ -1,0 +1,155 @@
+"""Starts contestants, and measures one job of one of them."""
+
+from __future__ import annotations
+
+import json
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+from benchmarks.harness.cluster import process
+from benchmarks.headline.protocol import Record
+
+from zoofleet._local import child
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """One job.
+
+    Attributes:
+        images: the number of photos.
+        seconds: wall time, from the folder's name to the last result on disk.
+        cpu_seconds: CPU time of all of the contestant's processes.
+        other_cpu_seconds: CPU time of the rest of the machine, including idle contestants.
+        worker_mib: peak resident memory of the contestant's largest process.
+        total_mib: the same for all of its processes; shared pages count for each.
+    """
+
+    images: int
+    seconds: float
+    cpu_seconds: float
+    other_cpu_seconds: float
+    worker_mib: int
+    total_mib: int
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """A process that runs `protocol.serve`."""
+
+    process: psutil.Popen
+    log: Path
+
+
+@dataclass(frozen=True, slots=True)
+class Contestant:
+    """A program, the arguments of its jobs, and the servers that work for it."""
+
+    program: Program
+    arguments: Mapping[str, Any]
+    servers: Sequence[psutil.Process] = ()
+
+    def run(self, folder: Path) -> tuple[Measurement, list[Record]]:
+        """Run a job, and return its measurement and its results in the order of the photos."""
+        running = self.program.process
+        with tempfile.TemporaryDirectory() as out:
+            before, machine_before = self._cpu_seconds(), _machine_seconds()
+            started = time.perf_counter()
+            running.stdin.write(json.dumps({"folder": str(folder), "out": out, **self.arguments}).encode() + b"\n")
+            resident = []
+            while not select.select([running.stdout], [], [], 0.5)[0] and running.poll() is None:
+                resident.append(self._resident_mib())
+            seconds = time.perf_counter() - started
+            if running.poll() is not None or not running.stdout.readline():
+                raise _failure(self.program.log)
+            cpu_seconds = sum(total - before.get(each, 0.0) for each, total in self._cpu_seconds().items())
+            other_seconds = max(0.0, _machine_seconds() - machine_before - cpu_seconds)
+            resident.append(self._resident_mib())
+            lines = (Path(out) / "results.jsonl").read_text().splitlines()
+        records = dict(_named(json.loads(line)) for line in lines)
+        names = sorted(path.name for path in folder.iterdir())
+        if len(lines) != len(names) or sorted(records) != names:
+            raise SystemExit(f"{self.program.log.stem} wrote {len(lines)} results for {len(names)} photos")
+        memory = max(map(max, resident)), max(map(sum, resident))
+        return Measurement(len(names), seconds, cpu_seconds, other_seconds, *memory), [records[name] for name in names]
+
+    def _processes(self) -> list[psutil.Process]:
+        return [each for root in (self.program.process, *self.servers) for each in _family(root)]
+
+    def _cpu_seconds(self) -> dict[int, float]:
+        """Return CPU time by process ID, including that of ended children, such as a DataLoader's workers."""
+        seconds = {}
+        for each in self._processes():
+            with suppress(psutil.NoSuchProcess):
+                seconds[each.pid] = sum(each.cpu_times()[:4])
+        return seconds
+
+    def _resident_mib(self) -> list[int]:
+        sizes = []
+        for each in self._processes():
+            with suppress(psutil.NoSuchProcess):
+                sizes.append(each.memory_info().rss >> 20)
+        return sizes
+
+
+def _family(root: psutil.Process) -> list[psutil.Process]:
+    with suppress(psutil.NoSuchProcess):
+        return [root, *root.children(recursive=True)]
+    return [root]
+
+
+def _machine_seconds() -> float:
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system)
+
+
+def _named(line: dict[str, Any]) -> tuple[str, Record]:
+    """Return the photo's name and the result, from a line of a peer or of `zoofleet submit`."""
+    return Path(line.get("path") or line["item"]).name, line
+
+
+def _failure(log: Path) -> SystemExit:
+    return SystemExit(f"{log.stem} exited. Its log ends with:\n{log.read_text(errors='replace')[-4000:]}")
+
+
+@contextmanager
+def program(python: Path | str, module: str, work: Path) -> Iterator[Program]:
+    """Run a module of this package until the block ends."""
+    log = work / f"{module}.log"
+    command = child.command(signal.SIGKILL, [str(python), "-m", f"benchmarks.headline.{module}"])
+    with log.open("wb") as output:
+        started = psutil.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=output)
+    try:
+        yield Program(started, log)
+    finally:
+        family = _family(started)
+        started.stdin.close()
+        with suppress(psutil.TimeoutExpired):
+            started.wait(10)
+        for each in family:
+            with suppress(psutil.NoSuchProcess):
+                each.kill()
+
+
+@contextmanager
+def zoofleet_up(log: Path, environment: Mapping[str, str]) -> Iterator[tuple[psutil.Popen, str]]:
+    """Run `zoofleet up` on the CPU with its defaults, and yield its process and its address."""
+    with tempfile.TemporaryDirectory() as data:
+        ready = Path(data) / "ready"
+        options = ["--device", "cpu", "--port", "0", "--data-dir", data, "--ready-file", str(ready)]
+        with process(log, [sys.executable, "-m", "zoofleet", "up", *options], environment) as up:
+            while not ready.exists():
+                if up.poll() is not None:
+                    raise _failure(log)
+                time.sleep(0.1)
+            yield up, ready.read_text().strip()

@@ -1,0 +1,57 @@
+"""The photos and weights that all contestants get. What is slow to make is cached."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import subprocess
+from collections.abc import Sequence
+from itertools import cycle, islice, product
+from pathlib import Path
+
+from benchmarks.headline.protocol import DETECTOR
+from PIL import Image, ImageOps
+
+TILE = (500, 375)
+TILES_PER_SIDE = 8
+
+
+def mosaics(photos: Sequence[Path], count: int, cache: Path) -> list[Path]:
+    """Return JPEGs of 4000 x 3000 pixels, tiled from the photos so that they have a camera photo's detail and size."""
+    paths, tiles = [], cycle(photos)
+    for _ in range(count):
+        sources = list(islice(tiles, TILES_PER_SIDE**2))
+        digest = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()
+        paths.append(path := cache / f"mosaic-{digest[:16]}.jpg")
+        if not path.exists():
+            mosaic = Image.new("RGB", (TILE[0] * TILES_PER_SIDE, TILE[1] * TILES_PER_SIDE))
+            for source, (x, y) in zip(sources, product(range(TILES_PER_SIDE), repeat=2), strict=True):
+                with Image.open(source) as photo:
+                    mosaic.paste(ImageOps.fit(photo.convert("RGB"), TILE), (x * TILE[0], y * TILE[1]))
+            mosaic.save(partial := path.with_suffix(".partial"), "JPEG", quality=90)
+            partial.replace(path)
+    return paths
+
+
+def folder_of(photos: Sequence[Path], copies: int, folder: Path) -> Path:
+    """Make a folder that has each photo `copies` times, unless it exists. Names start with the copy's number."""
+    if not folder.exists():
+        folder.mkdir(parents=True)
+        for copy, (index, photo) in product(range(copies), enumerate(photos)):
+            shutil.copyfile(photo, folder / f"{copy:03}-{index:04}.jpg")
+    return folder
+
+
+def export(weights: Path, peers_python: Path) -> None:
+    """Save the weights of a worker's `@random` model, which the file is named after, and export them to ONNX."""
+    if weights.with_suffix(".onnx").exists():
+        return
+    import torch
+
+    from zoofleet.models import get_model
+
+    print(f"Exporting {weights.stem}", flush=True)
+    torch.manual_seed(0)
+    module = get_model(weights.stem, weights=None, **({"weights_backbone": None} if weights.stem == DETECTOR else {}))
+    torch.save(module.state_dict(), weights)
+    subprocess.run([peers_python, "-W", "ignore", "-m", "benchmarks.headline.peers.onnx_export", weights], check=True)

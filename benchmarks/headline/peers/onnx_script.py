@@ -1,0 +1,53 @@
+"""A tuned script: a process for each core, each with a one-thread ONNX Runtime session, and Pillow's draft mode."""
+
+from __future__ import annotations
+
+from functools import lru_cache, partial
+from multiprocessing import Pool
+from pathlib import Path
+
+import numpy as np
+import onnxruntime
+from benchmarks.headline.protocol import CORES, DETECTOR, Record, serve_peer
+from PIL import Image
+
+RESIZE, CROP = 232, 224  # of the default weights of both classifiers
+MEAN = np.array([0.485, 0.456, 0.406], np.float32)[:, None, None] * 255
+STD = np.array([0.229, 0.224, 0.225], np.float32)[:, None, None] * 255
+
+
+@lru_cache(maxsize=1)
+def session(weights: Path) -> onnxruntime.InferenceSession:
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    return onnxruntime.InferenceSession(weights.with_suffix(".onnx"), options)
+
+
+def planes(image: Image.Image) -> np.ndarray:
+    return np.asarray(image).transpose(2, 0, 1).astype(np.float32, order="C")
+
+
+def classify(weights: Path, path: Path) -> Record:
+    image = Image.open(path)
+    image.draft("RGB", (RESIZE, RESIZE))
+    x, y, half = image.width / 2, image.height / 2, min(image.size) * CROP / RESIZE / 2
+    box = (x - half, y - half, x + half, y + half)
+    pixels = planes(image.convert("RGB").resize((CROP, CROP), Image.Resampling.BILINEAR, box=box))
+    logits = session(weights).run(None, {"input": ((pixels - MEAN) / STD)[None]})[0][0]
+    scores = np.exp(logits - logits.max())
+    labels = np.argsort(-logits)[:5]
+    return {"path": str(path), "labels": labels.tolist(), "scores": (scores[labels] / scores.sum()).tolist()}
+
+
+def detect(weights: Path, path: Path) -> Record:
+    boxes, scores, labels = session(weights).run(None, {"input": planes(Image.open(path).convert("RGB")) / 255})
+    return {"path": str(path), "labels": labels.tolist(), "scores": scores.tolist(), "boxes": boxes.tolist()}
+
+
+if __name__ == "__main__":
+    with Pool(CORES) as pool:
+        serve_peer(
+            lambda weights, folder: pool.imap_unordered(
+                partial(detect if weights.stem == DETECTOR else classify, weights), sorted(folder.iterdir())
+            )
+        )

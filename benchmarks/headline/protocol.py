@@ -1,0 +1,37 @@
+"""The loop of a contestant's process, which stays alive between jobs. It needs only the standard library."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+CORES = len(os.sched_getaffinity(0))
+EMPTY = "empty"
+"""The name of a classifier that takes no time."""
+DETECTOR = "retinanet_resnet50_fpn"
+
+Record = dict[str, Any]
+"""The result for one photo: `labels` and `scores`, best first, and a detector's `boxes`."""
+
+
+def serve(job: Callable[..., None]) -> None:
+    """Call `job` with each JSON line of stdin as its arguments, and print an empty line when it has returned."""
+    with os.fdopen(os.dup(1), "wb", buffering=0) as replies:
+        os.dup2(2, 1)  # whatever libraries print goes to the log
+        for line in sys.stdin:
+            job(**json.loads(line))
+            replies.write(b"\n")
+
+
+def serve_peer(predict: Callable[[Path, Path], Iterable[Record]]) -> None:
+    """Serve jobs with a function from a weights file and a folder to records, which name their photo in `path`."""
+
+    def job(weights: str, folder: str, out: str) -> None:
+        with (Path(out) / "results.jsonl").open("w") as file:
+            file.writelines(json.dumps(record) + "\n" for record in predict(Path(weights), Path(folder)))
+
+    serve(job)

@@ -2,12 +2,14 @@
 //
 // Each thread makes a share of the output's rows. It first narrows the rows of the image that those need: 16
 // rows are transposed, so that the taps of an output column apply to 16 rows at once. Then it weighs narrow
-// rows against each other, and looks the resulting bytes up in the table of normalised values.
+// rows against each other, and stores the resulting bytes or their normalised values.
 
 #include "resize.h"
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
+#include <cstring>
 #include <vector>
 
 #include "parallel.h"
@@ -19,24 +21,65 @@ namespace {
 constexpr int64_t kRows = 16;
 constexpr int64_t kShare = 1 << 16;  // bytes of the image that are worth another thread
 
-// narrow (rows, out_width * 3) from image rows [0, rows), which start at `image`.
-ZOOFLEET_CLONES void narrow_rows(const zoofleet_resize_params& p, const uint8_t* image, int64_t rows,
+// An image whose pixels are three adjacent bytes. The strides are in bytes.
+struct View {
+    const uint8_t* data;
+    int64_t row_stride, column_stride;
+
+    const uint8_t* at(int64_t y, int64_t x) const { return data + y * row_stride + x * column_stride; }
+};
+
+ZOOFLEET_INLINE void zip(const uint8_t* __restrict a, const uint8_t* __restrict b, int64_t count,
+                         uint8_t* __restrict out) {
+    for (int64_t i = 0; i < count; ++i) {
+        out[2 * i] = a[i];
+        out[2 * i + 1] = b[i];
+    }
+}
+
+// block (width * 3, kRows) from the first `rows` rows of the image; the last of them fills the rest.
+ZOOFLEET_INLINE void transpose(View image, int64_t rows, int64_t width, uint8_t* __restrict block) {
+    const uint8_t* starts[kRows];
+    for (int64_t r = 0; r < kRows; ++r) starts[r] = image.at(std::min(r, rows - 1), 0);
+    constexpr int64_t kRun = 64;  // pixels: four rounds of zips, which vectorise, transpose so many at once
+    constexpr int64_t n = kRun * kChannels;
+    int64_t x = 0;
+    for (; image.column_stride == kChannels && x + kRun <= width; x += kRun) {
+        uint8_t a[kRows * n], b[kRows * n];
+        const int64_t i = x * kChannels;
+        for (int64_t r = 0; r < 8; ++r) zip(starts[r] + i, starts[r + 8] + i, n, a + r * 2 * n);
+        zip(a, a + 8 * n, 8 * n, b);
+        zip(b, b + 8 * n, 8 * n, a);
+        zip(a, a + 8 * n, 8 * n, block + i * kRows);
+    }
+    for (; x < width; ++x) {
+        for (int64_t r = 0; r < kRows; ++r) {
+            const uint8_t* pixel = starts[r] + x * image.column_stride;
+            for (int64_t c = 0; c < kChannels; ++c) block[(x * kChannels + c) * kRows + r] = pixel[c];
+        }
+    }
+}
+
+// narrow (rows, out_width * 3) from the first `rows` rows of the image.
+ZOOFLEET_CLONES void narrow_rows(const zoofleet_resize_params& p, View image, int64_t rows,
                                  const int32_t* firsts, const int32_t* weights, uint8_t* __restrict block,
                                  uint8_t* __restrict narrow) {
-    const int64_t line = p.width * kChannels, out_line = p.out_width * kChannels;
-    for (int64_t i = 0; i < line; ++i) {
-        for (int64_t r = 0; r < kRows; ++r) block[i * kRows + r] = image[std::min(r, rows - 1) * line + i];
-    }
-    for (int64_t x = 0; x < p.out_width; ++x) {
-        for (int64_t c = 0; c < kChannels; ++c) {
-            int32_t sums[kRows];
-            for (int64_t r = 0; r < kRows; ++r) sums[r] = kHalf;
-            for (int64_t k = 0; k < p.column_taps; ++k) {
-                const int32_t weight = weights[x * p.column_taps + k];
-                const uint8_t* pixels = block + ((firsts[x] + k) * kChannels + c) * kRows;
-                for (int64_t r = 0; r < kRows; ++r) sums[r] += weight * pixels[r];
-            }
-            for (int64_t r = 0; r < rows; ++r) narrow[r * out_line + x * kChannels + c] = to_byte(sums[r]);
+    constexpr int64_t kLanes = kChannels * kRows;
+    const int64_t out_width = p.out_width, taps = p.column_taps;
+    transpose(image, rows, p.width, block);
+    for (int64_t x = 0; x < out_width; ++x) {
+        int32_t sums[kLanes];
+        for (int64_t i = 0; i < kLanes; ++i) sums[i] = kHalf;
+        for (int64_t k = 0; k < taps; ++k) {
+            const int32_t weight = weights[x * taps + k];
+            const uint8_t* pixels = block + (firsts[x] + k) * kLanes;
+            for (int64_t i = 0; i < kLanes; ++i) sums[i] += weight * pixels[i];
+        }
+        uint8_t bytes[kLanes];
+        for (int64_t i = 0; i < kLanes; ++i) bytes[i] = to_byte(sums[i]);
+        for (int64_t r = 0; r < rows; ++r) {
+            uint8_t* pixel = narrow + (r * out_width + x) * kChannels;
+            for (int64_t c = 0; c < kChannels; ++c) pixel[c] = bytes[c * kRows + r];
         }
     }
 }
@@ -62,24 +105,26 @@ void look_up(const zoofleet_resize_params& p, const uint8_t* bytes, const T* tab
     }
 }
 
-template <typename T>
-void resize(const zoofleet_resize_params& p, const zoofleet_resize_taps& taps, const uint8_t* image,
-            const T* table, int64_t begin, int64_t end, T* output) {
+// Calls store(y, bytes) with each of the output rows [begin, end).
+template <typename Store>
+void resize(const zoofleet_resize_params& p, const zoofleet_resize_taps& taps, View image, int64_t begin,
+            int64_t end, const Store& store) {
     const auto bounds = std::minmax_element(taps.row_firsts + begin, taps.row_firsts + end);
     const int64_t first = *bounds.first, last = *bounds.second + p.row_taps;
     const int64_t line = p.width * kChannels, out_line = p.out_width * kChannels;
     std::vector<uint8_t> block(static_cast<std::size_t>(line * kRows));
     std::vector<uint8_t> narrow(static_cast<std::size_t>((last - first) * out_line));
     for (int64_t y = first; y < last; y += kRows) {
-        narrow_rows(p, image + y * line, std::min(kRows, last - y), taps.column_firsts, taps.column_weights,
-                    block.data(), narrow.data() + (y - first) * out_line);
+        const View rows{image.at(y, 0), image.row_stride, image.column_stride};
+        narrow_rows(p, rows, std::min(kRows, last - y), taps.column_firsts, taps.column_weights, block.data(),
+                    narrow.data() + (y - first) * out_line);
     }
     std::vector<int32_t> sums(static_cast<std::size_t>(out_line));
     std::vector<uint8_t> bytes(static_cast<std::size_t>(out_line));
     for (int64_t y = begin; y < end; ++y) {
         weigh_rows(p, narrow.data() + (taps.row_firsts[y] - first) * out_line,
                    taps.row_weights + y * p.row_taps, sums.data(), bytes.data());
-        look_up(p, bytes.data(), table, y, output);
+        store(y, bytes.data());
     }
 }
 
@@ -89,9 +134,91 @@ int32_t resize_threaded(const zoofleet_resize_params& p, const zoofleet_resize_t
     const int64_t shares = std::min(threads, 1 + p.height * p.width * kChannels / kShare);
     parallel_for(shares, p.out_height, [&](int64_t begin, int64_t end) {
         if (begin == end) return;
-        resize(p, taps, image, static_cast<const T*>(table), begin, end, static_cast<T*>(output));
+        resize(p, taps, {image, p.width * kChannels, kChannels}, begin, end,
+               [&](int64_t y, const uint8_t* bytes) {
+                   look_up(p, bytes, static_cast<const T*>(table), y, static_cast<T*>(output));
+               });
     });
     return ZOOFLEET_OK;
+}
+
+// The weight at a distance from the centre: the triangle's, or that of Keys' cubic with a = -0.5.
+double filter(double distance, bool bicubic) {
+    const double x = std::fabs(distance), a = -0.5;
+    if (!bicubic) return x < 1 ? 1 - x : 0;
+    if (x < 1) return ((a + 2) * x - (a + 3)) * x * x + 1;
+    return x < 2 ? (((x - 5) * x + 8) * x - 4) * a : 0;
+}
+
+// The pixels [begin, end) that an output pixel reads.
+struct Window {
+    double center, stretch;
+    int64_t begin, end;
+
+    Window(const zoofleet_resize_axis& axis, int64_t index) {
+        const double scale = static_cast<double>(axis.full) / static_cast<double>(axis.out);
+        stretch = std::max(scale, 1.0);
+        center = (static_cast<double>(std::clamp<int64_t>(index, 0, axis.out - 1)) + 0.5) * scale;
+        const double support = (axis.bicubic ? 2.0 : 1.0) * stretch;
+        begin = std::max<int64_t>(static_cast<int64_t>(center - support + 0.5), 0);
+        end = std::min(static_cast<int64_t>(center + support + 0.5), axis.full);
+    }
+
+    double weight(int64_t pixel, bool bicubic) const {
+        return filter((static_cast<double>(pixel) - center + 0.5) * (1.0 / stretch), bicubic);
+    }
+};
+
+// The taps of an axis, counted from `origin`, the first of the `length` pixels that they read.
+struct Taps {
+    int64_t count, origin, length;
+    std::vector<int32_t> firsts, weights;
+
+    explicit Taps(const zoofleet_resize_axis& axis)
+        : count(zoofleet_resize_axis_taps(&axis, nullptr, nullptr)),
+          firsts(static_cast<std::size_t>(axis.count)),
+          weights(static_cast<std::size_t>(axis.count * count)) {
+        zoofleet_resize_axis_taps(&axis, firsts.data(), weights.data());
+        origin = firsts.front();
+        length = firsts.back() + count - origin;
+        for (int32_t& first : firsts) first -= static_cast<int32_t>(origin);
+    }
+};
+
+bool is_whole(const zoofleet_resize_axis& axis) {
+    return axis.out == axis.full && axis.start == 0 && axis.count == axis.full;
+}
+
+// In strips where rows are not contiguous, so that a rotated image stays in the cache.
+void copy(View image, int64_t height, int64_t width, uint8_t* __restrict output) {
+    const int64_t strip = image.column_stride == kChannels ? width : 64;
+    for (int64_t left = 0; left < width; left += strip) {
+        for (int64_t y = 0; y < height; ++y) {
+            uint8_t* row = output + y * width * kChannels;
+            if (image.column_stride == kChannels) {
+                std::memcpy(row, image.at(y, 0), static_cast<std::size_t>(width * kChannels));
+                continue;
+            }
+            for (int64_t x = left; x < std::min(left + strip, width); ++x) {
+                std::memcpy(row + x * kChannels, image.at(y, x), kChannels);
+            }
+        }
+    }
+}
+
+void resize_bytes(const zoofleet_resize_axis& rows, const zoofleet_resize_axis& columns, View image,
+                  uint8_t* output) {
+    if (is_whole(rows) && is_whole(columns)) return copy(image, rows.full, columns.full, output);
+    const Taps down(rows), across(columns);
+    const zoofleet_resize_params p{down.length, across.length, rows.count, columns.count,
+                                   down.count,  across.count,  1};
+    const zoofleet_resize_taps taps{down.firsts.data(), down.weights.data(), across.firsts.data(),
+                                    across.weights.data()};
+    image.data = image.at(down.origin, across.origin);
+    const int64_t line = columns.count * kChannels;
+    resize(p, taps, image, 0, rows.count, [&](int64_t y, const uint8_t* bytes) {
+        std::memcpy(output + y * line, bytes, static_cast<std::size_t>(line));
+    });
 }
 
 }  // namespace
@@ -105,4 +232,57 @@ int32_t zoofleet_resize_normalize(const zoofleet_resize_params* params, const zo
                    ? zoofleet::resize_threaded<uint16_t>(*params, *taps, image, table, threads, output)
                    : zoofleet::resize_threaded<uint32_t>(*params, *taps, image, table, threads, output);
     });
+}
+
+int64_t zoofleet_resize_axis_taps(const zoofleet_resize_axis* axis, int32_t* firsts, int32_t* weights) {
+    int64_t taps = 1;
+    for (int64_t i = 0; i < axis->count; ++i) {
+        const zoofleet::Window window(*axis, axis->start + i);
+        taps = std::max(taps, window.end - window.begin);
+    }
+    for (int64_t i = 0; firsts != nullptr && i < axis->count; ++i) {
+        const int64_t index = axis->start + i;
+        const zoofleet::Window window(*axis, index);
+        // Windows at the far edge are shorter: they begin earlier, with zeros.
+        const int64_t first = std::min(window.begin, axis->full - taps);
+        firsts[i] = static_cast<int32_t>(first);
+        std::fill_n(weights + i * taps, taps, 0);
+        if (index < 0 || index >= axis->out) continue;
+        double total = 0;
+        for (int64_t x = window.begin; x < window.end; ++x) total += window.weight(x, axis->bicubic);
+        for (int64_t x = window.begin; x < window.end; ++x) {
+            const double weight = window.weight(x, axis->bicubic) / (total == 0 ? 1 : total);
+            weights[i * taps + x - first] =
+                static_cast<int32_t>(weight * (1 << zoofleet::kBits) + std::copysign(0.5, weight));
+        }
+    }
+    return taps;
+}
+
+int32_t zoofleet_resize_bytes(const zoofleet_resize_axis* rows, const zoofleet_resize_axis* columns,
+                              const uint8_t* image, int64_t row_stride, int64_t column_stride,
+                              uint8_t* output) {
+    for (const zoofleet_resize_axis* axis : {rows, columns}) {
+        if (axis->full < 1 || axis->out < 1 || axis->count < 1) return ZOOFLEET_INVALID_ARGUMENT;
+    }
+    return zoofleet::guarded([&]() -> int32_t {
+        zoofleet::resize_bytes(*rows, *columns, {image, row_stride, column_stride}, output);
+        return ZOOFLEET_OK;
+    });
+}
+
+void zoofleet_look_up(const uint8_t* const* images, int64_t count, int64_t pixels, const float* table,
+                      int32_t interleaved, float* output) {
+    using zoofleet::kChannels;
+    const int64_t pixel_stride = interleaved ? kChannels : 1, channel_stride = interleaved ? 1 : pixels;
+    for (int64_t n = 0; n < count; ++n) {
+        const uint8_t* __restrict bytes = images[n];
+        float* __restrict values = output + n * pixels * kChannels;
+        for (int64_t i = 0; i < pixels; ++i) {
+            for (int64_t c = 0; c < kChannels; ++c) {
+                values[i * pixel_stride + c * channel_stride] =
+                    table[c * zoofleet::kLevels + bytes[i * kChannels + c]];
+            }
+        }
+    }
 }

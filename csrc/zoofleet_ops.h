@@ -16,7 +16,7 @@
 
 // Raised with every change below, so that a stale library is refused instead of called with the wrong
 // arguments.
-#define ZOOFLEET_OPS_ABI 8
+#define ZOOFLEET_OPS_ABI 9
 
 #ifdef __CUDACC_RTC__
 #define ZOOFLEET_API
@@ -71,6 +71,13 @@ typedef struct {
 typedef struct {
     const int32_t *row_firsts, *row_weights, *column_firsts, *column_weights;
 } zoofleet_resize_taps;
+
+// One axis of a resizing: `full` pixels become `out`, of which `count` from `start` on are wanted. Those
+// outside of [0, out) are black.
+typedef struct {
+    int64_t full, out, start, count;
+    int32_t bicubic;  // 0: bilinear
+} zoofleet_resize_axis;
 
 // One labelling of pixels by logits (channels, height, width), or (height, width, channels) where
 // interleaved.
@@ -172,6 +179,22 @@ ZOOFLEET_API int32_t zoofleet_compress_runs(const int64_t* ends, const int64_t* 
 ZOOFLEET_API int32_t zoofleet_resize_normalize(const zoofleet_resize_params* params,
                                                const zoofleet_resize_taps* taps, const uint8_t* image,
                                                const void* table, int32_t threads, void* output);
+
+// Returns the number of taps of an axis. Unless firsts is NULL, also writes firsts (count) and weights
+// (count, taps) as zoofleet_resize_taps has them, with the arithmetic of Pillow.
+ZOOFLEET_API int64_t zoofleet_resize_axis_taps(const zoofleet_resize_axis* axis, int32_t* firsts,
+                                               int32_t* weights);
+
+// Resizes like zoofleet_resize_normalize, in the calling thread, into bytes (rows.count, columns.count, 3).
+// The strides are in bytes, and may be negative.
+ZOOFLEET_API int32_t zoofleet_resize_bytes(const zoofleet_resize_axis* rows,
+                                           const zoofleet_resize_axis* columns, const uint8_t* image,
+                                           int64_t row_stride, int64_t column_stride, uint8_t* output);
+
+// Looks `count` images (pixels, 3) up in table (3, 256): output (count, 3, pixels), or (count, pixels, 3)
+// where interleaved.
+ZOOFLEET_API void zoofleet_look_up(const uint8_t* const* images, int64_t count, int64_t pixels,
+                                   const float* table, int32_t interleaved, float* output);
 
 // The channel with the highest logit at each pixel: output (out_height, out_width). Of equal channels the
 // first one counts, and NaN is the highest. Rows are mixed first: above + weight * (below - above), or below

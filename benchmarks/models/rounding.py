@@ -38,7 +38,9 @@ def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
     model.load_state_dict(_hub.load_state_dict(WEIGHTS.format(builder), progress=False, check_hash=False))
     runner = runner_of(ModelName.parse(f"{builder}@random"), model, torch.device("cpu"), WorkerConfig(device="cpu"))
     options = runner.default_options()
-    pictures = [runner.prepare(runner.decode([file.read_bytes()], options), options).inputs[0] for file in files]
+    pictures = [
+        runner.collate([runner.prepare(runner.decode([file.read_bytes()], options), options)])[0] for file in files
+    ]
     exact = torch.cat([model(picture[None]) for picture in pictures]).softmax(dim=1)  # (pictures, categories)
     request = Request(builder, (), "cpu", torch.get_num_threads(), str(folder))
     search = _Builder(runner, request)

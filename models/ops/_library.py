@@ -21,6 +21,7 @@ __all__ = [
     "CorrelationParams",
     "Cuda",
     "PasteParams",
+    "ResizeAxis",
     "ResizeParams",
     "ResizeTaps",
     "RoIAlignParams",
@@ -31,7 +32,7 @@ __all__ = [
     "source_folders",
 ]
 
-ABI: Final = 8
+ABI: Final = 9
 """The interface that this package needs, of the library and of the kernels for CUDA."""
 
 _OK, _INVALID_BATCH_INDEX, _OUT_OF_MEMORY, _CUDA_ERROR = 0, 2, 3, 1000
@@ -102,6 +103,12 @@ class ResizeParams(ctypes.Structure):
     )
 
 
+class ResizeAxis(ctypes.Structure):
+    """The C structure `zoofleet_resize_axis`."""
+
+    _fields_ = (("full", c_int64), ("out", c_int64), ("start", c_int64), ("count", c_int64), ("bicubic", c_int32))
+
+
 class ResizeTaps(ctypes.Structure):
     """The C structure `zoofleet_resize_taps`."""
 
@@ -165,6 +172,7 @@ _PASTE = (ctypes.POINTER(PasteParams), c_void_p, c_void_p)
 _CORRELATION = (ctypes.POINTER(CorrelationParams), c_void_p, c_void_p, c_void_p)
 _GRADIENTS = (c_void_p, c_void_p, c_void_p)
 _RESIZE = (ctypes.POINTER(ResizeParams), ctypes.POINTER(ResizeTaps), c_void_p, c_void_p)
+_AXIS = ctypes.POINTER(ResizeAxis)
 _ARGMAX = (ctypes.POINTER(ArgmaxParams), ctypes.POINTER(ArgmaxTaps), c_void_p)
 _WINOGRAD = ctypes.POINTER(WinogradParams)
 _ENCODED = (c_int32, c_void_p, c_int64, c_void_p)
@@ -177,6 +185,9 @@ _SIGNATURES: Final = {
     "zoofleet_correlation_lookup": (c_int32, (*_CORRELATION, c_int32, c_void_p)),
     "zoofleet_correlation_lookup_backward": (c_int32, (*_CORRELATION, c_void_p, c_int32, *_GRADIENTS)),
     "zoofleet_resize_normalize": (c_int32, (*_RESIZE, c_int32, c_void_p)),
+    "zoofleet_resize_axis_taps": (c_int64, (_AXIS, c_void_p, c_void_p)),
+    "zoofleet_resize_bytes": (c_int32, (_AXIS, _AXIS, c_void_p, c_int64, c_int64, c_void_p)),
+    "zoofleet_look_up": (None, (c_void_p, c_int64, c_int64, c_void_p, c_int32, c_void_p)),
     "zoofleet_upsampled_argmax": (c_int32, (*_ARGMAX, c_int32, c_void_p)),
     "zoofleet_compress_runs": (c_int32, (c_void_p, c_void_p, c_int64, *_ENCODED)),
     "zoofleet_winograd_lanes": (c_int32, ()),

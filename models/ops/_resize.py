@@ -27,9 +27,6 @@ torch.library.define(
     "(Tensor image, int[] origin, int[] full_size, int[] size, int[] crop, bool bicubic, Tensor table) -> Tensor",
 )
 
-_BITS: Final = 22
-"""Bits of a weight after the binary point, as Pillow has them for 8-bit images (PRECISION_BITS of its Resample.c)."""
-
 _DTYPES: Final = (torch.float32, torch.bfloat16, torch.float16)
 
 
@@ -113,41 +110,12 @@ class _Taps:
 @lru_cache(maxsize=64)
 def _taps(full: int, out: int, start: int, count: int, bicubic: bool) -> _Taps:
     """Return what output pixels [start, start + count) read when `full` pixels become `out`, in Pillow's arithmetic."""
-    scale = full / out
-    stretch = max(scale, 1.0)
-    support = (2.0 if bicubic else 1.0) * stretch
-    index = np.arange(start, start + count)
-    center = (index.clip(0, out - 1) + 0.5) * scale
-    begin = (center - support + 0.5).astype(np.int64).clip(min=0)
-    end = (center + support + 0.5).astype(np.int64).clip(max=full)
-    width = int((end - begin).max(initial=1))
-    weights = np.zeros((count, width))
-    total = np.zeros(count)
-    for k in range(width):  # one by one, as the order of the sum decides its last bit
-        weights[:, k] = np.where(begin + k < end, _filter((k + begin - center + 0.5) * (1.0 / stretch), bicubic), 0)
-        total += weights[:, k]
-    weights /= np.where(total == 0, 1, total)[:, None]
-    fixed = np.trunc(weights * (1 << _BITS) + np.copysign(0.5, weights)).astype(np.int32)
-    fixed[(index < 0) | (index >= out)] = 0  # outside is black
-    # Windows at the far edge are shorter: they begin earlier, with zeros.
-    firsts = np.minimum(begin, full - width)
-    shift = (begin - firsts)[:, None]
-    place = np.arange(width) - shift
-    fixed = np.where(place >= 0, np.take_along_axis(fixed, place.clip(min=0), 1), 0)
+    axis, kernel = _library.ResizeAxis(full, out, start, count, bicubic), _library.cpu.zoofleet_resize_axis_taps
+    width = kernel(axis, None, None)
+    firsts, weights = np.empty(count, np.int32), np.empty((count, width), np.int32)
+    kernel(axis, firsts.ctypes.data, weights.ctypes.data)
     low = int(firsts.min(initial=full - width))
-    high = int(firsts.max(initial=0)) + width
-    return _Taps(firsts.astype(np.int32), np.ascontiguousarray(fixed, np.int32), low, max(high, low + width))
-
-
-def _filter(x: npt.NDArray[np.float64], bicubic: bool) -> npt.NDArray[np.float64]:
-    """Return the filter's weights at distances x from the centre: the triangle's, or Keys' cubic's with a = -0.5."""
-    x = np.abs(x)
-    if not bicubic:
-        return np.where(x < 1, 1 - x, 0)
-    a = -0.5
-    near = ((a + 2) * x - (a + 3)) * x * x + 1
-    far = (((x - 5) * x + 8) * x - 4) * a
-    return np.where(x < 1, near, np.where(x < 2, far, 0))
+    return _Taps(firsts, weights, low, max(int(firsts.max(initial=0)), low) + width)
 
 
 def _plan(full_size: Sequence[int], size: Sequence[int], crop: Sequence[int], bicubic: bool) -> tuple[_Taps, _Taps]:

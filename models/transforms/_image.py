@@ -16,8 +16,11 @@ from PIL import Image
 from torch import Tensor
 from torch.nn import functional as F
 
+from zoofleet._media.array_image import pixels_of
+from zoofleet._media.reduction import original_size
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import resize_normalize
+from zoofleet.models.ops._bytes import resize_bytes
 
 Picture = Image.Image | Tensor
 Interpolation = Literal["bilinear", "bicubic"]
@@ -132,11 +135,39 @@ def resize_crop_normalize(
     """`resize`, `center_crop`, `to_float` and `normalize`, for Pillow images in one go with the same result."""
     crop = (crop_size, crop_size)
     if isinstance(image, Image.Image):
-        h, w = size_of(image)
-        out = resized_size((h, w), (resize_size,))
-        # Where the height loses more than twice as many pixels as the width, Pillow 13 begins with the height; earlier
-        # ones never do.
-        if h - out[0] <= 2 * max(w - out[1], 0) or h <= out[0]:
+        out = resized_size(size_of(image), (resize_size,))
+        if _is_width_first(image, out):
             return resize_normalize(image, out, (*crop_origin(out, crop), *crop), mean, std, interpolation)
     resized = resize(image, (resize_size,), interpolation, antialias)
     return normalize(to_float(center_crop(resized, crop)), mean, std)
+
+
+def resize_crop_bytes(
+    image: Image.Image,
+    resize_size: int | None = None,
+    crop_size: int | None = None,
+    interpolation: Interpolation = "bilinear",
+    *,
+    pin_memory: bool,
+) -> Tensor:
+    """`resize`, `center_crop` and `to_bytes` in one pass, with the same result. None skips a step.
+
+    An image that was decoded at a reduced size is resized to the size that the original would get.
+    """
+    image = image if image.mode == "RGB" else image.convert("RGB")
+    out = size_of(image) if resize_size is None else resized_size(original_size(image), (resize_size,))
+    if not _is_width_first(image, out):
+        image = image.resize(out[::-1], _PILLOW[interpolation])
+    pixels = pixels_of(image)
+    if resize_size is None and crop_size is None and not pin_memory and pixels.flags.carray:
+        return torch.from_numpy(pixels).permute(2, 0, 1)
+    crop = out if crop_size is None else (crop_size, crop_size)
+    bicubic = interpolation == "bicubic"
+    return resize_bytes(pixels, out, (*crop_origin(out, crop), *crop), bicubic=bicubic, pin_memory=pin_memory)
+
+
+def _is_width_first(image: Image.Image, out: tuple[int, int]) -> bool:
+    """Whether Pillow resizes the width first, as our kernel does."""
+    # Where the height loses more than twice as many pixels as the width, Pillow 13 begins with the height; earlier ones
+    # never do.
+    return image.height - out[0] <= 2 * max(image.width - out[1], 0)

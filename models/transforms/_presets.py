@@ -18,8 +18,8 @@ from zoofleet.models.transforms._image import (
     checked,
     normalize,
     resize,
+    resize_crop_bytes,
     resize_crop_normalize,
-    to_bytes,
     to_float,
 )
 
@@ -81,10 +81,9 @@ class ImageClassification(_Preset):
             self.antialias,
         )
 
-    def pixels(self, image: Image.Image) -> Tensor:
+    def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """PIL image to the bytes, uint8 (3, crop_size, crop_size), whose `levels` are what `forward` gives."""
-        resized = resize(checked(image), (self.resize_size,), self.interpolation)
-        return to_bytes(center_crop(resized, (self.crop_size, self.crop_size)))
+        return resize_crop_bytes(image, self.resize_size, self.crop_size, self.interpolation, pin_memory=pin_memory)
 
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
@@ -122,9 +121,9 @@ class SemanticSegmentation(_Preset):
         """PIL image, or uint8 or float tensor (..., 3, H, W), to a normalised float tensor (..., 3, H', W')."""
         return normalize(to_float(self._resized(image)), self.mean, self.std)
 
-    def pixels(self, image: Image.Image) -> Tensor:
+    def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """PIL image to the bytes, uint8 (3, H', W'), whose `levels` are what `forward` gives."""
-        return to_bytes(self._resized(image))
+        return resize_crop_bytes(image, self.resize_size, None, self.interpolation, pin_memory=pin_memory)
 
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
@@ -144,9 +143,9 @@ class ObjectDetection(_Preset):
         """PIL image, or uint8 or float tensor (..., 3, H, W), to a float tensor (..., 3, H, W) in [0, 1]."""
         return to_float(checked(image))
 
-    def pixels(self, image: Image.Image) -> Tensor:
+    def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """PIL image to the bytes, uint8 (3, H, W), whose `levels` are what `forward` gives."""
-        return to_bytes(checked(image))
+        return resize_crop_bytes(image, pin_memory=pin_memory)
 
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
@@ -206,9 +205,9 @@ class OpticalFlow(_Preset):
         """One of the two to what `forward` makes of it."""
         return normalize(to_float(checked(image)), (0.5,) * 3, (0.5,) * 3).contiguous()
 
-    def pixels(self, image: Image.Image) -> Tensor:
+    def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """One of the two PIL images to the bytes, uint8 (3, H, W), whose `levels` are what `forward` gives."""
-        return to_bytes(checked(image))
+        return resize_crop_bytes(image, pin_memory=pin_memory)
 
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""

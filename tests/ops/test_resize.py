@@ -12,6 +12,7 @@ from torch import Tensor
 
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import _reference, resize_normalize
+from zoofleet.models.ops._bytes import look_up, resize_bytes
 
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 FILTERS = {"bilinear": Image.Resampling.BILINEAR, "bicubic": Image.Resampling.BICUBIC}
@@ -129,3 +130,30 @@ def test_opcheck() -> None:
     for each in (table, table.bfloat16()):
         arguments = (IMAGE, [0, 0], [4, 4], [3, 3], [0, 0, 3, 2], True, each)
         torch.library.opcheck(torch.ops.zoofleet.resize_normalize.default, arguments)
+
+
+@pytest.mark.parametrize("mode", ["bilinear", "bicubic"])
+def test_bytes_of_any_view_equal_pillows(mode):
+    rng = np.random.default_rng(0)
+    for trial in range(60):
+        stored = rng.integers(0, 256, (*rng.integers(1, 200, 2), 3), np.uint8)
+        view = np.rot90(stored, trial % 4)[:: rng.choice((1, -1))]
+        size = view.shape[:2] if trial % 5 == 0 else tuple(rng.integers(1, 150, 2).tolist())
+        crop = (
+            (0, 0, *size) if trial % 3 == 0 else (*rng.integers(-9, 40, 2).tolist(), *rng.integers(1, 90, 2).tolist())
+        )
+        expected = Image.fromarray(view).resize((size[1], len(view)), FILTERS[mode]).resize(size[::-1], FILTERS[mode])
+        expected = expected.crop((crop[1], crop[0], crop[1] + crop[3], crop[0] + crop[2]))
+        resized = resize_bytes(view, size, crop, bicubic=mode == "bicubic")
+        np.testing.assert_array_equal(resized.permute(1, 2, 0), expected)
+
+
+@pytest.mark.parametrize("memory_format", [torch.channels_last, torch.contiguous_format])
+def test_look_up_takes_images_of_any_layout(memory_format):
+    images = torch.randint(256, (2, 3, 5, 7), dtype=torch.uint8)
+    table = torch.rand(3, 256)
+    batch = look_up([images[0], images.contiguous(memory_format=torch.channels_last)[1]], table, memory_format)
+    assert torch.equal(batch, table[torch.arange(3)[:, None, None], images.long()])
+    assert batch.is_contiguous(memory_format=memory_format)
+    with pytest.raises(ValueError, match="not all"):
+        look_up([images[0], images[1, :, 1:]], table, memory_format)

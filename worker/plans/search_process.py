@@ -215,7 +215,7 @@ class _Builder:
 
     def _calibration(self) -> Sequence[Tensor]:
         drawn = examples(self._runner, self._request.shape_class, _CALIBRATION + _EXAMPLES[self._kind])
-        pictures = torch.stack([item.inputs[0] for item in drawn[-_CALIBRATION:]])  # others than those compared
+        pictures = self._runner.collate(drawn[-_CALIBRATION:])  # others than those compared
         return torch.split(pictures, _BATCH)
 
     def _measured(self, trial: Trial, form: torch.nn.Module) -> Trial:

@@ -52,7 +52,8 @@ class Prepared:
     """One item, ready for the device.
 
     Attributes:
-        inputs: float32 tensors on the CPU, without batch axis; or uint8 (3, ...) where `table` is given.
+        inputs: tensors on the CPU, without batch axis: uint8 (3, H, W) where `table` is given, otherwise float32.
+            `Runner.collate` turns them into the model's input.
         image_size: (H, W) of the original picture.
         key: items of one model with equal keys may share a batch.
         max_batch: most items in that batch.
@@ -143,10 +144,7 @@ class Runner(ABC, Generic[_Options]):
         self._preset_key = repr(preset)  # which has all that it does
         self.device = device
         self._transfer = transfer_for(device)
-        # A quarter of the bytes travel to another device, which looks up what they mean. On a CPU the decoding threads
-        # do that, of which there are several.
-        ships_bytes = device.type != "cpu" and hasattr(preset, "levels")
-        self._table: Tensor | None = preset.levels() if ships_bytes else None
+        self._table: Tensor | None = self._transfer.pinned(preset.levels()) if hasattr(preset, "levels") else None
         self._config = config
         self._batch_size = config.batch_size(kind_of(name).field)
 
@@ -208,7 +206,7 @@ class Runner(ABC, Generic[_Options]):
                 raise InvalidArgumentError(
                     f"an input with the value {largest:g}; accepted: what the weights' transforms give, -10 to 10"
                 )
-        prepared = self._taken(inputs, options)
+        prepared = self._taken([self._transfer.pinned(tensor) for tensor in inputs], options)
         # Where others send bytes and a table, floats must not share a batch with them.
         return prepared if self._table is None else replace(prepared, key=(-1, *prepared.key))
 
@@ -263,26 +261,13 @@ class Runner(ABC, Generic[_Options]):
     def finish(self, prepared: Prepared, raw: Raw, options: _Options) -> Outcome:
         """Turn one item's output into its outcome."""
 
-    def _collate(self, batch: Sequence[Prepared], index: int = 0) -> Tensor:
-        """Stack each item's `inputs[index]` to float (N, ...) on the device."""
-        stacked = self._transfer.to_device([item.inputs[index] for item in batch], self._layout)
-        return self._looked_up(stacked, batch[0].table, channel_axis=1)
+    def collate(self, batch: Sequence[Prepared], index: int = 0) -> Tensor:
+        """Stack each item's `inputs[index]` to the model's input, float32 (N, ...) on the device."""
+        return self._transfer.to_device([item.inputs[index] for item in batch], self._layout, batch[0].table)
 
     def _to_device(self, prepared: Prepared) -> Tensor:
         """Copy one item's picture, of a size of its own, to float (3, H, W) on the device."""
-        (picture,) = self._transfer.to_device(prepared.inputs[:1], torch.contiguous_format)
-        return self._looked_up(picture, prepared.table, channel_axis=0)
-
-    def _looked_up(self, pixels: Tensor, table: Tensor | None, channel_axis: int) -> Tensor:
-        """Return what a table has for the bytes of each channel, which is exact on any device."""
-        if table is None:
-            return pixels
-        table = table.to(pixels.device, non_blocking=True)
-        looked_up = torch.empty_like(pixels, dtype=table.dtype)
-        for channel, levels in enumerate(table):
-            of_channel = pixels.select(channel_axis, channel)
-            looked_up.select(channel_axis, channel).copy_(levels[of_channel.int()])
-        return looked_up
+        return self._transfer.to_device(prepared.inputs[:1], torch.contiguous_format, prepared.table)[0]
 
     def _picture(self, image: Image.Image) -> Tensor:
         """Preprocess an image to what the model takes, or where `_table` is given to the bytes that stand for it.
@@ -293,7 +278,7 @@ class Runner(ABC, Generic[_Options]):
         return self._made(image) if state is None else state.input(self._preset_key, lambda: self._made(image))
 
     def _made(self, image: Image.Image) -> Tensor:
-        picture: Tensor = self._preset(image) if self._table is None else self._preset.pixels(image)
+        picture: Tensor = self._preset.pixels(image, pin_memory=self._transfer.pin_memory)
         return picture
 
     def _check_resized(self, image: Image.Image) -> None:

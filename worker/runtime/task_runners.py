@@ -81,7 +81,7 @@ class _RankingRunner(Runner[_Ranking]):
     finishes_at_once = True
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Tensor:
-        logits: Tensor = self.form(plan)(self._collate(batch))  # (N, C)
+        logits: Tensor = self.form(plan)(self.collate(batch))  # (N, C)
         return logits
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
@@ -155,7 +155,7 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
 
     def _prepared(self, frames: Sequence[Tensor]) -> Prepared:
         clip = torch.cat(list(frames), dim=1)  # (3, T, h, w)
-        return Prepared((clip,), (clip.shape[2], clip.shape[3]), clip.shape, self._batch_size)
+        return Prepared((self._transfer.pinned(clip),), (clip.shape[2], clip.shape[3]), clip.shape, self._batch_size)
 
 
 class _SegmentRunner(Runner[_SegmentOptions]):
@@ -186,7 +186,7 @@ class _SegmentRunner(Runner[_SegmentOptions]):
         return Prepared((picture,), (height, width), picture.shape, self._batch_size)
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Mapping[str, Tensor]:
-        maps: Mapping[str, Tensor] = self.form(plan)(self._collate(batch))  # each (N, C, h, w)
+        maps: Mapping[str, Tensor] = self.form(plan)(self.collate(batch))  # each (N, C, h, w)
         return maps
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
@@ -309,7 +309,7 @@ class _FlowRunner(Runner[_FlowOptions]):
         return self._of(pair, (first.height, first.width), options, self._table, states)
 
     def _made(self, image: Image.Image) -> Tensor:
-        return self._padded(self._preset.single(image) if self._table is None else self._preset.pixels(image))
+        return self._padded(self._preset.pixels(image))
 
     def _taken(self, inputs: Sequence[Tensor], options: _FlowOptions) -> Prepared:
         size = _size(inputs[0])
@@ -338,17 +338,16 @@ class _FlowRunner(Runner[_FlowOptions]):
         most = min(self._batch_size, max(_FLOW_BATCH_PIXELS // (size[0] * size[1]), 1))
         return Prepared(pair, size, key, most, table=table, states=states)
 
-    @staticmethod
-    def _padded(image: Tensor) -> Tensor:
+    def _padded(self, image: Tensor) -> Tensor:
         """Repeat the last row and column of an image (3, H, W) up to the sides that RAFT takes: (3, h, w)."""
         height, width = (max(-(-side // _FLOW_STEP) * _FLOW_STEP, _FLOW_MIN_SIDE) for side in image.shape[1:])
         rows = torch.arange(height).clamp(max=image.shape[1] - 1)
         columns = torch.arange(width).clamp(max=image.shape[2] - 1)
-        return image[:, rows][:, :, columns]
+        return self._transfer.pinned(image.permute(1, 2, 0)[rows][:, columns].permute(2, 0, 1))
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Tensor:
         num_flow_updates = batch[0].key[-1]
-        pair = self._collate(batch, 0), self._collate(batch, 1)
+        pair = self.collate(batch, 0), self.collate(batch, 1)
         # Compiled encoders take whole pairs.
         features = self._features(batch, pair) if plan is EXACT and all(item.states for item in batch) else None
         flows: Tensor = self.form(plan).predict(*pair, num_flow_updates, features)

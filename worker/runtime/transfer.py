@@ -1,7 +1,8 @@
 """The way of tensors to the device and back.
 
-On CUDA both ways go through slabs: pinned buffers that are used again once the copy from or to them is over. Then
-copies overlap with what the device computes, and two batches may be in flight.
+Images wait as bytes, a quarter of their size in float32, and the device looks up what the bytes stand for. On CUDA,
+the decoding threads write them into pinned memory, from which the device copies them itself. Outputs come back through
+slabs: pinned buffers that are reused. So copies overlap with computation, and two batches may be in flight.
 
 Shapes: N items in a batch.
 """
@@ -9,17 +10,15 @@ Shapes: N items in a batch.
 from __future__ import annotations
 
 import functools
-import threading
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
 
 from zoofleet._serving.server.allocator import return_free_memory
+from zoofleet.models.ops._bytes import look_up
 
 __all__ = ["CPU_LANES", "CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
 
@@ -27,9 +26,6 @@ _Outputs: TypeAlias = Sequence[Mapping[str, Tensor]]
 
 CPU_LANES: Final = 2
 """Most batches that compute side by side on a CPU."""
-
-_SLABS: Final = 6
-"""Most slabs to copy from: two batches in flight of the two pictures of a pair, and two to be filled meanwhile."""
 
 
 class Transfer(ABC):
@@ -44,13 +40,30 @@ class Transfer(ABC):
     wants_few_sizes: bool = False
     """Whether it costs less to run a batch in parts than to run it at a size that the device is not used to."""
 
+    pin_memory: bool = False
+    """Whether inputs should be made in pinned memory."""
+
+    def pinned(self, tensor: Tensor) -> Tensor:
+        """Return an input in the memory that the device reads from. Call it outside of the device's thread."""
+        if not self.pin_memory:
+            return tensor
+        return torch.empty_like(tensor, pin_memory=True).copy_(tensor)
+
     def lanes(self, threads: int) -> int:
         """Return how many batches may compute side by side, each on one of so many CPU threads."""
         return 1
 
     @abstractmethod
-    def to_device(self, tensors: Sequence[Tensor], memory_format: torch.memory_format) -> Tensor:
-        """Stack tensors of one shape and dtype to (N, ...) on the device."""
+    def to_device(
+        self, tensors: Sequence[Tensor], memory_format: torch.memory_format, table: Tensor | None = None
+    ) -> Tensor:
+        """Stack tensors of one shape and dtype to (N, ...) on the device.
+
+        Args:
+            tensors: the inputs, on the CPU. Nobody may write to them afterwards.
+            memory_format: the batch's memory format.
+            table: float32 (3, 256). If given, the inputs are uint8 (3, H, W), and the batch has their values in it.
+        """
 
     @abstractmethod
     def to_host(self, outputs: _Outputs) -> Callable[[], _Outputs]:
@@ -84,8 +97,12 @@ class HostTransfer(Transfer):
         """
         return CPU_LANES if threads // CPU_LANES == 1 else 1
 
-    def to_device(self, tensors: Sequence[Tensor], memory_format: torch.memory_format) -> Tensor:
+    def to_device(
+        self, tensors: Sequence[Tensor], memory_format: torch.memory_format, table: Tensor | None = None
+    ) -> Tensor:
         """Stack tensors of one shape and dtype to (N, ...), in one pass."""
+        if table is not None:
+            return look_up(tensors, table, memory_format)
         if len(tensors) == 1:
             return tensors[0][None].contiguous(memory_format=memory_format)
         first = tensors[0]
@@ -106,34 +123,16 @@ class HostTransfer(Transfer):
 class Event(Protocol):
     """A place in what the device has been given to do, such as `torch.cuda.Event`."""
 
-    def query(self) -> bool:
-        """Return whether the device has come there."""
-
     def synchronize(self) -> None:
-        """Wait until it has."""
-
-
-@dataclass(slots=True)
-class _Slab:
-    """A buffer to copy from.
-
-    Attributes:
-        buffer: uint8 (bytes,), pinned.
-        free: the last copy from it is over.
-    """
-
-    buffer: Tensor
-    free: Event
+        """Wait until the device has come there."""
 
 
 class SlabTransfer(Transfer):
-    """Copies through slabs. Subclasses say what a buffer, a copy and an event are."""
+    """Copies asynchronously. Subclasses say what a buffer, a copy and an event are."""
 
     depth = 2
 
     def __init__(self) -> None:
-        self._up: deque[_Slab] = deque()  # the one whose copy began first is first
-        self._uploading = threading.Lock()  # models are warmed up in threads that load, beside the device's thread
         self._down: list[Tensor] = []  # the buffers that nobody waits for
 
     @abstractmethod
@@ -141,8 +140,8 @@ class SlabTransfer(Transfer):
         """Return a pinned buffer, uint8 (nbytes,)."""
 
     @abstractmethod
-    def upload(self, tensor: Tensor) -> Tensor:
-        """Begin to copy a tensor in a slab to the device, and return the copy."""
+    def upload(self, tensors: Sequence[Tensor]) -> Tensor:
+        """Begin to copy tensors of one shape and dtype to the device, and return their stack there."""
 
     @abstractmethod
     def download(self, tensor: Tensor, into: Tensor) -> None:
@@ -156,16 +155,16 @@ class SlabTransfer(Transfer):
         """Return whether a tensor is on the device."""
         return tensor.device.type != "cpu"
 
-    def to_device(self, tensors: Sequence[Tensor], memory_format: torch.memory_format) -> Tensor:
-        """Stack tensors of one shape and dtype in a slab, and copy it to (N, ...) on the device."""
-        first = tensors[0]
-        nbytes = first.nbytes * len(tensors)
-        with self._uploading:
-            slab = self._slab(nbytes)
-            stacked = slab.buffer[:nbytes].view(first.dtype).view(len(tensors), *first.shape)
-            torch.stack(list(tensors), out=stacked)
-            batch = self.upload(stacked)
-            slab.free = self.record()
+    def to_device(
+        self, tensors: Sequence[Tensor], memory_format: torch.memory_format, table: Tensor | None = None
+    ) -> Tensor:
+        """Have the device copy the tensors, and look their bytes up there, which is exact."""
+        batch = self.upload(tensors)
+        if table is not None:
+            looked_up = torch.empty_like(batch, dtype=table.dtype, memory_format=memory_format)
+            for channel, levels in enumerate(self.upload([table])[0]):
+                looked_up[:, channel].copy_(levels[batch[:, channel].int()])
+            return looked_up
         return batch.contiguous(memory_format=memory_format)
 
     def to_host(self, outputs: _Outputs) -> Callable[[], _Outputs]:
@@ -193,18 +192,6 @@ class SlabTransfer(Transfer):
 
         return wait
 
-    def _slab(self, nbytes: int) -> _Slab:
-        """Return a slab of at least `nbytes` from which nothing is copied any more."""
-        if not self._up or (len(self._up) < _SLABS and not self._up[0].free.query()):
-            slab = _Slab(self.allocate(nbytes), self.record())
-        else:
-            slab = self._up.popleft()
-            slab.free.synchronize()
-            if slab.buffer.nbytes < nbytes:
-                slab.buffer = self.allocate(nbytes)
-        self._up.append(slab)
-        return slab
-
 
 class CudaTransfer(SlabTransfer):
     """Copies between the host and a CUDA device, on the current stream.
@@ -212,6 +199,8 @@ class CudaTransfer(SlabTransfer):
     Args:
         device: the device.
     """
+
+    pin_memory = True
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
@@ -223,9 +212,15 @@ class CudaTransfer(SlabTransfer):
         """Return a pinned buffer, uint8 (nbytes,)."""
         return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
 
-    def upload(self, tensor: Tensor) -> Tensor:
-        """Begin to copy a tensor in a slab to the device, and return the copy."""
-        return tensor.to(self._device, non_blocking=True)
+    def upload(self, tensors: Sequence[Tensor]) -> Tensor:
+        """Begin to copy tensors to the device. torch reuses pinned memory only once the copies from it are done."""
+        first = tensors[0]
+        # With other strides, torch would rearrange each tensor on the host first.
+        strides = (first.numel(), *first.stride())
+        batch = torch.empty_strided((len(tensors), *first.shape), strides, dtype=first.dtype, device=self._device)
+        for place, tensor in zip(batch, tensors, strict=True):
+            place.copy_(tensor, non_blocking=True)
+        return batch
 
     def download(self, tensor: Tensor, into: Tensor) -> None:
         """Begin to copy a tensor from the device into a slab."""

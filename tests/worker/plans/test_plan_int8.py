@@ -40,7 +40,7 @@ def test_int8_follows_exact_and_comes_back_from_its_file(tmp_path: Path) -> None
     state = torch.random.get_rng_state()
     again = assemble(module, INT8, trial.parts, tmp_path)
     assert torch.equal(torch.random.get_rng_state(), state)
-    pictures = torch.stack([item.inputs[0] for item in items])
+    pictures = builder._runner.collate(items)
     with torch.inference_mode():
         assert torch.equal(form(pictures), again(pictures))
         assert not torch.equal(form(pictures), module(pictures))

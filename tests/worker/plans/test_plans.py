@@ -348,7 +348,7 @@ def test_a_compiled_model_is_loaded_without_the_compiler(
     assert not {name for name in set(sys.modules) - loaded if name.startswith(("torch._dynamo", "torch._inductor"))}
     with torch.inference_mode():
         for count in (1, 2, 3, 16):
-            batch = torch.stack([item.inputs[0] for item in prepared(runner, count)])
+            batch = runner.collate(prepared(runner, count)).contiguous()
             exact = runner.module(batch.contiguous(memory_format=torch.channels_last))
             spread = float(exact.abs().max())
             torch.testing.assert_close(form(batch) / spread, exact / spread, rtol=0, atol=1e-4)

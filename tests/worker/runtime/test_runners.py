@@ -156,7 +156,7 @@ def test_segmenters_run_without_an_auxiliary_head() -> None:
 def test_flow_is_upsampled_once(builder: str, function: str, monkeypatch: pytest.MonkeyPatch) -> None:
     runner = runner_of(builder)
     prepared = runner.prepare([picture(136, 128), picture(136, 128, seed=1)], runner.options(num_flow_updates=3))
-    flows = runner.module(*(image[None] for image in prepared.inputs), 3)
+    flows = runner.module(runner.collate([prepared], 0), runner.collate([prepared], 1), 3)
     assert len(flows) == 3
     calls = []
     upsample = getattr(raft, function)

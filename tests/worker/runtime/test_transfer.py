@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -16,11 +14,12 @@ from torch import Tensor
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._media.array_image import ArrayImage
 from zoofleet._media.images import decode_image
 from zoofleet.models import transforms
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.runtime.task_runners import runner_type
-from zoofleet.worker.runtime.transfer import HostTransfer, SlabTransfer
+from zoofleet.worker.runtime.transfer import CudaTransfer, HostTransfer, SlabTransfer
 
 
 class LateEvent:
@@ -30,11 +29,8 @@ class LateEvent:
         self._device = device
         self.position = device.given
 
-    def query(self) -> bool:
-        return self._device.done >= self.position
-
     def synchronize(self) -> None:
-        while not self.query():
+        while self._device.done < self.position:
             self._device.step()
 
 
@@ -64,10 +60,8 @@ class LateTransfer(SlabTransfer):
         self.allocated.append(nbytes)
         return torch.empty(nbytes, dtype=torch.uint8)
 
-    def upload(self, tensor: Tensor) -> Tensor:
-        copy = torch.empty_like(tensor)
-        self.give(lambda: copy.copy_(tensor))
-        return copy
+    def upload(self, tensors):
+        return torch.stack(list(tensors))
 
     def download(self, tensor: Tensor, into: Tensor) -> None:
         self.give(lambda: into.copy_(tensor))
@@ -80,24 +74,6 @@ class LateTransfer(SlabTransfer):
 
     def release(self) -> None:
         pass
-
-
-def test_slabs_are_not_overwritten_before_they_are_copied() -> None:
-    transfer = LateTransfer()
-    batches = [[torch.full((3, 4), 10 * b + i, dtype=torch.uint8) for i in range(4)] for b in range(20)]
-    copies = [transfer.to_device(batch, torch.contiguous_format) for batch in batches]
-    transfer.finish()
-    assert all(torch.equal(copy, torch.stack(batch)) for copy, batch in zip(copies, batches, strict=True))
-    assert len(transfer.allocated) == 6  # it waits rather than to take ever more
-
-
-def test_slabs_are_used_again_and_grow() -> None:
-    transfer = LateTransfer()
-    for count in (1, 1, 1, 8, 8, 2):
-        batch = [torch.zeros(5)] * count
-        transfer.to_device(batch, torch.contiguous_format)
-        transfer.finish()
-    assert transfer.allocated == [20, 160]
 
 
 def outputs(batch: int) -> list[dict[str, Tensor]]:
@@ -146,27 +122,31 @@ class Network(torch.nn.Module):
         return height, width
 
 
-@pytest.mark.parametrize("name", ["vgg11", "vit_b_16", "fcn_resnet50", "ssdlite320_mobilenet_v3_large", "raft_small"])
-def test_bytes_that_a_device_looks_up_are_bit_equal_to_what_decoding_threads_make(name: str, media: Path) -> None:
+@pytest.mark.parametrize("name", ["vgg11", "swin_t", "fcn_resnet50", "ssdlite320_mobilenet_v3_large", "raft_small"])
+def test_bytes_that_a_device_looks_up_are_bit_equal_to_the_preset(name, media):
     model = ModelName.parse(f"{name}@random")
     config = WorkerConfig(schedulers=(), device="cpu")
     (weights,) = (each for each in _catalog.weights(name) if each.default)
-    preset: Any = transforms.preset(weights.transforms)()
-    kind = runner_type(model)
-    floats, shipped = (kind(model, Network(), preset, torch.device("cpu"), config) for _ in range(2))
-    shipped._table = preset.levels()
-    for picture in (*PICTURES, decode_image((media / "rocket.jpg").read_bytes(), 1 << 30)):
-        pictures = [picture] * (2 if name == "raft_small" else 1)
-        options = SimpleNamespace(num_flow_updates=1, score_threshold=0.5, max_detections=9)
-        expected, got = (runner.prepare(iter(pictures), options) for runner in (floats, shipped))
-        assert [inputs.dtype for inputs in got.inputs] == [torch.uint8] * len(pictures)
-        assert 4 * got.nbytes == expected.nbytes
-        assert got.key == expected.key
-        for index in range(len(pictures)):
-            batches = [runner._collate([item] * 3, index) for runner, item in ((floats, expected), (shipped, got))]
-            assert torch.equal(*batches)
-            assert batches[0].stride() == batches[1].stride()
-        assert torch.equal(floats._to_device(expected), shipped._to_device(got))
+    preset = transforms.preset(weights.transforms)()
+    runner = runner_type(model)(model, Network(), preset, torch.device("cpu"), config)
+    options = SimpleNamespace(num_flow_updates=1, score_threshold=0.5, max_detections=9)
+    rocket = decode_image((media / "rocket.jpg").read_bytes(), 1 << 30)
+    for picture in (*PICTURES, rocket, ArrayImage(np.array(PICTURES[0]), 6)):
+        prepared = runner.prepare([picture] * runner.window(options).size, options)
+        assert {inputs.dtype for inputs in prepared.inputs} == {torch.uint8}
+        expected = runner._padded(preset.single(picture)) if name == "raft_small" else preset(picture)
+        for runner._transfer in (LateTransfer(), HostTransfer()):
+            batch = runner.collate([prepared] * 2)
+            assert torch.equal(batch, torch.stack([expected] * 2))
+            assert batch.is_contiguous(memory_format=runner.memory_format)
+            assert torch.equal(runner._to_device(prepared), expected)
+
+
+def test_an_upload_keeps_the_strides_so_that_the_host_rearranges_nothing(monkeypatch):
+    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)  # restored afterwards
+    images = [torch.randint(256, (5, 7, 3), dtype=torch.uint8).permute(2, 0, 1) for _ in range(3)]
+    batch = CudaTransfer(torch.device("cpu")).upload(images)
+    assert torch.equal(batch, torch.stack(images)) and batch[1].stride() == images[1].stride()
 
 
 def test_a_batch_on_the_host_is_what_stacking_gives() -> None:

@@ -1,0 +1,80 @@
+"""Kernels for workers, which keep images as bytes until they are on the device. Each is one call without the GIL.
+
+Images are uint8 (3, H, W) with interleaved channels, that is, with strides (1, 3 * W, 3).
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from zoofleet.models.ops import _library
+
+__all__ = ["look_up", "resize_bytes"]
+
+
+def resize_bytes(
+    pixels: npt.NDArray[np.uint8],
+    size: tuple[int, int],
+    crop: tuple[int, int, int, int],
+    *,
+    bicubic: bool = False,
+    pin_memory: bool = False,
+) -> Tensor:
+    """Resize and crop like `resize_normalize`, but return bytes.
+
+    Args:
+        pixels: uint8 (H, W, 3). Rows and columns may have any strides, so a rotated view needs no copy.
+        size: (height, width) to resize to.
+        crop: (top, left, height, width) in pixels of the resized image; what lies outside of it is black.
+        bicubic: whether to use the bicubic filter instead of the bilinear one.
+        pin_memory: whether to write into pinned memory.
+
+    Returns:
+        uint8 (3, height, width) of the crop, interleaved.
+
+    Raises:
+        ValueError: `pixels` is not as above.
+    """
+    if pixels.dtype != np.uint8 or pixels.shape[2:] != (3,) or pixels.strides[2] != 1:
+        raise ValueError(f"pixels is {pixels.shape} {pixels.dtype}, not interleaved (H, W, 3) of uint8")
+    output = torch.empty_strided((3, *crop[2:]), (1, 3 * crop[3], 3), dtype=torch.uint8, pin_memory=pin_memory)
+    rows = _library.ResizeAxis(pixels.shape[0], size[0], crop[0], crop[2], bicubic)
+    columns = _library.ResizeAxis(pixels.shape[1], size[1], crop[1], crop[3], bicubic)
+    kernel = _library.cpu.zoofleet_resize_bytes
+    _library.check(kernel(rows, columns, pixels.ctypes.data, *pixels.strides[:2], output.data_ptr()))
+    return output
+
+
+def look_up(images: Sequence[Tensor], table: Tensor, memory_format: torch.memory_format) -> Tensor:
+    """Stack images, and replace each byte by its value in a table.
+
+    Args:
+        images: uint8 (3, H, W) on the CPU, of one size. Those that are not interleaved are copied first.
+        table: float32 (3, 256) on the CPU.
+        memory_format: `torch.channels_last` or `torch.contiguous_format`.
+
+    Returns:
+        float32 (N, 3, H, W).
+
+    Raises:
+        ValueError: an argument is not as above.
+    """
+    shape = (3, *images[0].shape[-2:])
+    if any(image.shape != shape or image.dtype != torch.uint8 for image in images):
+        raise ValueError(f"images are not all {shape} of uint8")
+    if table.shape != (3, 256) or table.dtype != torch.float32 or not table.is_contiguous():
+        raise ValueError(f"table is {tuple(table.shape)} {table.dtype}, not contiguous (3, 256) of float32")
+    strides = (1, 3 * shape[2], 3)
+    images = [image if image.stride() == strides else image.permute(1, 2, 0).contiguous() for image in images]
+    output = torch.empty((len(images), *shape), dtype=torch.float32, memory_format=memory_format)
+    pointers = (ctypes.c_void_p * len(images))(*[image.data_ptr() for image in images])
+    interleaved = memory_format == torch.channels_last
+    kernel = _library.cpu.zoofleet_look_up
+    kernel(pointers, len(images), shape[1] * shape[2], table.data_ptr(), interleaved, output.data_ptr())
+    return output

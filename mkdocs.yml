@@ -76,12 +76,17 @@ nav:
       - Alerts: alerts.md
       - Scale: scale.md
       - Benchmarks: benchmarks.md
+      - Benchmark tables: benchmark-tables.md
   - Reference:
       - Python: python.md
       - gRPC: protocol.md
       - Errors: errors.md
       - Settings: settings.md
       - Names of torchvision: torchvision-names.md
-  - How it works:
+  - Internals:
       - How it works: how-it-works.md
+      - Glossary: glossary.md
       - Architecture: architecture.md
+      - Failure modes: failure-modes.md
+      - Design decisions: design.md
+      - Testing: testing.md

@@ -5,7 +5,7 @@ one process and a process of one thread for each core; a plain gRPC server with 
 Zoofleet with its scheduler and Redis. All decode, preprocess and run alike (`baselines/engine.py`), which is checked:
 their answers must agree before anything is measured. They take turns with the same items, several rounds, so that a
 machine that changes speed changes it for all. `make bench` runs it and writes docs/data/bench.json, from which
-`scripts/bench --report` draws docs/benchmarks.md.
+`scripts/bench --report` writes docs/benchmark-tables.md.
 """
 
 from __future__ import annotations
@@ -208,7 +208,7 @@ def main() -> None:
     parser.add_argument("--threads", type=int, help="of each contestant; one for each core unless said otherwise")
     parser.add_argument("--quick", action="store_true", help="one small model and few items; nothing is written")
     parser.add_argument("--json", type=Path, help="write the figures here rather than to docs/data/bench.json")
-    parser.add_argument("--report", action="store_true", help="measure nothing, draw docs/benchmarks.md from the data")
+    parser.add_argument("--report", action="store_true", help="only write docs/benchmark-tables.md from the data")
     parser.add_argument("--keep", type=Path, help="a folder for the logs")
     arguments = parser.parse_args()
     if arguments.report:

@@ -1,4 +1,4 @@
-"""The figures of `serving.py` as data, tables and a chart."""
+"""The figures of `compare.py` as data, tables and a chart."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from xml.sax.saxutils import escape
 
 ROOT: Final = Path(__file__).parents[2]
 DATA: Final = ROOT / "docs" / "data" / "bench.json"
-PAGE: Final = ROOT / "docs" / "benchmarks.md"
+PAGE: Final = ROOT / "docs" / "benchmark-tables.md"
 BEGIN: Final = "<!-- scripts/bench --report writes from here -->"
 END: Final = "<!-- to here -->"
 
@@ -36,7 +36,7 @@ class Cell:
     def __init__(self, record: Run) -> None:
         self.name = f"{record['model']}, {record['media']}, {record['precision']}"
         if record["served"] != record["precision"]:
-            self.name += f" (by {record['served']}, than which no plan is faster)"
+            self.name += f" (ran as {record['served']}: no plan is faster)"
         self._ways = {(way["contestant"], way["way"]): way for way in record["ways"]}
 
     def values(self, way: tuple[str, str], figure: str) -> list[Any]:
@@ -105,7 +105,7 @@ def _rates(cells: Sequence[Cell]) -> str:
 
 
 def _shares(cells: Sequence[Cell]) -> str:
-    head = ["of the limit", *(name for name, _ in SERIES.values())]
+    head = ["share of the limit", *(name for name, _ in SERIES.values())]
     return table(head, ([cell.name, *map(cell.share, SERIES)] for cell in cells))
 
 
@@ -125,7 +125,7 @@ def _costs(cells: Sequence[Cell]) -> str:
                 peak = ", ".join(f"{role} {value / 2**20:.0f}" for role, value in cell.peak(way).items())
                 yield [f"{cell.name}: {way[0]}, {way[1]}", f"{total:.2f}", cpu, peak]
 
-    return table(["", "CPU ms an item", "of it", "peak resident MiB"], rows())
+    return table(["", "CPU ms per item", "by process", "peak resident MiB"], rows())
 
 
 _ROW, _BAR, _LEFT, _WIDTH = 10, 8, 330, 560
@@ -183,7 +183,7 @@ def write() -> None:
     on = (
         f"Measured on {run['date']}, commit {machine['commit']}: {machine['cpu']} ({machine['isa']}), "
         f"{machine['cores']} cores, {machine['memory_gib']} GiB, {machine['system']}, Python {machine['python']}, "
-        f"torch {machine['torch']}, grpcio {machine['grpcio']}. All of it as data: [bench.json](data/{DATA.name})."
+        f"torch {machine['torch']}, grpcio {machine['grpcio']}. Raw data: [bench.json](data/{DATA.name})."
     )
     drawn = f"![Throughput as a share of the in-process limit](data/{picture.name})"
     PAGE.write_text(f"{before}{BEGIN}\n\n{on}\n\n{drawn}\n\n{tables(run)}\n{END}{after}")

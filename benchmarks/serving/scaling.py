@@ -76,7 +76,7 @@ async def measure(
 
 
 def report(limits: list[list[float]], records: dict[str, list[list[dict[str, Any]]]], model: str) -> None:
-    """Print the figures as the Markdown tables that docs/benchmarks.md holds."""
+    """Print the figures as Markdown tables."""
     print(f"\nOn: {Machine.here()}\nModel: {model}, float32, one thread a worker, {len(limits)} rounds\n")
     print("| images/s | one worker | two workers | ratio | of the limit |\n| --- | --- | --- | --- | --- |")
     alone, together = np.mean(limits, axis=0)

@@ -63,7 +63,8 @@ async def cluster(folder: Path, workers: int, threads: int) -> AsyncIterator[Clu
         address = f"127.0.0.1:{free_port()}"
         roles = {"client": [psutil.Process()], "redis-server": [psutil.Process(redis.pid)]}
         zoofleet = [sys.executable, "-m", "zoofleet"]
-        environment = {"OMP_NUM_THREADS": str(threads)}
+        # EXACT stays eager, like the baselines that it is compared with.
+        environment = {"OMP_NUM_THREADS": str(threads), "ZOOFLEET_EXACT_ENGINE": "eager"}
         command = [*zoofleet, "scheduler", "--address", address, "--redis-url", redis.url]
         roles["scheduler"] = [stack.enter_context(process(folder / "scheduler.log", command, environment))]
         for number in range(workers):

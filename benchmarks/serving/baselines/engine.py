@@ -59,7 +59,8 @@ class Engine:
         self._precision = precision
 
     def prepare(self, media: bytes) -> Prepared:
-        return self._runner.prepare(self._runner.decode([media], self._task.options), self._task.options)
+        min_side = self._runner.min_side if self._precision is Precision.FAST else None
+        return self._runner.prepare(self._runner.decode([media], self._task.options, min_side), self._task.options)
 
     def plan(self, prepared: Prepared) -> Plan:
         return self._runner.plan(self._precision, prepared)

@@ -46,46 +46,54 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Start: index.md
+  - Quickstart: index.md
   - Guides:
-      - Bulk jobs: bulk.md
-      - Image formats: image-formats.md
-      - Your own weights: custom-weights.md
-      - Manifests: manifests.md
-      - Results as files: outputs.md
-      - Video streams and cameras: video-streams.md
-      - Long videos: videos.md
-      - Measuring accuracy: evaluate.md
-      - Tuning: tuning.md
-      - GPUs: gpus.md
-      - Air-gapped sites: air-gapped.md
-      - With other libraries: adapters.md
-      - From Node: node.md
-      - Coming from torchvision: from-torchvision.md
-      - Coming from Triton: from-triton.md
-      - Clients of Triton and KServe: open-inference.md
-      - Coming from Celery: from-celery.md
+      - Jobs:
+          - Bulk jobs: bulk.md
+          - Manifests: manifests.md
+          - Output files: outputs.md
+          - Image formats: image-formats.md
+      - Video:
+          - Video jobs: videos.md
+          - Video streams and cameras: video-streams.md
+      - Models:
+          - Custom weights: custom-weights.md
+          - Measuring accuracy: evaluate.md
+          - Tuning: tuning.md
+          - GPUs: gpus.md
+      - Integrations:
+          - Python integrations: adapters.md
+          - Node.js: node.md
+          - Triton and KServe clients: open-inference.md
+      - Migration:
+          - From torchvision: from-torchvision.md
+          - From Triton: from-triton.md
+          - From Celery: from-celery.md
+  - Concepts:
+      - How it works: how-it-works.md
+      - Glossary: glossary.md
   - Operations:
-      - Install, upgrade, plan: operations.md
+      - Deployment and upgrades: operations.md
       - Kubernetes: kubernetes.md
       - Redis: redis.md
       - Security: security.md
+      - Air-gapped sites: air-gapped.md
       - Status page: status-page.md
       - Metrics: metrics.md
-      - Traces: tracing.md
+      - Tracing: tracing.md
       - Alerts: alerts.md
-      - Scale: scale.md
+  - Benchmarks:
       - Benchmarks: benchmarks.md
+      - Scale: scale.md
       - Benchmark tables: benchmark-tables.md
   - Reference:
-      - Python: python.md
-      - gRPC: protocol.md
-      - Errors: errors.md
+      - CLI: cli.md
       - Settings: settings.md
-      - Names of torchvision: torchvision-names.md
+      - Python API: python.md
+      - gRPC API: protocol.md
+      - Errors: errors.md
+      - torchvision compatibility: torchvision-names.md
   - Internals:
-      - How it works: how-it-works.md
-      - Glossary: glossary.md
       - Architecture: architecture.md
       - Failure modes: failure-modes.md
       - Design decisions: design.md

@@ -1,19 +1,21 @@
-"""What the site's reference is made of when it is built: a hook of mkdocs.
+"""An mkdocs hook that generates the reference pages.
 
 `docs/protocol.md` gets the services and messages of protos/zoofleet/v1 with their comments, `docs/errors.md` the
-classes of `zoofleet.errors`.
+classes of `zoofleet.errors`, and `docs/cli.md` the commands of the Typer app.
 """
 
 from __future__ import annotations
 
+import html
 import inspect
 import re
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+import typer
 from google.protobuf.descriptor_pb2 import (
     DescriptorProto,
     EnumDescriptorProto,
@@ -24,8 +26,10 @@ from google.protobuf.descriptor_pb2 import (
 )
 from google.rpc import code_pb2
 from grpc_tools import protoc
+from rich.markup import escape
+from rich.text import Text
 
-from zoofleet import errors
+from zoofleet import _cli, errors
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
@@ -62,7 +66,7 @@ def contract() -> str:
 
 def error_classes() -> str:
     """Return a table of all classes of errors."""
-    rows = ["| class | travels as | what it means |", "| --- | --- | --- |"]
+    rows = ["| Class | gRPC status | Meaning |", "| --- | --- | --- |"]
     for name in errors.__all__:
         cls: type[errors.ZoofleetError] = getattr(errors, name)
         text = (inspect.getdoc(cls) or "").partition("\n\nArgs:")[0].replace("\n", " ")
@@ -70,7 +74,37 @@ def error_classes() -> str:
     return "\n".join(rows)
 
 
-MADE: Final[dict[str, Callable[[], str]]] = {"protocol.md": contract, "errors.md": error_classes}
+def commands() -> str:
+    """Return every visible command with its arguments and options."""
+    return "\n".join(_command(typer.main.get_command(_cli._commands), "zoofleet"))
+
+
+MADE: Final[dict[str, Callable[[], str]]] = {"protocol.md": contract, "errors.md": error_classes, "cli.md": commands}
+
+
+def _command(command: Any, path: str) -> Iterator[str]:
+    context = typer.Context(command)
+    level = "###" if path.count(" ") > 1 else "##"
+    yield f"{level} {path}\n\n{_help(command.help)}\n"
+    yield f"```text\n{path} {' '.join(command.collect_usage_pieces(context))}\n```\n"
+    if path in ("zoofleet scheduler", "zoofleet worker"):
+        yield f"The options are listed under [Settings](settings.md#{path.replace(' ', '-')}).\n"
+        return
+    for parameter in command.params:
+        if record := parameter.get_help_record(context):
+            name, text = record
+            # Typer appends notes such as [default: 5], which Rich would remove as markup.
+            notes = escape(text.removeprefix(parameter.help or ""))
+            yield f"- `{name}`<br>{' '.join(_help((parameter.help or '') + notes).split())}\n"
+    for name, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from _command(child, f"{path} {name}")
+
+
+def _help(markup: str | None) -> str:
+    """Convert Rich markup to Markdown that shows the same text."""
+    text = html.escape(Text.from_markup(inspect.cleandoc(markup or ""), emoji=False).plain, quote=False)
+    return re.sub(r"([*_\[\]])", r"\\\1", text)
 
 
 def _files() -> list[tuple[FileDescriptorProto, Comments]]:
@@ -118,7 +152,7 @@ def _message(message: DescriptorProto, place: Place, comments: Comments, outer: 
     if message.field:
         fields = enumerate(message.field)
         rows = [(each.name, _type(each, message), comments.get((*place, FIELDS, n), "")) for n, each in fields]
-        yield _table(("field", "type", "what it is"), rows)
+        yield _table(("Field", "Type", "Description"), rows)
     for number, enum in enumerate(message.enum_type):
         yield _enum(enum, (*place, NESTED_ENUMS, number), comments, f"{name}.")
     for number, nested in enumerate(message.nested_type):
@@ -129,7 +163,7 @@ def _message(message: DescriptorProto, place: Place, comments: Comments, outer: 
 def _enum(enum: EnumDescriptorProto, place: Place, comments: Comments, outer: str) -> str:
     values = enumerate(enum.value)
     rows = [(each.name, str(each.number), comments.get((*place, VALUES, n), "")) for n, each in values]
-    table = _table(("value", "number", "what it means"), rows)
+    table = _table(("Value", "Number", "Description"), rows)
     return f"### {outer}{enum.name}\n\n{_prose(comments.get(place, ''))}\n\n{table}"
 
 

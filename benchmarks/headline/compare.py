@@ -54,6 +54,7 @@ ROWS = {
     "empty-web": Row("Empty model, web", EMPTY, 250),
 }
 DEFAULT_TARGET = 1.5
+TIE = 1e-4
 
 
 @contextmanager
@@ -91,10 +92,12 @@ def first_half(photos: Sequence[Path], folder: Path) -> Path:
     return inputs.folder_of(photos[: (len(photos) + 1) // 2], 1, folder)
 
 
-def agreement(records: Sequence[Record], reference: Sequence[Record]) -> float:
-    """Return the share of photos with the reference's best label, or with no label in both."""
-    same = [ours["labels"][:1] == theirs["labels"][:1] for ours, theirs in zip(records, reference, strict=True)]
-    return sum(same) / len(same)
+def agrees(record: Record, reference: Record) -> bool:
+    """Return whether the best labels are equal. Random weights make ties, and then the best scores must be equal."""
+    best = reference["scores"][:2]
+    if len(best) == 2 and best[0] - best[1] < TIE and record["scores"]:
+        return abs(record["scores"][0] - best[0]) < TIE
+    return record["labels"][:1] == reference["labels"][:1]
 
 
 def measure(
@@ -123,10 +126,10 @@ def measure(
     reference = next(name for name in (DATALOADER, RAY, *contestants) if name in contestants)
     figures = {}
     for name in contestants:
-        same = agreement(records[name], records[reference])
-        figures[name] = {"rounds": rounds[name], "same_best_label": round(same, 3)}
+        same = sum(map(agrees, records[name], records[reference])) / len(photos)
+        figures[name] = {"rounds": rounds[name], "agreement": round(same, 3)}
         if same < 0.9:
-            print(f"warning: {name} agrees with {reference} on only {same:.0%} of best labels", file=sys.stderr)
+            print(f"warning: {name} agrees with {reference} on only {same:.0%} of the photos", file=sys.stderr)
     return figures
 
 

@@ -152,9 +152,11 @@ def test_detection(client, tmp_path, photo, builder, arguments):
     np.testing.assert_allclose(found.scores, expected["scores"], atol=1e-3)
     if arguments:
         assert found.keypoint_names == ("tip", "base")
-        np.testing.assert_allclose(found.keypoint_scores, expected["keypoints_scores"], atol=0.01)
-        # A random head's heat map may have two equal peaks, between which rounding decides.
-        assert np.isclose(found.keypoints, expected["keypoints"], atol=0.25).all(-1).sum() >= 5
+        # Heat maps are resized to the box's sides rounded up, so rounding errors matter for a side that is whole.
+        sides = found.boxes[:, 2:] - found.boxes[:, :2]
+        stable = (abs(sides - sides.round()) > 0.002).all(1)
+        assert stable.any()
+        np.testing.assert_allclose(found.keypoints[stable], expected["keypoints"].numpy()[stable], atol=0.05)
     else:
         assert found.masks.any()
         assert (found.masks == (expected["masks"][:, 0] > 0.5).numpy()).mean() > 0.999

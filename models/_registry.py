@@ -165,7 +165,7 @@ _REFUSALS: Final = {
 
 def _check_catalog(name: str, function: str, weights: type[WeightsEnum]) -> None:
     if name in _entries:
-        raise AlreadyExistsError(f"a model named {name!r} is registered already")
+        raise AlreadyExistsError(f"a model named {name!r} is already registered")
     info = _catalog.builders().get(name)
     if info is None or info.function != function:
         raise InternalError(f"the catalog has no builder {name!r} with a function named {function!r}")
@@ -268,7 +268,9 @@ def get_weight(name: str) -> WeightsEnum:
     """
     enum_name, dot, member = name.partition(".")
     if not dot or not member:
-        raise InvalidArgumentError(f"weight name {name[:80]!r} is not written 'ResNet50_Weights.IMAGENET1K_V2'")
+        raise InvalidArgumentError(
+            f"weight name {name[:80]!r} is invalid; expected a name such as 'ResNet50_Weights.IMAGENET1K_V2'"
+        )
     return weights_enum(enum_name).named(member)
 
 

@@ -120,7 +120,7 @@ def get_graph_node_names(
     train, evaluation = (_traced(model, mode, tracer_kwargs, concrete_args) for mode in (True, False))
     names = (list(train.values()), list(evaluation.values()))
     if not suppress_diff_warning and names[0] != names[1]:
-        warnings.warn("the model computes other results in training than in evaluation", UserWarning, stacklevel=2)
+        warnings.warn("the model has different nodes in training and evaluation mode", UserWarning, stacklevel=2)
     return names
 
 
@@ -154,7 +154,7 @@ def create_feature_extractor(
     """
     each = (train_return_nodes, eval_return_nodes) if return_nodes is None else (return_nodes, return_nodes)
     if return_nodes is not None and (train_return_nodes is not None or eval_return_nodes is not None):
-        raise InvalidArgumentError("return_nodes names the results of both modes: give no others beside it")
+        raise InvalidArgumentError("return_nodes cannot be combined with train_return_nodes or eval_return_nodes")
     graphs, orders = [], []
     for mode, wanted in zip((True, False), each, strict=True):
         if wanted is None:
@@ -163,7 +163,7 @@ def create_feature_extractor(
         orders.append(list(names.values()))
         graphs.append(_cut(names, wanted if isinstance(wanted, Mapping) else {name: name for name in wanted}))
     if return_nodes is not None and not suppress_diff_warning and orders[0] != orders[1]:
-        warnings.warn("the model computes other results in training than in evaluation", UserWarning, stacklevel=2)
+        warnings.warn("the model has different nodes in training and evaluation mode", UserWarning, stacklevel=2)
     return FeatureExtractor(model, *graphs)
 
 
@@ -198,7 +198,7 @@ def _cut(names: Mapping[fx.Node, str], wanted: Mapping[str, str]) -> fx.Graph:
     for name, given in wanted.items():
         nodes = [node for node, own in names.items() if own == name or own.startswith(f"{name}.")]
         if not nodes:
-            raise InvalidArgumentError(f"the model has no result {name!r}; get_graph_node_names lists those it has")
+            raise InvalidArgumentError(f"the model has no node {name!r}; get_graph_node_names lists its nodes")
         found[given] = nodes[-1]
     for node in list(graph.nodes):
         if node.op == "output":

@@ -32,7 +32,7 @@ MAX_ITEM_RETRIES: Final = 100
 
 _LEASES: Final = "Workers and leases"
 _LIMITS: Final = "Limits"
-_TIMES: Final = "Waiting and ending"
+_TIMES: Final = "Timeouts and shutdown"
 _OUTPUTS: Final = "Outputs"
 _REDIS: Final = "Redis"
 
@@ -44,15 +44,15 @@ class SchedulerConfig(LimitSettings):
 
     address: str = setting(
         DEFAULT_ADDRESS,
-        "host:port to listen on; port 0 takes a free one.",
+        "host:port to listen on; port 0 picks a free port.",
         metavar="HOST:PORT",
         accepts="host:port",
         variable="ZOOFLEET_SCHEDULER_ADDRESS",
     )
     metrics_address: str | None = setting(
         None,
-        "host:port at which whoever reaches it gets metrics for Prometheus over HTTP (docs/metrics.md); port 0 takes a "
-        "free one.",
+        "host:port for Prometheus metrics over HTTP, without authentication (docs/metrics.md); port 0 picks a free "
+        "port.",
         metavar="HOST:PORT",
         matches=is_host_port,
         accepts="host:port",
@@ -61,7 +61,7 @@ class SchedulerConfig(LimitSettings):
     )
     status_address: str | None = setting(
         None,
-        "host:port at which browsers get the status page (docs/status-page.md); port 0 takes a free one.",
+        "host:port for the status page (docs/status-page.md); port 0 picks a free port.",
         metavar="HOST:PORT",
         matches=is_host_port,
         accepts="host:port",
@@ -69,16 +69,15 @@ class SchedulerConfig(LimitSettings):
     )
     log_format: str = setting(
         "text",
-        "How the log on stderr is written: text, or json for an object on each line, with fields for the job and the "
-        "worker that it names.",
+        "Log format on stderr: text, or json for one object per line, with job and worker fields.",
         metavar="FORMAT",
         matches=re.compile("text|json").fullmatch,
         accepts="text or json",
     )
     redis_url: str = setting(
         "redis://127.0.0.1:6379/0",
-        "URL of a Redis 6.2 or newer, or of a Valkey: one server, Sentinels or a cluster (docs/redis.md). Give one "
-        "with a password by the variable: other users of the machine can read command lines.",
+        "URL of Redis 6.2 or newer, or Valkey: a single server, Sentinel or Cluster (docs/redis.md). If it contains a "
+        "password, use the environment variable, because other users can read command lines.",
         metavar="URL",
         matches=is_redis_url,
         accepts=ACCEPTED,
@@ -86,16 +85,15 @@ class SchedulerConfig(LimitSettings):
     )
     callers: str = setting(
         "any",
-        "Whose calls are served: any, or own-user for those of programs that the same user, or root, runs on this "
-        "machine.",
+        "Allowed callers: any, or own-user for local processes of the same user or root.",
         metavar="WHO",
         matches=CALLERS.__contains__,
         accepts=" or ".join(CALLERS),
     )
     uri_prefixes: tuple[str, ...] = setting(
         (),
-        "Prefix of the URIs from which manifests may be read, and folders listed. Repeatable. Web servers must have "
-        "public addresses, unless the prefix names the address itself or localhost. {tenant} stands for the tenant.",
+        "Allowed URI prefix for manifests and folder listings. Repeatable. Web servers must have public addresses, "
+        "unless the prefix names an IP address or localhost. {tenant} expands to the tenant's name.",
         metavar="PREFIX",
         matches=is_uri_prefix,
         accepts=URI_PREFIX_RULE,
@@ -105,7 +103,7 @@ class SchedulerConfig(LimitSettings):
     )
     uri_networks: tuple[str, ...] = setting(
         (),
-        "Private network in which the web servers of URI prefixes may be. Repeatable.",
+        "Private network that web servers under the URI prefixes may resolve to. Repeatable.",
         metavar="NETWORK",
         matches=is_network,
         accepts=NETWORK_RULE,
@@ -122,57 +120,54 @@ class SchedulerConfig(LimitSettings):
         unset="none",
         option="--anonymous-prefix",
     )
-    default_ttl: float = setting(
-        24 * _HOUR, "How long a finished job is kept where it does not say.", unit="seconds", more_than=0
-    )
+    default_ttl: float = setting(24 * _HOUR, "Default retention time of a finished job.", unit="seconds", more_than=0)
     default_precision: str = setting(
         "exact",
-        "Precision of tasks that ask for none: exact, or fast for the fastest way of running a model that was found to "
-        "give nearly the same.",
+        "Default precision of tasks: exact, or fast for the fastest optimized variant within tolerance.",
         metavar="PRECISION",
         matches=re.compile("exact|fast").fullmatch,
         accepts="exact or fast",
     )
     max_tenant_bytes: int = setting(
         2048 * _MIB,
-        "Most bytes of items and results that Redis holds for a tenant. No job is taken beyond, and a job whose "
-        "results go beyond ends as FAILED.",
+        "Maximum bytes of items and results in Redis per tenant. Above it, new jobs are rejected, and a job whose "
+        "results exceed it fails.",
         unit="bytes",
         minimum=1,
     )
     max_stored_bytes: int = setting(
         4096 * _MIB,
-        "Most bytes of items and results that Redis holds for all tenants together. No job is taken beyond, and a job "
-        "whose results go beyond ends as FAILED.",
+        "Maximum bytes of items and results in Redis for all tenants. Above it, new jobs are rejected, and a job "
+        "whose results exceed it fails.",
         unit="bytes",
         minimum=1,
     )
     blob_uri: str | None = setting(
         None,
-        "Where large items and older results lie, so that Redis need not hold them: a directory, or a URL such as "
-        "s3://bucket/zoofleet. All schedulers of a Redis must have the same.",
+        "Blob store for large items and older results, which keeps them out of Redis: a directory, or a URL such as "
+        "s3://bucket/zoofleet. All schedulers that share a Redis must use the same one.",
         metavar="FOLDER|URL",
         matches=re.compile(r"(?!.*://)|(file|s3|gs|az|memory)://").match,
         accepts="a directory, or a URL that begins with file://, s3://, gs:// or az://",
-        unset="none: all of it stays in Redis",
+        unset="none: everything stays in Redis",
     )
 
     evict_finished: str = setting(
         "none",
-        "Whose finished jobs are deleted before their time where bytes are full, those first that would expire first: "
-        "none, and new jobs are refused; own, those of the tenant that needs the room; all, also those of others where "
-        "the limit over all tenants is reached.",
+        "Which finished jobs to evict early when a byte limit is reached, soonest to expire first: none (reject new "
+        "jobs), own (those of the tenant that needs space), or all (also other tenants' jobs, when the overall limit "
+        "is reached).",
         metavar="WHOSE",
         matches=re.compile("none|own|all").fullmatch,
         accepts="none, own or all",
     )
 
     heartbeat_interval: float = setting(
-        2.0, "How often workers are told to send heartbeats.", unit="seconds", more_than=0, panel=_LEASES
+        2.0, "Interval between worker heartbeats.", unit="seconds", more_than=0, panel=_LEASES
     )
     heartbeat_timeout: float = setting(
         8.0,
-        "How long a worker may be silent before its work goes to others.",
+        "Time without a heartbeat after which a worker's items are requeued.",
         unit="seconds",
         more_than=0,
         greater_than="heartbeat_interval",
@@ -180,15 +175,14 @@ class SchedulerConfig(LimitSettings):
     )
     lease: float = setting(
         8.0,
-        "How long a chunk stays leased to a worker without a renewal: the time until others go on with the work of a "
-        "scheduler that was killed.",
+        "Lease duration of a chunk. If a scheduler is killed, its chunks are requeued after this time.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,
     )
     chunk_items: int = setting(
         256,
-        "Most items that are leased at once. Fewer are where a worker's window is small, or where they take long.",
+        "Maximum items per chunk. Chunks are smaller for slow models and for workers with little free capacity.",
         unit="items",
         minimum=1,
         maximum=1024,
@@ -196,33 +190,32 @@ class SchedulerConfig(LimitSettings):
     )
     chunk_seconds: float = setting(
         0.5,
-        "Device time that the items take which are leased at once; one that takes longer is leased alone.",
+        "Target device time per chunk. An item that takes longer is leased alone.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,
     )
     chunk_bytes: int = setting(
         8 * _MIB,
-        "Most bytes of items that are leased at once; a larger item is leased alone.",
+        "Maximum bytes per chunk. A larger item is leased alone.",
         unit="bytes",
         minimum=1,
         panel=_LEASES,
     )
     inflight_bytes: int = setting(
-        64 * _MIB, "Most bytes of items on their way to one worker.", unit="bytes", minimum=1, panel=_LEASES
+        64 * _MIB, "Maximum bytes of items in flight to one worker.", unit="bytes", minimum=1, panel=_LEASES
     )
     # An item's first two attempts may have died of a neighbour; only from the third on is it alone.
     max_attempts: int = setting(
         4,
-        "Worker processes that may die of an item before it is given up.",
+        "Worker crashes that an item may cause before it becomes a dead letter.",
         unit="attempts",
         minimum=3,
         panel=_LEASES,
     )
     max_item_retries: int = setting(
         3,
-        "How often an item runs again whose error may pass, such as a file's server that does not answer. Jobs may ask "
-        "for another number.",
+        "Maximum retries per item after a transient error, such as an unreachable web server. Jobs can override it.",
         unit="retries",
         minimum=0,
         maximum=MAX_ITEM_RETRIES,
@@ -230,42 +223,41 @@ class SchedulerConfig(LimitSettings):
     )
     retry_backoff: float = setting(
         1.0,
-        "First pause before such an item runs again; it doubles with each retry, up to 60 seconds.",
+        "Initial backoff before an item is retried. It doubles with each retry, up to 60 seconds.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,
     )
     refusal_backoff: float = setting(
         0.5,
-        "First pause after a worker has refused a model, or has failed three times in a row; it doubles each "
-        "time, up to 30 seconds.",
+        "Initial backoff after a worker refuses a model or fails three times in a row. It doubles each time, up to 30 "
+        "seconds.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,
     )
     load_timeout: float = setting(
         300.0,
-        "How long a job waits for a model that none of the workers can load, or for a manifest that cannot be read at "
-        "present, before it ends as FAILED. Also how long a throttled job may go without a result before waits count "
-        "as retries.",
+        "Time before a job fails if no worker can load its model or its manifest is unavailable. Also the time that a "
+        "throttled job may go without a result before waits count as retries.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,
     )
 
     max_item_bytes: int = setting(
-        DEFAULT_MAX_ITEM_BYTES, "Most bytes of a serialized item.", unit="bytes", minimum=1, panel=_LIMITS
+        DEFAULT_MAX_ITEM_BYTES, "Maximum size of a serialized item.", unit="bytes", minimum=1, panel=_LIMITS
     )
     blob_item_bytes: int = setting(
         64 * 1024,
-        "Bytes of a serialized item above which it lies in the blob store, where there is one.",
+        "Serialized items above this size go to the blob store, if one is configured.",
         unit="bytes",
         minimum=1,
         panel=_LIMITS,
     )
     max_tenant_blob_bytes: int = setting(
         64 * 1024 * _MIB,
-        "Most bytes of items and results that the blob store holds for a tenant. No job is taken beyond, and results "
+        "Maximum bytes of items and results in the blob store per tenant. Above it, new jobs are rejected and results "
         "stay in Redis.",
         unit="bytes",
         minimum=1,
@@ -278,56 +270,56 @@ class SchedulerConfig(LimitSettings):
         minimum=0,
         panel=_LIMITS,
     )
-    max_job_items: int = setting(1_000_000, "Most items in a job.", unit="items", minimum=1, panel=_LIMITS)
+    max_job_items: int = setting(1_000_000, "Maximum items per job.", unit="items", minimum=1, panel=_LIMITS)
     max_manifest_items: int = setting(
-        10_000_000, "Most items in a job from a manifest.", unit="items", minimum=1, panel=_LIMITS
+        10_000_000, "Maximum items per manifest job.", unit="items", minimum=1, panel=_LIMITS
     )
     manifest_window: int = setting(
         8192,
-        "Most items of a manifest that Redis holds at once, from the first one without a result on; twice what all "
-        "workers take at once where that is more.",
+        "Maximum items of a manifest held in Redis at once, counted from the first item without a result. Raised to "
+        "twice the workers' total capacity if that is larger.",
         unit="items",
         minimum=1,
         panel=_LIMITS,
     )
-    max_tenant_jobs: int = setting(1_000, "Most unfinished jobs of a tenant.", unit="jobs", minimum=1, panel=_LIMITS)
+    max_tenant_jobs: int = setting(1_000, "Maximum unfinished jobs per tenant.", unit="jobs", minimum=1, panel=_LIMITS)
     max_tenant_items: int = setting(
         1_000_000_000,
-        "Most items in a tenant's unfinished jobs. Those that come from manifests do not count.",
+        "Maximum items in a tenant's unfinished jobs, not counting items from manifests.",
         unit="items",
         minimum=1,
         panel=_LIMITS,
     )
     max_tenant_running: int = setting(
         1_000_000,
-        "Most items of a tenant that are leased to workers at once; further ones wait.",
+        "Maximum items per tenant leased to workers at once. Other items wait.",
         unit="items",
         minimum=1,
         panel=_LIMITS,
     )
     max_dead_letters: int = setting(
         10_000,
-        "Most items of a tenant that are kept after they were given up; the oldest go first.",
+        "Maximum dead letters per tenant. The oldest are deleted first.",
         unit="items",
         minimum=1,
         panel=_LIMITS,
     )
     max_dead_letter_bytes: int = setting(
         256 * _MIB,
-        "Most bytes of a tenant's items that are kept after they were given up; the oldest go first, the newest one "
-        "stays. They count among the tenant's bytes.",
+        "Maximum bytes of dead letters per tenant. The oldest are deleted first; the newest is always kept. They "
+        "count toward the tenant's byte limit.",
         unit="bytes",
         minimum=1,
         panel=_LIMITS,
     )
     max_ttl: float = setting(
-        30 * 24 * _HOUR, "Longest time that a job may ask to be kept.", unit="seconds", more_than=0, panel=_LIMITS
+        30 * 24 * _HOUR, "Maximum retention time that a job may request.", unit="seconds", more_than=0, panel=_LIMITS
     )
 
     # Leases must not expire unnoticed while Redis hangs.
     redis_timeout: float = setting(
         5.0,
-        "How long a command may take before Redis counts as unreachable.",
+        "Timeout for a Redis command, after which Redis is considered unreachable.",
         unit="seconds",
         more_than=0,
         less_than="lease",
@@ -335,58 +327,58 @@ class SchedulerConfig(LimitSettings):
     )
     sweep_interval: float = setting(
         1.0,
-        "How often the scheduler looks for expired leases, abandoned uploads and expired jobs.",
+        "Interval between checks for expired leases, abandoned uploads and expired jobs.",
         unit="seconds",
         more_than=0,
         panel=_TIMES,
     )
     upload_timeout: float = setting(
-        600.0, "How long an upload may pause before it is discarded.", unit="seconds", more_than=0, panel=_TIMES
+        600.0, "Idle timeout after which an upload is discarded.", unit="seconds", more_than=0, panel=_TIMES
     )
     dead_letter_ttl: float = setting(
         7 * 24 * _HOUR,
-        "How long an item is kept after it was given up, for somebody to look at it or run it again.",
+        "Retention time of dead letters.",
         unit="seconds",
         more_than=0,
         panel=_TIMES,
     )
     stream_idle: float = setting(
-        30.0, "How long a stream to a worker stays open without work.", unit="seconds", more_than=0, panel=_TIMES
+        30.0, "Idle timeout of a stream to a worker.", unit="seconds", more_than=0, panel=_TIMES
     )
     max_connection_age: float = setting(
         300.0,
-        "After how long a client is asked to connect anew, which may lead it to another replica; a tenth more or less. "
-        "Calls and streams that are open stay on the old connection to their end.",
+        "Connection age (plus or minus 10%) at which a client is asked to reconnect, which balances clients across "
+        "replicas. Open calls and streams finish on the old connection.",
         unit="seconds",
         more_than=0,
         panel=_TIMES,
     )
     shutdown_grace: float = setting(
-        10.0, "How long calls and chunks may take to end after SIGTERM.", unit="seconds", more_than=0, panel=_TIMES
+        10.0, "Grace period for calls and chunks to finish after SIGTERM.", unit="seconds", more_than=0, panel=_TIMES
     )
 
     output_prefixes: tuple[str, ...] = setting(
         (),
-        "Prefix of the folders to which jobs may have their results written, such as file:///data/out. Repeatable. "
-        "{tenant} stands for the tenant.",
+        "Allowed prefix for job output folders, such as file:///data/out. Repeatable. {tenant} expands to the "
+        "tenant's name.",
         metavar="PREFIX",
         matches=is_uri_prefix,
-        accepts=URI_PREFIX_RULE,
+        accepts="file:///, s3://, gs:// and az://, alone or with a folder or bucket",
         unset="none",
         option="--output-prefix",
         panel=_OUTPUTS,
     )
     output_part_bytes: int = setting(
         16 * _MIB,
-        "Bytes of results from which on a part of an output is complete; it also is with 10,000 results. A scheduler "
-        "takes up to a dozen times as much memory for each of the two parts that it writes at once.",
+        "Target size of an output part file; a part also ends at 10,000 results. A scheduler writes two parts at once "
+        "and uses up to 12 times this much memory for each.",
         unit="bytes",
         minimum=1,
         panel=_OUTPUTS,
     )
     output_timeout: float = setting(
         24 * _HOUR,
-        "How long an output that cannot be written is tried again before it is given up. Its job is kept until then.",
+        "Time to keep retrying an output that cannot be written. The job is retained until then.",
         unit="seconds",
         more_than=0,
         panel=_OUTPUTS,
@@ -394,7 +386,7 @@ class SchedulerConfig(LimitSettings):
 
     redis_password: str | None = setting(
         None,
-        "Password for Redis where the URL has none. Give it by the variable.",
+        "Redis password, if the URL has none. Prefer the environment variable.",
         metavar="PASSWORD",
         accepts="any text",
         unset="none",
@@ -403,7 +395,7 @@ class SchedulerConfig(LimitSettings):
     )
     redis_password_file: str | None = setting(
         None,
-        "File that holds the password for Redis where the URL has none; it is read for each new connection.",
+        "File with the Redis password, if the URL has none. Read again for each new connection.",
         metavar="FILE",
         accepts="a path",
         unset="none",
@@ -411,14 +403,15 @@ class SchedulerConfig(LimitSettings):
     )
     min_replicas: int = setting(
         0,
-        "Replicas of Redis that must have a job before CreateJob answers, and a result before anybody reads it.",
+        "Redis replicas that must acknowledge a job before CreateJob returns, and a result before it can be read.",
         unit="replicas",
         minimum=0,
         panel=_REDIS,
     )
     replicas_timeout: float = setting(
         1.0,
-        "How long these replicas may take before the call fails with UNAVAILABLE; half of --redis-timeout at most.",
+        "Timeout for replica acknowledgements, after which the call fails with UNAVAILABLE. At most half of "
+        "--redis-timeout.",
         unit="seconds",
         more_than=0,
         panel=_REDIS,

@@ -27,7 +27,7 @@ async def look_at_redis(url: str, password: str | None, password_file: str | Non
         if store.trouble is not None:
             return [Finding("Redis", Verdict.BROKEN, str(store.trouble), "delete finished jobs, or raise maxmemory")]
         await check_rights(store)
-        findings = [Finding("Redis", Verdict.GOOD, "answers, takes writes, and lets us do what we must")]
+        findings = [Finding("Redis", Verdict.GOOD, "reachable and writable, with the required ACL permissions")]
         for weakness in await store.weaknesses():
             text, _, remedy = weakness.rpartition("; ")
             findings.append(Finding("Redis", Verdict.BROKEN if "evicts" in text else Verdict.RISK, text, remedy))
@@ -36,7 +36,7 @@ async def look_at_redis(url: str, password: str | None, password_file: str | Non
         apart = int(seconds) + int(microseconds) / 1e6 - (before + time.time()) / 2
     except ZoofleetError as error:
         cause = f" [{error.__cause__}]" if error.__cause__ else ""
-        remedy = "start it, or name another one with --redis-url; docs/redis.md has what it must be"
+        remedy = "start it, or set --redis-url; see docs/redis.md for the requirements"
         return [Finding("Redis", Verdict.BROKEN, f"{error}{cause}", remedy)]
     finally:
         await store.close()
@@ -46,6 +46,6 @@ async def look_at_redis(url: str, password: str | None, password_file: str | Non
 def _clock(apart: float) -> Finding:
     """Return what is to be said of this machine's clock, which is `apart` seconds behind that of Redis."""
     if abs(apart) <= _MOST_APART:
-        return Finding("clock", Verdict.GOOD, f"within {_MOST_APART:g} s of that of Redis")
-    text = f"{abs(apart):.1f} s {'behind' if apart > 0 else 'ahead of'} that of Redis: deadlines are kept wrongly"
-    return Finding("clock", Verdict.BROKEN, text, "synchronize it, as with chrony or systemd-timesyncd")
+        return Finding("clock", Verdict.GOOD, f"within {_MOST_APART:g} s of the Redis clock")
+    text = f"{abs(apart):.1f} s {'behind' if apart > 0 else 'ahead of'} the Redis clock, so deadlines are inaccurate"
+    return Finding("clock", Verdict.BROKEN, text, "synchronize it with chrony or systemd-timesyncd")

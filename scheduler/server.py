@@ -142,20 +142,20 @@ class Scheduler:
             if self._metrics is not None:
                 await self._metrics.close()
             raise
-        self._parts.start("listener to Redis", self._store.listen())
+        self._parts.start("Redis event listener", self._store.listen())
         self._parts.start("fleet", self._fleet.run())
         self._parts.start("dispatcher", self._dispatcher.run())
         self._parts.start("expander", self._expander.run())
         self._parts.start("dead letters", self._letters.run())
         for _ in range(PARALLEL):
-            self._parts.start("writer of outputs", self._outputs.run())
-        self._parts.start("watch over Redis", self._watch_redis())
+            self._parts.start("output writer", self._outputs.run())
+        self._parts.start("Redis health check", self._watch_redis())
         self._parts.start("archive", self._archive.run())
-        self._parts.start("cleaning of the archive", self._archive.clean())
-        self._parts.start("repair after a loss of data", keep_mended(self._store, self._config.sweep_interval))
+        self._parts.start("archive cleanup", self._archive.clean())
+        self._parts.start("data loss recovery", keep_mended(self._store, self._config.sweep_interval))
         self._parts.start("deletion of unused weights", self._queue.weights.collect())
         self._parts.start("watchdog", self._watchdog.run())
-        self._parts.start("return of free memory", keep_returning())
+        self._parts.start("release of free memory", keep_returning())
         _log.info("listening on %s", self._address)
 
     async def run(self) -> None:
@@ -201,7 +201,7 @@ class Scheduler:
             views = Views(self._store, self._fleet, self._queue, self._letters, self._watchdog, self._config)
             self._page = PageServer(self._config, views)
             self._parts.start("status page", self._page.run())
-            self._parts.start("pictures of results", views.pictures.run())
+            self._parts.start("result previews", views.pictures.run())
 
     def _add_services(self, queue: Queue) -> None:
         """Add all services to the server. What is new belongs into `_SERVICES` or `_REDIS_SERVICES` too."""
@@ -235,7 +235,7 @@ class Scheduler:
                 # What redis-py says has addresses, which operators need and clients do not.
                 answers, trouble = False, f"{error} [{error.__cause__}]" if error.__cause__ else str(error)
             if trouble != said:
-                _log.warning("%s", trouble or "the queue's store takes writes again")
+                _log.warning("%s", trouble or "Redis accepts writes again")
                 said = trouble
             if answers != serving:
                 await self._set_health(answers)

@@ -74,8 +74,8 @@ class WorkerConfig(LimitSettings):
 
     schedulers: tuple[str, ...] = setting(
         (DEFAULT_ADDRESS,),
-        "A scheduler to register with: host:port, or another gRPC target. Repeatable; values may also list several "
-        "with commas. A worker without schedulers (--standalone) serves on its own.",
+        "Scheduler to register with: host:port, or another gRPC target. Repeatable, or comma-separated. Use "
+        "--standalone to serve without a scheduler.",
         metavar="TARGET",
         matches=re.compile(r"\s*\S+\s*").fullmatch,
         accepts="host:port, or another gRPC target",
@@ -85,15 +85,15 @@ class WorkerConfig(LimitSettings):
     )
     address: str = setting(
         "127.0.0.1:0",
-        "host:port to listen on; port 0 takes a free one.",
+        "host:port to listen on; port 0 picks a free port.",
         metavar="HOST:PORT",
         accepts="host:port",
         variable="ZOOFLEET_WORKER_ADDRESS",
     )
     metrics_address: str | None = setting(
         None,
-        "host:port at which whoever reaches it gets metrics for Prometheus over HTTP (docs/metrics.md); port 0 takes a "
-        "free one.",
+        "host:port for Prometheus metrics over HTTP, without authentication (docs/metrics.md); port 0 picks a free "
+        "port.",
         metavar="HOST:PORT",
         matches=is_host_port,
         accepts="host:port",
@@ -102,47 +102,45 @@ class WorkerConfig(LimitSettings):
     )
     log_format: str = setting(
         "text",
-        "How the log on stderr is written: text, or json for an object on each line, with fields for the job and the "
-        "worker that it names.",
+        "Log format on stderr: text, or json for one object per line, with job and worker fields.",
         metavar="FORMAT",
         matches=re.compile("text|json").fullmatch,
         accepts="text or json",
     )
     advertise_address: str | None = setting(
         None,
-        "host:port at which schedulers dial this worker.",
+        "host:port that schedulers use to connect to this worker.",
         metavar="HOST:PORT",
         accepts="host:port",
-        unset="the address that it listens on",
+        unset="the listen address",
     )
     name: str | None = setting(
         None,
-        "The worker's id, unique in its fleet.",
+        "Worker ID, unique in the cluster.",
         metavar="NAME",
         matches=is_worker_id,
         accepts=WORKER_ID_RULE,
-        unset="made up",
+        unset="generated",
         variable="ZOOFLEET_WORKER_NAME",
     )
     device: str = setting(
         "auto",
-        "The device to run models on; auto takes the first CUDA device, or the CPU where there is none.",
+        "Device to run models on; auto selects the first CUDA device, or the CPU if there is none.",
         metavar="DEVICE",
         matches=re.compile(r"auto|cpu|cuda(:\d{1,3})?").fullmatch,
         accepts="auto, cpu, cuda:0 and so on",
     )
     callers: str = setting(
         "any",
-        "Whose calls are served: any, or own-user for those of programs that the same user, or root, runs on this "
-        "machine.",
+        "Allowed callers: any, or own-user for local processes of the same user or root.",
         metavar="WHO",
         matches=CALLERS.__contains__,
         accepts=" or ".join(CALLERS),
     )
     uri_prefixes: tuple[str, ...] = setting(
         (),
-        "Prefix of the URIs from which media may be read. Repeatable. Web servers and cameras must have public "
-        "addresses, unless the prefix names the address itself or localhost. {tenant} stands for the tenant.",
+        "Allowed URI prefix for media. Repeatable. Web servers and cameras must have public addresses, unless the "
+        "prefix names an IP address or localhost. {tenant} expands to the tenant's name.",
         metavar="PREFIX",
         matches=is_uri_prefix,
         accepts=URI_PREFIX_RULE,
@@ -151,7 +149,7 @@ class WorkerConfig(LimitSettings):
     )
     uri_networks: tuple[str, ...] = setting(
         (),
-        "Private network in which the web servers and cameras of URI prefixes may be. Repeatable.",
+        "Private network that web servers and cameras under the URI prefixes may resolve to. Repeatable.",
         metavar="NETWORK",
         matches=is_network,
         accepts=NETWORK_RULE,
@@ -170,9 +168,9 @@ class WorkerConfig(LimitSettings):
 
     batch_sizes: Mapping[str, int] = setting(
         _BATCH_SIZES,
-        "Most items of a kind of task in one forward pass; batches grow up to it while that makes the device faster. "
-        "Repeatable; values may also list several kinds with commas. Kinds that are left out keep their default, which "
-        f"is another on a CUDA device: {' '.join(f'{kind}={size}' for kind, size in _CUDA_BATCH_SIZES.items())}.",
+        "Maximum batch size per task kind; batches grow up to it while throughput improves. Repeatable, or "
+        "comma-separated. Omitted kinds keep their default. Defaults on CUDA: "
+        f"{' '.join((f'{kind}={size}' for kind, size in _CUDA_BATCH_SIZES.items()))}.",
         unit="items",
         minimum=1,
         metavar="KIND=ITEMS",
@@ -183,41 +181,40 @@ class WorkerConfig(LimitSettings):
     )
     threads: int | None = setting(
         None,
-        "CPU threads that models compute on.",
+        "CPU threads for inference.",
         unit="threads",
         minimum=1,
-        unset="one for each core that the process may use",
+        unset="one per available core",
         panel=_DEVICE,
     )
     decode_threads: int | None = setting(
         None,
-        "Threads that decode and preprocess.",
+        "Threads for decoding and preprocessing.",
         unit="threads",
         minimum=1,
-        unset="one for each core that the process may use, but at most 8",
+        unset="one per available core, at most 8",
         panel=_DEVICE,
     )
     memory_budget_bytes: int | None = setting(
         None,
-        "Most bytes that the parameters and buffers of all loaded models may take.",
+        "Maximum memory for the parameters and buffers of all loaded models.",
         unit="bytes",
         minimum=1,
-        unset="60 % of what is free at the start, divided by device_sharers: on a CUDA device, or in memory or the "
-        "cgroup if that is less",
+        unset="60 % of the memory free at startup (on the CUDA device, or the lower of RAM and the cgroup limit), "
+        "divided by device_sharers",
         panel=_DEVICE,
     )
     device_sharers: int = setting(
         1,
-        "Workers that start on this device, or on this machine's CPU, at about the same time, this one among them: the "
-        "default memory budget is divided by it. 'zoofleet up' sets it.",
+        "Number of workers, including this one, that start together on this device or CPU. The default memory budget "
+        "is divided by it. 'zoofleet up' sets it.",
         unit="workers",
         minimum=1,
         panel=_DEVICE,
     )
     default_precision: str = setting(
         "exact",
-        "Precision of tasks that reach this worker directly and ask for none. A scheduler has its own setting for its "
-        "clients.",
+        "Default precision of tasks sent directly to this worker. The scheduler has its own setting for its clients.",
         metavar="PRECISION",
         matches=re.compile("exact|fast").fullmatch,
         accepts="exact or fast",
@@ -241,8 +238,8 @@ class WorkerConfig(LimitSettings):
     )
     plan_cache: str | None = setting(
         None,
-        "Folder of what was found about the fastest ways of running models, and of compiled models. They are programs: "
-        "only this user may be able to write to it. Workers may share it.",
+        "Cache folder for plan search results and compiled models. It contains executable code, so only this user may "
+        "have write access. Workers may share it.",
         metavar="FOLDER",
         accepts="a folder",
         unset="zoofleet-plans beside torch.hub's weight files",
@@ -250,16 +247,16 @@ class WorkerConfig(LimitSettings):
     )
     plan_timeout: float = setting(
         900.0,
-        "How long the search for the fastest way of running a model may take, in the background, before it ends with "
-        "what it has found. Time in which it waits for a busy CPU does not count.",
+        "Time limit of the background search for a model's fastest plan; the best plan so far is then used. Time "
+        "spent waiting for a busy CPU does not count.",
         unit="seconds",
         more_than=0,
         panel=_DEVICE,
     )
     exact_engine: str = setting(
         "auto",
-        "What runs EXACT tasks on a CPU. With auto, a busy model switches to the fastest float32 engine whose results "
-        "are within rounding of eager torch. With eager, it always runs in eager torch.",
+        "Engine for EXACT tasks on a CPU. With auto, a busy model switches to the fastest float32 engine whose "
+        "results are within rounding of eager torch. With eager, it always runs in eager torch.",
         metavar="AUTO|EAGER",
         matches=re.compile("auto|eager").fullmatch,
         accepts="auto or eager",
@@ -267,8 +264,8 @@ class WorkerConfig(LimitSettings):
     )
     quantized_plans: str = setting(
         "no",
-        "Whether FAST may run a classifier in INT8 where the zoo has such a form and it follows EXACT. Its rounding is "
-        "coarser than bfloat16's: measure its accuracy on your own pictures (zoofleet evaluate --precision fast).",
+        "Allow FAST to run a classifier in INT8 if the zoo has a quantized variant that is within tolerance. INT8 is "
+        "less precise than bfloat16, so measure accuracy on your own images (zoofleet evaluate --precision fast).",
         metavar="YES|NO",
         matches=re.compile("yes|no").fullmatch,
         accepts="yes or no",
@@ -276,7 +273,7 @@ class WorkerConfig(LimitSettings):
     )
     max_prepared_bytes: int = setting(
         512 * _MIB,
-        "Most bytes of preprocessed inputs that wait for the device; decoding pauses beyond.",
+        "Maximum bytes of preprocessed inputs waiting for the device. Decoding pauses at the limit.",
         unit="bytes",
         minimum=1,
         panel=_DEVICE,
@@ -284,8 +281,8 @@ class WorkerConfig(LimitSettings):
 
     max_inflight_items: int | None = setting(
         None,
-        "Most items that are worked on at once over all streams; reading pauses beyond. Those of jobs leave an eighth "
-        "of them to others.",
+        "Maximum items in flight across all streams. Reading pauses at the limit. One eighth is reserved for requests "
+        "that are not part of a job.",
         unit="items",
         minimum=1,
         unset=f"{_INFLIGHT_ITEMS}, on a CUDA device {_CUDA_INFLIGHT_ITEMS}",
@@ -293,17 +290,17 @@ class WorkerConfig(LimitSettings):
     )
     max_stream_items: int | None = setting(
         None,
-        "Most items of one stream that are worked on at once.",
+        "Maximum items in flight per stream.",
         unit="items",
         minimum=1,
         unset=f"{WORKER_STREAM_ITEMS}, on a CUDA device {_CUDA_STREAM_ITEMS}",
         panel=_LIMITS,
     )
     max_streams: int = setting(
-        256, "Most streams that are open at once; further ones are refused.", unit="streams", minimum=1, panel=_LIMITS
+        256, "Maximum open streams. Additional streams are rejected.", unit="streams", minimum=1, panel=_LIMITS
     )
     max_item_bytes: int = setting(
-        DEFAULT_MAX_ITEM_BYTES, "Most bytes of an encoded item.", unit="bytes", minimum=1, panel=_LIMITS
+        DEFAULT_MAX_ITEM_BYTES, "Maximum size of an encoded item.", unit="bytes", minimum=1, panel=_LIMITS
     )
     max_pixels: int | None = setting(
         None,
@@ -315,26 +312,26 @@ class WorkerConfig(LimitSettings):
     )
     max_flow_pixels: int = setting(
         1920 * 1088,
-        "Most pixels of one image of a pair for optical flow. Its memory grows with their square: it takes 6 GB at the "
-        "default, which is 1920 × 1088.",
+        "Maximum pixels per image for optical flow. Memory grows with the square of the pixel count: 6 GB at the "
+        "default, 1920 × 1088.",
         unit="pixels",
         minimum=1,
         panel=_LIMITS,
     )
     max_video_bytes: int = setting(
         1024 * _MIB,
-        "Most bytes of a video for AnalyzeVideo. Live sources may have any number.",
+        "Maximum size of a video for AnalyzeVideo. Live sources have no limit.",
         unit="bytes",
         minimum=1,
         panel=_LIMITS,
     )
 
     grace: float = setting(
-        30.0, "How long items in flight may take to finish after SIGTERM.", unit="seconds", minimum=0, panel=_ENDING
+        30.0, "Grace period for in-flight items to finish after SIGTERM.", unit="seconds", minimum=0, panel=_ENDING
     )
     hang_timeout: float = setting(
         600.0,
-        "How long a batch may take before it counts as hung; the worker then gives up and its process ends.",
+        "Timeout for one batch. If it is exceeded, the device is considered hung and the worker exits.",
         unit="seconds",
         more_than=0,
         panel=_ENDING,
@@ -345,7 +342,7 @@ class WorkerConfig(LimitSettings):
         "Ignore the transparency of images, as torchvision does, instead of compositing them on white. Models then see "
         "the colors of invisible pixels.",
         metavar="FLAG",
-        accepts="no value; the variable: 1 or 0",
+        accepts="a flag; 1 or 0 in the variable",
         panel="Images",
     )
 

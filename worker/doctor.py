@@ -43,10 +43,10 @@ def _cuda() -> Finding:
     if shutil.which("nvidia-smi") is None:
         return Finding("CUDA", Verdict.ABSENT, "no GPU; workers run on the CPU")
     if torch.version.cuda is None:
-        text = f"there is NVIDIA's driver, but torch {torch.__version__} was built without CUDA"
+        text = f"the NVIDIA driver is installed, but torch {torch.__version__} was built without CUDA"
         return Finding("CUDA", Verdict.BROKEN, text, "install a CUDA wheel of torch: https://pytorch.org")
-    text = f"there is NVIDIA's driver, but torch {torch.__version__} sees no GPU"
-    remedy = f"see what nvidia-smi says; the driver must know CUDA {torch.version.cuda}"
+    text = f"the NVIDIA driver is installed, but torch {torch.__version__} sees no GPU"
+    remedy = f"check nvidia-smi; the driver must support CUDA {torch.version.cuda}"
     return Finding("CUDA", Verdict.BROKEN, text, remedy)
 
 
@@ -58,7 +58,7 @@ def _kernels(device: torch.device) -> Finding:
     except KernelLibraryError as error:
         return Finding("kernels", Verdict.BROKEN, str(error), "reinstall zoofleet, or run scripts/build-ops")
     except (ZoofleetError, RuntimeError) as error:
-        remedy = "run workers on another device; this one computes wrongly, or its driver is broken"
+        remedy = "run workers on another device; this one returns wrong results, or its driver is broken"
         return Finding("kernels", Verdict.BROKEN, f"on {device}: {error}", remedy)
 
 

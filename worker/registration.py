@@ -76,10 +76,10 @@ class Registration:
                 _log.info("registered with %s as %s", self.scheduler, self._worker.name)
                 pauses = _pauses()
                 await self._beat_until_forgotten(interval)
-                _log.warning("%s does not know %s any more; registering again", self.scheduler, self._worker.name)
+                _log.warning("%s no longer knows %s; registering again", self.scheduler, self._worker.name)
             except (grpc.aio.AioRpcError, UnavailableError) as error:
                 reason = from_rpc_error(error) if isinstance(error, grpc.aio.AioRpcError) else error
-                _log.warning("cannot reach %s, trying again: %s", self.scheduler, reason)
+                _log.warning("cannot reach %s, retrying: %s", self.scheduler, reason)
                 await asyncio.sleep(next(pauses))
 
     async def close(self) -> None:
@@ -124,5 +124,5 @@ class Registration:
 def _readable(response: _T | None) -> _T:
     """Return the response, or raise UnavailableError for the None that grpc.aio gives for one that does not parse."""
     if response is None:
-        raise UnavailableError("its answer cannot be read")
+        raise UnavailableError("its response cannot be parsed")
     return response

@@ -56,7 +56,7 @@ def check_targets(images: Sequence[Tensor], targets: object) -> list[Target]:
     if targets is None:
         raise InvalidArgumentError("a detector in training mode needs targets, got None")
     if isinstance(targets, Tensor) or not isinstance(targets, Sequence) or len(targets) != len(images):
-        raise InvalidArgumentError(f"targets must be a list of {len(images)}, one an image, got {_kind(targets)}")
+        raise InvalidArgumentError(f"targets must be a list of {len(images)}, one per image, got {_kind(targets)}")
     for i, (image, target) in enumerate(zip(images, targets, strict=True)):
         _check_target(f"target {i}", target, (image.shape[-2], image.shape[-1]))
     return list(targets)

@@ -47,7 +47,9 @@ def check_names(detector: type[nn.Module], options: Mapping[str, Any]) -> None:
     if unknown:
         own = [name for name in inspect.signature(detector).parameters if name != "options"]
         known = [*own, *TransformOptions.__annotations__]
-        raise InvalidArgumentError(f"no option is named {', '.join(unknown)}; those of {detector.__name__} are {known}")
+        raise InvalidArgumentError(
+            f"unknown option {', '.join(unknown)}; the options of {detector.__name__} are {known}"
+        )
 
 
 def check_fractions(**values: Any) -> None:
@@ -106,7 +108,7 @@ def check_classes(num_classes: int | None, part: str, given: nn.Module | None) -
     if given is None:
         positive("num_classes", num_classes)
     elif num_classes is not None:
-        raise InvalidArgumentError(f"num_classes must be None where {part} is given, got {num_classes!r}")
+        raise InvalidArgumentError(f"num_classes must be None when {part} is given, got {num_classes!r}")
 
 
 def out_channels(backbone: nn.Module) -> int:
@@ -121,7 +123,7 @@ def out_channels(backbone: nn.Module) -> int:
     channels = getattr(backbone, "out_channels", None)
     if not isinstance(channels, int):
         raise InvalidArgumentError(
-            f"a detector's backbone needs an attribute out_channels, the channels of each of its maps; "
+            "a detector's backbone needs an out_channels attribute with the channel count of its feature maps; "
             f"{type(backbone).__name__} has {channels!r}"
         )
     return channels

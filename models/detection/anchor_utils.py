@@ -115,8 +115,8 @@ class AnchorGenerator(_Generator):
         self.aspect_ratios: list[tuple[float, ...]] = [tuple(ratios) for ratios in each]  # type: ignore[arg-type]
         if not self.sizes or len(self.sizes) != len(self.aspect_ratios):
             raise InvalidArgumentError(
-                "sizes and aspect_ratios hold one sequence for each feature map; got "
-                f"{len(self.sizes)} and {len(self.aspect_ratios)}"
+                f"sizes and aspect_ratios must have one sequence per feature map; got {len(self.sizes)} and "
+                f"{len(self.aspect_ratios)}"
             )
 
     def num_anchors_per_location(self) -> list[int]:
@@ -177,7 +177,7 @@ class DefaultBoxGenerator(_Generator):
         super().__init__()
         maps = len(aspect_ratios)
         if not maps:
-            raise InvalidArgumentError("aspect_ratios holds a sequence for each feature map; got none")
+            raise InvalidArgumentError("aspect_ratios must have one sequence per feature map; got none")
         if steps is not None and len(steps) != maps:
             raise InvalidArgumentError(f"steps needs {maps} values, one for each feature map; got {steps}")
         if scales is not None and len(scales) != maps + 1:

@@ -98,7 +98,7 @@ def resnet_fpn(
     """
     _check_parts(trainable_layers, 5)
     if not returned_layers or not set(returned_layers) <= {1, 2, 3, 4}:
-        raise InvalidArgumentError(f"returned_layers must be some of the stages 1 to 4, got {returned_layers!r}")
+        raise InvalidArgumentError(f"returned_layers must be a subset of the stages 1 to 4, got {returned_layers!r}")
     trained = ["layer4", "layer3", "layer2", "layer1", "conv1"][:trainable_layers]
     if trainable_layers == 5:
         trained.append("bn1")
@@ -142,7 +142,9 @@ def mobilenet_fpn(
     parts = freeze_mobilenet(layers, trainable_layers)
     returned = [len(parts) - 2, len(parts) - 1] if returned_layers is None else returned_layers
     if not returned or not set(returned) <= set(range(len(parts))):
-        raise InvalidArgumentError(f"returned_layers must be some of the parts 0 to {len(parts) - 1}, got {returned!r}")
+        raise InvalidArgumentError(
+            f"returned_layers must be a subset of the parts 0 to {len(parts) - 1}, got {returned!r}"
+        )
     return BackboneWithFPN(
         features,
         return_layers={str(parts[part]): str(i) for i, part in enumerate(returned)},
@@ -162,7 +164,7 @@ def _network(name: str, classes: tuple[type[nn.Module], ...], **options: Any) ->
     """Build the model of that name, whose builder must be in the module of one of the classes."""
     if get_model_builder(name).__module__ not in {cls.__module__ for cls in classes}:
         wanted = " or ".join(cls.__name__ for cls in classes)
-        raise InvalidArgumentError(f"backbone_name must be that of a builder of {wanted}, got {name!r}")
+        raise InvalidArgumentError(f"backbone_name must name a builder of {wanted}, got {name!r}")
     return get_model(name, **options)
 
 

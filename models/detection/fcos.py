@@ -216,8 +216,8 @@ class FCOS(Detector):
             anchor_generator = AnchorGenerator(sizes=((8,), (16,), (32,), (64,), (128,)), aspect_ratios=((1.0,),) * 5)
         if set(anchor_generator.num_anchors_per_location()) != {1}:
             raise InvalidArgumentError(
-                "anchor_generator must lay one anchor at each cell, got "
-                f"{anchor_generator.num_anchors_per_location()} by map"
+                "anchor_generator must produce one anchor per location, got "
+                f"{anchor_generator.num_anchors_per_location()} per feature map"
             )
         if not center_sampling_radius > 0:
             raise InvalidArgumentError(f"center_sampling_radius must be above 0, got {center_sampling_radius!r}")

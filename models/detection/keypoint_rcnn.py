@@ -116,7 +116,7 @@ class KeypointRCNN(FasterRCNN):
     ) -> None:
         if keypoint_predictor is not None and num_keypoints is not None:
             raise InvalidArgumentError(
-                f"num_keypoints must be None where keypoint_predictor is given, got {num_keypoints!r}"
+                f"num_keypoints must be None when keypoint_predictor is given, got {num_keypoints!r}"
             )
         # Made before the heads of `FasterRCNN`, because the reference draws random weights in this order.
         if keypoint_head is None:

@@ -324,7 +324,9 @@ def refuse_size(options: Mapping[str, Any], side: int) -> None:
         InvalidArgumentError: `size` is among the options.
     """
     if "size" in options:
-        raise InvalidArgumentError(f"no option is named size: this model's images are {side} x {side}; build an SSD")
+        raise InvalidArgumentError(
+            f"size cannot be set: this model's images are {side} x {side}; build an SSD for other sizes"
+        )
 
 
 @register_model(weights=SSD300_VGG16_Weights, weights_backbone=VGG16_Weights)

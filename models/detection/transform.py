@@ -65,12 +65,14 @@ class GeneralizedRCNNTransform(nn.Module):
         self.size_divisible = positive("size_divisible", size_divisible)
         self.fixed_size = fixed_size
         if not self.min_size:
-            raise InvalidArgumentError("min_size must be a positive integer or a sequence of some, got an empty one")
+            raise InvalidArgumentError(
+                "min_size must be a positive integer or a sequence of them, got an empty sequence"
+            )
         for size in self.min_size:
             positive("min_size", size)
         if not self.image_mean or len(self.image_mean) != len(self.image_std) or not all(s > 0 for s in self.image_std):
             raise InvalidArgumentError(
-                "image_mean and image_std hold a number for each channel, the latter above 0; got "
+                "image_mean and image_std must have one number per channel, with image_std above 0; got "
                 f"{self.image_mean} and {self.image_std}"
             )
 

@@ -97,7 +97,7 @@ class _Driver:
             self.check(self.library.cuModuleLoadData(ctypes.byref(module), code))
             name = f"zoofleet_ops_abi_{_library.ABI}"
             if self.library.cuModuleGetFunction(ctypes.byref(function), module, name.encode()) != 0:
-                raise KernelLibraryError(f"built for another interface than {_library.ABI}, which this package needs")
+                raise KernelLibraryError(f"not built for ABI version {_library.ABI}, which this package needs")
         entries = (self.library.cuModuleGetFunction, self.library.cuLaunchKernel, self.library.cuMemsetD8Async)
         table = _library.Cuda(*(ctypes.cast(entry, c_void_p) for entry in entries), module)
         return Kernels(origin, table, partial(self._queue, context, index))
@@ -146,7 +146,7 @@ def compiled_here(index: int) -> Kernels:
     """
     folder = next((each for each in _library.source_folders() if (each / "kernels.cu").is_file()), None)
     if folder is None:
-        raise KernelLibraryError("the sources of the kernels are not there")
+        raise KernelLibraryError("the kernel sources are missing")
     compiler = _nvrtc.find_compiler(torch.version.cuda)
     major, minor = torch.cuda.get_device_capability(index)
     target = compiler.target(10 * major + minor)
@@ -237,7 +237,7 @@ def _compare(device: torch.device) -> None:
     for operator, arguments in calls:
         there = [each.to(device) if isinstance(each, Tensor) else each for each in arguments]
         if not torch.allclose(operator(*there).cpu(), operator(*arguments)):
-            raise InternalError(f"{operator} on {device} does not equal the CPU's")
+            raise InternalError(f"{operator} on {device} does not match the CPU result")
 
 
 def on_host(operator: Callable[..., Any], *arguments: object) -> Any:

@@ -237,7 +237,7 @@ def _load() -> ctypes.CDLL:
             library = ctypes.CDLL(str(path))
             library.zoofleet_ops_abi.restype = c_int32
             if (abi := library.zoofleet_ops_abi()) != ABI:
-                causes.append(f"{path}: built for interface {abi}, this package needs {ABI}")
+                causes.append(f"{path}: built for ABI version {abi}, this package needs {ABI}")
                 continue
             for function, (restype, argtypes) in _SIGNATURES.items():
                 getattr(library, function).restype = restype
@@ -267,6 +267,6 @@ def check(status: int) -> None:
     if status == _INVALID_BATCH_INDEX:
         raise InvalidArgumentError("column 0 of boxes holds a value that is not the index of an image in the batch")
     if status == _OUT_OF_MEMORY:
-        raise MemoryError("a zoofleet kernel found no memory")
+        raise MemoryError("a zoofleet kernel ran out of memory")
     cause = f"CUDA error {status - _CUDA_ERROR}" if status >= _CUDA_ERROR else "see csrc/zoofleet_ops.h"
     raise InternalError(f"a zoofleet kernel returned status {status}: {cause}")

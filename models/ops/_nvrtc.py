@@ -162,7 +162,7 @@ def find_compiler(cuda_version: str | None) -> Compiler:
         except KernelLibraryError as error:
             causes.append(str(error))
     lines = "".join(f"\n  - {cause}" for cause in causes)
-    raise KernelLibraryError(f"no NVRTC; pip install nvidia-cuda-nvrtc. Tried:{lines}")
+    raise KernelLibraryError(f"NVRTC not found; run pip install nvidia-cuda-nvrtc. Tried:{lines}")
 
 
 def _libraries() -> Iterator[Path | str]:

@@ -125,7 +125,7 @@ def _plan(full_size: Sequence[int], size: Sequence[int], crop: Sequence[int], bi
     if len(crop) != 4 or min(crop[2:]) < 0:
         raise InvalidArgumentError(f"crop is {tuple(crop)}, not top, left, height and width, the latter at least 0")
     if len(full_size) != 2 or min(full_size) < 1:
-        raise InvalidArgumentError(f"an image of {tuple(full_size)} pixels, not of at least one each way")
+        raise InvalidArgumentError(f"an image of {tuple(full_size)} pixels; height and width must be at least 1")
     return (
         _taps(full_size[0], size[0], crop[0], crop[2], bicubic),
         _taps(full_size[1], size[1], crop[1], crop[3], bicubic),

@@ -50,7 +50,8 @@ def upsampled_argmax(logits: Tensor, size: tuple[int, int]) -> Tensor:
 def _check(logits: Tensor, height: int, width: int) -> None:
     if logits.ndim != 3 or 0 in logits.shape or not logits.is_floating_point():
         raise InvalidArgumentError(
-            f"logits are {tuple(logits.shape)} {logits.dtype}, not (C, h, w) of a floating dtype and without a 0"
+            f"logits are {tuple(logits.shape)} {logits.dtype}, not (C, h, w) of a floating dtype with no empty "
+            "dimension"
         )
     if logits.shape[0] > _MOST_CATEGORIES:
         raise InvalidArgumentError(f"logits of {logits.shape[0]} categories; accepted: at most {_MOST_CATEGORIES}")

@@ -104,7 +104,7 @@ def box_convert(boxes: Tensor, in_fmt: str, out_fmt: str) -> Tensor:
     """
     for fmt in (in_fmt, out_fmt):
         if fmt not in ("xyxy", "xywh", "cxcywh"):
-            raise InvalidArgumentError(f"a format of boxes must be 'xyxy', 'xywh' or 'cxcywh', got {fmt!r}")
+            raise InvalidArgumentError(f"the box format must be 'xyxy', 'xywh' or 'cxcywh', got {fmt!r}")
     if in_fmt == out_fmt:
         return boxes.clone()
     first, second = boxes[..., :2], boxes[..., 2:]
@@ -133,7 +133,7 @@ def masks_to_boxes(masks: Tensor) -> Tensor:
     for box, mask in zip(boxes, masks, strict=True):
         y, x = torch.where(mask != 0)
         if not len(x):
-            raise InvalidArgumentError("masks_to_boxes takes masks with an object in each, got an empty one")
+            raise InvalidArgumentError("masks_to_boxes requires non-empty masks, got an empty one")
         box.copy_(torch.stack((x.min(), y.min(), x.max(), y.max())))
     return boxes
 

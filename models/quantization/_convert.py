@@ -51,7 +51,7 @@ def convert(model: Quantizable, batches: Iterable[Tensor], *, backend: str | Non
             f"{type(model).__name__} cannot be quantized; build it with zoofleet.models.quantization, quantize=False"
         )
     if not isinstance(model.quant, QuantStub):
-        raise FailedPreconditionError(f"this {type(model).__name__} is INT8 already")
+        raise FailedPreconditionError(f"this {type(model).__name__} is already INT8")
     engine = _engine("fbgemm", backend)
     remaining = iter(batches)
     first = next(remaining, None)

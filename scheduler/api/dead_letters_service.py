@@ -124,7 +124,7 @@ def _named(
     if request.names:
         return list(dict.fromkeys(parse_letter_name(name) for name in request.names))
     if bool(request.tenant) == request.all:
-        raise InvalidArgumentError("the request says not which dead letters; accepted: 'names', 'tenant' or 'all'")
+        raise InvalidArgumentError("no dead letters selected; set 'names', 'tenant' or 'all'")
     if request.tenant:
         check_tenant(request.tenant)
     return []

@@ -148,7 +148,7 @@ class SpreadStream:
         self._known.add(worker.worker_id)
         serving = self._group.create_task(self._serve(lane))
         if lane.keeps:
-            _log.debug("a stream spreads to %s", worker.name)
+            _log.debug("extending a stream to %s", worker.name)
             self._further.append(serving)
 
     async def _send(self, requests: AsyncIterator[bytes]) -> None:
@@ -359,7 +359,7 @@ class SpreadStream:
 
     async def _replace(self, lane: _Lane) -> None:
         """Give the first worker the items that a further worker has left unanswered."""
-        _log.info("%s left a stream; %d items go elsewhere", lane.worker.name, len(lane.unanswered))
+        _log.info("%s left a stream; rerouting %d items", lane.worker.name, len(lane.unanswered))
         self._lanes.remove(lane)
         lane.share.clear()
         while not lane.outgoing.empty():  # its messages are kept, and whoever waits to put one in goes on

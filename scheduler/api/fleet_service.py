@@ -52,10 +52,11 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
             worker_id = parse_worker_name(request.worker.name)
             address = _ADDRESS.fullmatch(request.worker.address)
             if address is None or not 1 <= int(address[1]) <= 65535:
-                raise InvalidArgumentError(f"address {request.worker.address[:80]!r} is not written 'host:port'")
+                raise InvalidArgumentError(f"address {request.worker.address[:80]!r} is invalid; accepted: 'host:port'")
             if not _INSTANCE.fullmatch(request.worker.instance_id):
                 raise InvalidArgumentError(
-                    f"instance_id {request.worker.instance_id[:80]!r} is not at most 64 letters, digits and dashes"
+                    f"instance_id {request.worker.instance_id[:80]!r} is invalid; accepted: at most 64 letters, "
+                    "digits and dashes"
                 )
             await self._fleet.register(worker_id, request.worker)
         response = fleet_pb2.RegisterWorkerResponse()

@@ -290,7 +290,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         job = await self._queue.get(job_id)
         position = cursor.removeprefix(_MISSING_PREFIX)
         if not (position.isascii() and position.isdecimal() and len(position) < 16 and int(position) <= job.results):
-            raise InvalidArgumentError(f"cursor position {cursor[:80]!r} is not one that this job gave out")
+            raise InvalidArgumentError(f"cursor position {cursor[:80]!r} is not valid for this job")
         after: int | None = int(position)
         while after is not None and after < job.results:
             results, after = await self._queue.read_missing(job, after)

@@ -70,7 +70,7 @@ class ModelsService(models_pb2_grpc.ModelsServicer):
             model = str(await self._model(request.model))
             names = [request.worker] if request.worker else [worker.name for worker in self._holders(model)]
             if not names:
-                raise NotFoundError(f"{model} is loaded on no worker")
+                raise NotFoundError(f"{model} is not loaded on any worker")
             total = models_pb2.UnloadModelResponse()
             for name in names:
                 one = models_pb2.UnloadModelRequest(model=model, worker=name)

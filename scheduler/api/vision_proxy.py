@@ -69,7 +69,7 @@ def _parse(message: Any, data: bytes, field: str) -> Any:
     try:
         request = message.FromString(data)
     except DecodeError:
-        raise InvalidArgumentError(f"the stream's first message is no {message.DESCRIPTOR.name}") from None
+        raise InvalidArgumentError(f"the stream's first message is not a {message.DESCRIPTOR.name}") from None
     check_first(request, field)
     return request
 
@@ -147,7 +147,7 @@ async def _abort(context: Context, lost: WorkerLostError) -> None:
     trailing = () if error is None else tuple(error.trailing_metadata() or ())
     said = any(key == DETAILS_KEY for key, _ in trailing)
     if error is None or (error.code() is grpc.StatusCode.UNAVAILABLE and not said):
-        raise UnavailableError(f"{lost.worker.name} went away; try again") from None
+        raise UnavailableError(f"{lost.worker.name} disconnected; try again") from None
     if error.code() is grpc.StatusCode.UNAUTHENTICATED:
         raise unknown_here(lost.worker.name) from None
     await context.abort(error.code(), error.details() or "", trailing)

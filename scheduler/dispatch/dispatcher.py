@@ -77,7 +77,7 @@ class Dispatcher:
         try:
             await step()
         except ZoofleetError as error:
-            _log.warning("the queue cannot be swept: %s", error)
+            _log.warning("cannot sweep the queue: %s", error)
             return False
         return True
 
@@ -122,7 +122,7 @@ class Dispatcher:
     def _closed(self, link: WorkerLink, task: asyncio.Task[None]) -> None:
         del self._closing[link]
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("the link to %s ended with a fault", link.worker.name, exc_info=error)
+            _log.error("the link to %s failed with an internal error", link.worker.name, exc_info=error)
 
     def _find_taker(self, model: str, items: int) -> Taker | None:
         """Return the worker that has least to do of some that may get a whole job as a chunk, or None.

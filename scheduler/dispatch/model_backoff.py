@@ -86,7 +86,7 @@ class ModelBackoff:
         try:
             ended = await self._queue.refuse(chunk.lease, chunk.model, self._worker_id, names, error)
         except ZoofleetError as away:
-            _log.warning("a refusal of %s is not noted: %s", chunk.model, away)  # the next one will be
+            _log.warning("cannot record a refusal of %s: %s", chunk.model, away)  # the next one will be
             return
         if ended:
             _log.error("%d jobs failed, none of %d workers could load %s: %s", ended, len(able), chunk.model, error)
@@ -96,4 +96,4 @@ class ModelBackoff:
         try:
             await self._queue.accept(model)
         except ZoofleetError as away:
-            _log.warning("that %s can be loaded is not noted: %s", model, away)
+            _log.warning("cannot record that %s can be loaded: %s", model, away)

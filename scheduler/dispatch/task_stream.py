@@ -112,7 +112,7 @@ class Chunk:
         failed = result.HasField("error")
         if failed and result.error.code == InternalError.code:
             _log.error(
-                "an item of jobs/%s ended with: %s",
+                "an item of jobs/%s failed: %s",
                 self.lease.job_id,
                 result.error.message,
                 extra={"item": item.item_id},
@@ -303,8 +303,8 @@ class TaskStream:
             end = StreamEnd(self._fault)
         except ZoofleetError as error:
             self._call.cancel()
-            _log.error("a worker broke the contract: %s", error)
-            end = StreamEnd(InternalError(f"a worker broke the contract: {error}"))
+            _log.error("a worker violated the gRPC API: %s", error)
+            end = StreamEnd(InternalError(f"a worker violated the gRPC API: {error}"))
         except Exception:  # noqa: BLE001 - what cannot be read must run again
             self._call.cancel()
             end = StreamEnd(fault(f"reading results of {self.task.model}"))

@@ -255,9 +255,9 @@ class WorkerLink:
                 while await self._take_one():
                     pass
             except ZoofleetError as error:  # the sweep wakes us again
-                _log.warning("cannot claim for %s: %s", self.worker.name, error)
+                _log.warning("cannot claim work for %s: %s", self.worker.name, error)
             except Exception:  # noqa: BLE001 - a worker must not sit idle for ever because of one fault
-                _log.exception("a fault in claiming for %s", self.worker.name)
+                _log.exception("internal error while claiming work for %s", self.worker.name)
 
     async def _take_one(self) -> bool:
         """Claim a chunk and send it, and return whether there may be another one at once."""
@@ -378,7 +378,7 @@ class WorkerLink:
         if not stream.chunks:
             return
         chunks, model = list(stream.chunks.values()), stream.task.model
-        _log.warning("%s ended a stream of %s: %s", self.worker.name, model, end.error or "early")
+        _log.warning("%s closed a stream of %s: %s", self.worker.name, model, end.error or "early")
         failed = not self.worker.draining and (end.crashed or isinstance(end.error, InternalError))
         # Items that have failed again and again are a likelier cause than the worker.
         if failed and all(chunk.lease.attempts < 2 for chunk in chunks):
@@ -408,10 +408,10 @@ class WorkerLink:
         try:
             pause = await self._queue.note_fault(self.worker.worker_id)
         except ZoofleetError as away:
-            _log.warning("a fault of %s is not noted: %s", self.worker.name, away)
+            _log.warning("cannot record a failure of %s: %s", self.worker.name, away)
             return
         if pause:
-            _log.error("%s fails again and again; it gets nothing for %.1f s", self.worker.name, pause)
+            _log.error("%s keeps failing; backing off for %.1f s", self.worker.name, pause)
 
     def _fail(self, chunk: Chunk, error: ZoofleetError) -> None:
         for item in list(chunk.waiting.values()):
@@ -439,7 +439,7 @@ class WorkerLink:
                     self._queue.newest.add(chunk.lease, chunk.latest)
                     chunk.latest.clear()
             except LeaseLostError as error:
-                _log.info("results of jobs/%s come too late: %s", chunk.lease.job_id, error)
+                _log.info("discarding late results of jobs/%s: %s", chunk.lease.job_id, error)
                 self.drop([token])
             except InternalError as error:
                 # Redis would refuse the same results again and again.
@@ -488,7 +488,7 @@ class WorkerLink:
         def ended(task: asyncio.Task[None]) -> None:
             self._ending.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                _log.error("gave up a chunk of jobs/%s for %s", chunk.lease.job_id, self.worker.name, exc_info=error)
+                _log.error("abandoned a chunk of jobs/%s for %s", chunk.lease.job_id, self.worker.name, exc_info=error)
                 self.drop([chunk.lease.token])
 
         task = asyncio.create_task(work)

@@ -150,7 +150,7 @@ class Fleet:
         if same:
             _log.info("workers/%s registered at %s", worker_id, worker.address)
         else:
-            _log.warning("workers/%s registered at %s in the place of another process", worker_id, worker.address)
+            _log.warning("workers/%s registered at %s, replacing another process", worker_id, worker.address)
 
     async def beat(self, worker_id: str, instance: str, status: fleet_pb2.WorkerStatus) -> bool:
         """Note a heartbeat, and return whether an operator wants the worker to drain.
@@ -178,7 +178,7 @@ class Fleet:
         """
         if not await self._store.run("drain", worker_id):
             raise _not_found(worker_id)
-        _log.info("workers/%s is to drain", worker_id)
+        _log.info("workers/%s was asked to drain", worker_id)
         return await self.get(worker_id)
 
     async def get(self, worker_id: str) -> WorkerRecord:
@@ -227,7 +227,7 @@ class Fleet:
                     await self._refresh()
                 except ZoofleetError as error:
                     self._changed.add("")
-                    _log.warning("the fleet cannot be read: %s", error)
+                    _log.warning("cannot read the worker registry: %s", error)
                     await asyncio.sleep(_RETRY)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._config.sweep_interval):
@@ -283,8 +283,10 @@ class Fleet:
 
 def unknown_here(worker: str) -> UnavailableError:
     """Return what clients hear where a worker refuses this scheduler, which is no fault of their own credentials."""
-    _log.warning("%s does not know this scheduler; both need a token or certificate that the other one knows", worker)
-    return UnavailableError(f"{worker} does not know this scheduler; ask the operator")
+    _log.warning(
+        "%s rejected this scheduler's credentials; each needs a token or certificate that the other accepts", worker
+    )
+    return UnavailableError(f"{worker} rejected this scheduler's credentials; contact the operator")
 
 
 def _not_found(worker_id: str) -> WorkerNotFoundError:

@@ -95,7 +95,7 @@ class WorkerLostError(Exception):
             error = from_rpc_error(self.error)
             if type(error) is not UnavailableError:
                 return error
-        return UnavailableError(f"{self.worker.name} went away; try again")
+        return UnavailableError(f"{self.worker.name} disconnected; try again")
 
 
 @contextmanager
@@ -202,7 +202,7 @@ class Router:
         able = [worker for worker in self._able(models) if worker.worker_id not in left_out]
         if not able:
             wanted = ", ".join(sorted(map(str, models)))
-            raise UnavailableError(f"none of {len(self._fleet.view)} workers takes work for {wanted}; try again")
+            raise UnavailableError(f"none of {len(self._fleet.view)} workers accepts work for {wanted}; try again")
         ready = [worker for worker in able if not self._missing(worker, models)]
         if not ready:
             return min(able, key=lambda worker: self.load(worker) + _AFFINITY * len(self._missing(worker, models)))
@@ -283,7 +283,7 @@ class Router:
         call = stub.LoadModel(models_pb2.LoadModelRequest(model=model, worker=worker.name), timeout=_LOAD_TIMEOUT)
         ending = Ending(call)
         load.loading[model] = call
-        _log.info("%s is to load %s, too", worker.name, model)
+        _log.info("asking %s to also load %s", worker.name, model)
 
         def ended(_: grpc.aio.Call) -> None:
             del load.loading[model]

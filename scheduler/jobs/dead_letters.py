@@ -107,7 +107,7 @@ class DeadLetters:
                 while await self.sweep():
                     pass
             except ZoofleetError as error:
-                _log.warning("dead letters cannot be swept: %s", error)
+                _log.warning("cannot sweep dead letters: %s", error)
             await asyncio.sleep(self._config.sweep_interval)
 
     async def sweep(self) -> bool:
@@ -117,7 +117,7 @@ class DeadLetters:
             "sweep_letters", round(config.dead_letter_ttl * 1000), config.max_dead_letters, config.max_dead_letter_bytes
         )
         if surplus:
-            _log.warning("dropped the %d oldest dead letters of tenants that have more than they may", surplus)
+            _log.warning("dropped the %d oldest dead letters of tenants over their limit", surplus)
         if expired:
             _log.info("dropped %d expired dead letters", expired)
         return bool(more)
@@ -249,7 +249,7 @@ class DeadLetters:
                 await upload.add(jobs_pb2.CreateJobRequest(item=item))
             return (await upload.finish([letter.letter_id for letter in letters])).job_id
         except (AlreadyExistsError, NotFoundError) as error:
-            raise AbortedError(f"another call takes some of these dead letters away; call again: {error}") from None
+            raise AbortedError(f"another call is removing some of these dead letters; try again: {error}") from None
         finally:
             with suppress(UnavailableError):  # then it expires
                 await upload.close()

@@ -77,7 +77,7 @@ class BrokenUploads:
         if not await self._store.run(
             "resume_upload", progress.request_id, progress.job_id, job_id, progress.item_count, timeout
         ):
-            raise AbortedError("the upload has expired, or another call goes on with it; ask again")
+            raise AbortedError("the upload has expired, or another call has resumed it; try again")
 
     async def leave(self, job_id: str) -> None:
         """Leave an upload to whoever comes back for it, until it expires or its room is needed."""

@@ -157,7 +157,9 @@ class Upload:
             ZoofleetError: the manifest that it names cannot be read, as `check_manifest` says.
         """
         if self._spec.manifest_uri:
-            raise InvalidArgumentError("a message after manifest_uri; accepted: none, since it stands for all items")
+            raise InvalidArgumentError(
+                "a message after manifest_uri; accepted: none, because the manifest lists all items"
+            )
         if request.HasField("manifest_uri"):
             await self._take_manifest(request.manifest_uri)
             return
@@ -237,7 +239,7 @@ class Upload:
         offer = self._offer
         if offer is None or after != offer.item_count or self._staged or self._batch:
             raise InvalidArgumentError(
-                f"resume_after is {after}; accepted: what the server has said, in the stream's second message"
+                f"resume_after is {after}; accepted: the value that the server returned, in the stream's second message"
             )
         if not self._known:
             await self._broken.take_over(offer, self._job_id)
@@ -306,6 +308,6 @@ def _check_videos(job: jobs_pb2.Job) -> None:
         FailedPreconditionError: its output has objects that are followed, for which the scheduler lacks SciPy.
     """
     if not all(task.HasField("video") for task in job.tasks):
-        raise InvalidArgumentError("some tasks have 'video' and some have not; accepted: all of a job's, or none")
+        raise InvalidArgumentError("some tasks set 'video' and some do not; accepted: all tasks of a job, or none")
     if job.HasField("output"):
         FramesInOrder(job.tasks)

@@ -34,7 +34,7 @@ def check_request_id(request_id: str) -> str:
         InvalidArgumentError: it is no UUID.
     """
     if request_id and not _UUID.fullmatch(request_id):
-        raise InvalidArgumentError(f"request_id {request_id[:80]!r} is no UUID", "request_id")
+        raise InvalidArgumentError(f"request_id {request_id[:80]!r} is not a UUID", "request_id")
     return request_id.lower()
 
 

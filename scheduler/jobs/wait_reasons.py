@@ -53,7 +53,7 @@ class WaitReasons:
             return UnavailableError("no worker is registered")
         able = self._fleet.able(ModelName.parse(model))
         if not able:
-            return UnavailableError(f"none of {len(self._fleet.view)} workers takes work for {model}")
+            return UnavailableError(f"none of {len(self._fleet.view)} workers accepts work for {model}")
         if any(model in worker.loaded for worker in able):
             return None
         return await self._queue.refusal(model)

@@ -95,9 +95,9 @@ class Archive:
     def _note(self, trouble: str) -> None:
         """Log what is wrong when it begins, and when it has ended."""
         if trouble and not self._trouble:
-            _log.warning("the blob store cannot be used for now, so that results stay in Redis: %s", trouble)
+            _log.warning("the blob store is unavailable; results stay in Redis: %s", trouble)
         elif self._trouble and not trouble:
-            _log.info("the blob store can be used again")
+            _log.info("the blob store is available again")
         self._trouble = trouble
 
     async def _archive(self) -> None:

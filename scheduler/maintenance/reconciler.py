@@ -46,9 +46,11 @@ async def keep_mended(store: Store, pause: float) -> None:
             try:
                 requeued, dropped = await mend(store)
             except ZoofleetError as error:
-                _log.info("the store is not looked through yet: %s", error)
+                _log.info("cannot reconcile the data in Redis yet: %s", error)
             else:
                 mended = process
                 if requeued or dropped:
-                    _log.warning("after a loss of data: queued %d runs again, dropped %d leftovers", requeued, dropped)
+                    _log.warning(
+                        "recovered from data loss: requeued %d runs, deleted %d orphaned entries", requeued, dropped
+                    )
         await asyncio.sleep(pause)

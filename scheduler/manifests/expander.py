@@ -93,7 +93,7 @@ class Expander:
                     try:
                         self._follow(await self._window.share(self._name, hold, self._tasks))
                     except ZoofleetError as error:
-                        _log.warning("manifests cannot be shared out: %s", error)
+                        _log.warning("cannot assign manifests to schedulers: %s", error)
                     with suppress(TimeoutError):
                         async with asyncio.timeout(min(self._config.sweep_interval, hold / 3)):
                             await wake.wait()
@@ -138,7 +138,7 @@ class Expander:
                 except AbortedError:
                     await asyncio.sleep(_LEAST_PAUSE)  # another scheduler has added items: look again where it stands
                 except ZoofleetError as error:
-                    _log.warning("%s gets no items: %s", job_name(job_id), error)
+                    _log.warning("cannot add items to %s: %s", job_name(job_id), error)
                     await asyncio.sleep(self._config.sweep_interval)
                 except Exception:  # noqa: BLE001 - else the job would wait for ever
                     await self._queue.fail(job_id, fault(f"reading the manifest of {job_name(job_id)}"))
@@ -204,7 +204,7 @@ class _Expansion:
                 return lost
             except (UnavailableError, ResourceExhaustedError) as away:
                 # Redis is away or full. The reader keeps its place, which takes long to find again in a large manifest.
-                _log.warning("%s gets no items: %s", job_name(self._job.job_id), away)
+                _log.warning("cannot add items to %s: %s", job_name(self._job.job_id), away)
                 await asyncio.sleep(self._config.sweep_interval)
                 continue
             if error is None:

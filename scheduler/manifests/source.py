@@ -84,7 +84,7 @@ def to_item(row: Row, earlier_line: int | None = None, skipped: str = "") -> Man
     if row.error is not None:
         return ManifestItem(row.item_id, row.error, skipped)
     if earlier_line is not None:
-        said = f"line {row.line}: item_id {redacted(row.item_id)!r} is that of line {earlier_line} already"
+        said = f"line {row.line}: item_id {redacted(row.item_id)!r} is already used on line {earlier_line}"
         return ManifestItem(f"line {row.line}", InvalidArgumentError(said))
     item = vision_pb2.Item()
     for uri in row.uris:

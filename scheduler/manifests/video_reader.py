@@ -111,7 +111,7 @@ class VideoReader(ManifestReader):
                 continue
             async with aclosing(self._cut(row, name, start if last else 0)) as items:
                 if last and ((first := await anext(items, None)) is None or digest(first) != tail):
-                    changed = DataLossError(f"from frame {end} on: the video has changed, or cannot be read any more")
+                    changed = DataLossError(f"from frame {end} on: the video has changed, or can no longer be read")
                     yield replace(self._staged(failed_segment(name, end, changed)), skipped=row.skipped)
                     last = ""
                     continue
@@ -119,7 +119,7 @@ class VideoReader(ManifestReader):
                 async for item in items:
                     yield replace(item, skipped=row.skipped)
         if last:
-            raise DataLossError(f"{self.uri} has changed: {video[:200]!r} is not there any more")
+            raise DataLossError(f"{self.uri} has changed: {video[:200]!r} no longer exists")
 
     async def _next_row(self, rows: Any) -> ManifestItem | None:
         async with self._reading:
@@ -148,11 +148,13 @@ class VideoReader(ManifestReader):
                     start, failures = span_of(item.item_id)[2], 0
                 return
             except (UnimplementedError, WorkerNotFoundError) as error:  # an older worker, or one that has just left
-                raise UnavailableError(f"{worker.name} cannot cut videos: {error}") from None
+                raise UnavailableError(f"{worker.name} cannot split videos: {error}") from None
             except ZoofleetError as error:
                 failures += 1
                 if failures == _ATTEMPTS:
-                    yield self._staged(failed_segment(name, start, InternalError(f"workers fail at it: {error}")))
+                    yield self._staged(
+                        failed_segment(name, start, InternalError(f"workers failed to split the video: {error}"))
+                    )
                     return
             await asyncio.sleep(next(pauses))
 

@@ -107,11 +107,11 @@ class Window:
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":
-            raise JobNotFoundError(f"{name} expects no items")
+            raise JobNotFoundError(f"{name} accepts no more items")
         if outcome == b"MOVED":
-            raise AbortedError(f"{name} has not {first} items")
+            raise AbortedError(f"{name} does not have {first} items")
         if outcome == b"LOST":
-            raise DataLossError("the store has lost items of this job; submit it again")
+            raise DataLossError("Redis has lost items of this job; submit it again")
         count, room, result_bytes, is_deadlocked = numbers
         if outcome == b"OK" or await self._make_room(job, items[count - first]):
             return Extension(count, room, None, alone=False)
@@ -119,7 +119,9 @@ class Window:
             limit, held = config.max_tenant_bytes, f"tenant {job.spec.tenant!r} has"
         else:
             limit, held = config.max_stored_bytes, "all tenants have"
-        full = ResourceExhaustedError(f"{held} nearly {limit} bytes of items and results, the limit", _QUOTA_RETRY)
+        full = ResourceExhaustedError(
+            f"{held} nearly reached the limit of {limit} bytes of items and results", _QUOTA_RETRY
+        )
         return Extension(count, room, full, alone=room >= window and (2 * result_bytes > limit or bool(is_deadlocked)))
 
     async def _make_room(self, job: JobRecord, item: StagedItem) -> bool:

@@ -24,7 +24,7 @@ __all__ = ["SchedulerMetrics"]
 _MAX_MODELS: Final = 50
 """Most models that have series of their own; the others share one."""
 
-_ALL: Final = " Of the whole cluster: every scheduler says the same, so take the max of them, not the sum."
+_ALL: Final = " Cluster-wide: every scheduler reports the same value, so aggregate with max, not sum."
 
 
 class SchedulerMetrics:
@@ -57,24 +57,24 @@ class SchedulerMetrics:
         yield build_info("scheduler")
         yield gauge(
             "zoofleet_scheduler_redis_ready",
-            "1 while Redis answers, takes writes and has its replicas; else 0, and no job goes on.",
+            "1 if Redis is reachable, writable and has enough replicas; otherwise 0, and jobs make no progress.",
             is_answering and self._store.trouble is None,
         )
         yield counter(
             "zoofleet_scheduler_claims_total",
-            "Chunks that this scheduler asked Redis for, by outcome: leased, or empty where none was for the worker.",
+            "Chunk claims by this scheduler, by outcome: leased, or empty if there was no work for the worker.",
             {"leased": 0, "empty": 0} | counts.claims,
             "outcome",
         )
         yield counter(
             "zoofleet_scheduler_leased_items_total",
-            f"Items that this scheduler gave to workers. The first {MAX_TENANTS} tenants have series of their own.",
+            f"Items that this scheduler dispatched to workers. The first {MAX_TENANTS} tenants have their own series.",
             counts.items,
             "tenant",
         )
         yield counter(
             "zoofleet_scheduler_commits_total",
-            "Commits of results by this scheduler, by outcome: committed, or lease_lost where others had the chunk.",
+            "Result commits by this scheduler, by outcome: committed, or lease_lost if the chunk was reassigned.",
             {"committed": 0, "lease_lost": 0} | counts.commits,
             "outcome",
         )
@@ -86,20 +86,20 @@ class SchedulerMetrics:
         )
         yield counter(
             "zoofleet_scheduler_releases_total",
-            "Chunks that this scheduler handed back, by cause: innocent; died, where the worker seems to have died; "
-            "fault, where it failed. The latter two count as attempts of the items.",
+            "Chunks that this scheduler requeued, by cause: innocent (no failure), died (the worker appears to have "
+            "crashed) or fault (the worker failed). The last two count as attempts.",
             {"innocent": 0, "died": 0, "fault": 0} | counts.releases,
             "cause",
         )
         yield counter(
             "zoofleet_scheduler_expired_leases_total",
-            "Leases of schedulers that fell silent, which this one took back.",
+            "Expired leases of unresponsive schedulers that this scheduler reclaimed.",
             counts.expired_leases,
         )
         yield counter(
             "zoofleet_scheduler_stalls_total",
-            "What this scheduler has found stuck: job, on which nobody works while workers are free; lease, which "
-            "ended long ago and was not taken back; event_loop, this scheduler's own.",
+            "Stalls that this scheduler detected: job (no progress while workers are idle), lease (long expired but "
+            "not reclaimed) or event_loop (this scheduler was blocked).",
             dict.fromkeys(STALLS, 0) | counts.stalls,
             "what",
         )
@@ -110,49 +110,48 @@ class SchedulerMetrics:
         yield gauge("zoofleet_workers", f"Live workers by state.{_ALL}", {"ready": 0, "draining": 0} | states, "state")
         yield gauge(
             "zoofleet_workers_inflight_items",
-            f"Items that workers say they are working on, of jobs and of streams.{_ALL}",
+            f"Items in flight that workers report, from jobs and streams.{_ALL}",
             sum(worker.inflight_items for worker in workers),
         )
 
     def _queue(self, census: Census) -> Iterator[Metric]:
         yield gauge(
             "zoofleet_queue_items",
-            f"Items that wait for a worker, of the {_MAX_MODELS} models with most.{_ALL}",
+            f"Queued items, for the {_MAX_MODELS} models with the most.{_ALL}",
             with_most(census.items_by(lambda each: metric_label(each.model)), _MAX_MODELS),
             "model",
         )
         yield gauge(
             "zoofleet_queue_priority_items",
-            f"Items that wait for a worker, by their job's priority.{_ALL}",
+            f"Queued items, by job priority.{_ALL}",
             {str(priority): items for priority, items in census.items_by(lambda each: each.priority).items()},
             "priority",
         )
         yield gauge(
             "zoofleet_queue_device_seconds",
-            f"Device time that the waiting items take, of models that a worker has measured.{_ALL}",
+            f"Estimated device time of queued items, for models that a worker has measured.{_ALL}",
             with_most(self._device_seconds(census.items_by(lambda each: each.model)), _MAX_MODELS),
             "model",
         )
         yield gauge(
             "zoofleet_queue_oldest_job_age_seconds",
-            f"Time since the oldest job was made that has items waiting for a worker; 0 where nothing waits.{_ALL}",
+            f"Age of the oldest job with queued items; 0 if the queue is empty.{_ALL}",
             max((each.age for each in census.waiting), default=0),
         )
         yield gauge(
             "zoofleet_queue_model_age_seconds",
-            f"Time since the oldest job was made that has items waiting for a model, of the {_MAX_MODELS} models with "
-            f"the oldest ones.{_ALL}",
+            f"Age of the oldest job with queued items, for the {_MAX_MODELS} models with the oldest jobs.{_ALL}",
             with_most(census.age_by(lambda each: metric_label(each.model)), _MAX_MODELS, max),
             "model",
         )
         yield gauge(
             "zoofleet_queue_priority_age_seconds",
-            f"Time since the oldest job of a priority was made that has items waiting.{_ALL}",
+            f"Age of the oldest job with queued items, by priority.{_ALL}",
             {str(priority): age for priority, age in census.age_by(lambda each: each.priority).items()},
             "priority",
         )
-        yield gauge("zoofleet_queue_leases", f"Chunks that workers have.{_ALL}", census.leases)
-        yield gauge("zoofleet_queue_dead_letters", f"Items that were given up and are kept.{_ALL}", census.letters)
+        yield gauge("zoofleet_queue_leases", f"Chunks leased to workers.{_ALL}", census.leases)
+        yield gauge("zoofleet_queue_dead_letters", f"Stored dead letters.{_ALL}", census.letters)
         yield gauge(
             "zoofleet_queue_stored_bytes",
             f"Bytes of items and results in Redis.{_ALL}",
@@ -160,15 +159,15 @@ class SchedulerMetrics:
         )
         yield gauge(
             "zoofleet_queue_stored_bytes_limit",
-            "Bytes of items and results from which on no job is taken (max_stored_bytes).",
+            "Limit on bytes of items and results, above which new jobs are rejected (max_stored_bytes).",
             self._config.max_stored_bytes,
         )
 
     def _tenants(self, census: Census) -> Iterator[Metric]:
-        most = f", of the {MAX_TENANTS} tenants with most; the others share the series {OTHER}.{_ALL}"
+        most = f", for the top {MAX_TENANTS} tenants; the others share the series {OTHER}.{_ALL}"
         for name, text, values in (
-            ("waiting_items", "Items that wait for a worker", census.items_by(lambda each: each.tenant)),
-            ("leased_items", "Items that workers have", census.running),
+            ("waiting_items", "Queued items", census.items_by(lambda each: each.tenant)),
+            ("leased_items", "Items leased to workers", census.running),
             ("stored_bytes", "Bytes of items and results in Redis", census.stored_bytes),
             ("blob_bytes", "Bytes of items and results in the blob store", census.blob_bytes),
             ("weights_bytes", "Bytes of custom weights", census.weights_bytes),
@@ -176,8 +175,8 @@ class SchedulerMetrics:
             yield gauge(f"zoofleet_tenant_{name}", text + most, with_most(values, MAX_TENANTS), "tenant")
         yield gauge(
             "zoofleet_tenant_age_seconds",
-            f"Time since a tenant's oldest job was made that has items waiting, of the {MAX_TENANTS} tenants with the "
-            f"oldest ones; {OTHER} has that of the others.{_ALL}",
+            f"Age of the oldest job with queued items, for the {MAX_TENANTS} tenants with the oldest jobs; {OTHER} "
+            f"covers the others.{_ALL}",
             with_most(census.age_by(lambda each: each.tenant), MAX_TENANTS, max),
             "tenant",
         )

@@ -90,7 +90,7 @@ class Watchdog:
     def _note_lag(self, now: float, lag: float) -> None:
         if lag > _LAG_SECONDS:
             is_new = now - self._lagged > _PATIENCE
-            self._lagged, self._lag = now, Stall("event_loop", f"a scheduler answered nobody for {lag:.1f} s")
+            self._lagged, self._lag = now, Stall("event_loop", f"a scheduler was unresponsive for {lag:.1f} s")
             if is_new:
                 self._report(self._lag)
 
@@ -109,12 +109,12 @@ class Watchdog:
         except ZoofleetError:
             return
         if census.forgotten:
-            text = f"{census.forgotten} leases ended long ago, and no scheduler has taken their items back"
+            text = f"{census.forgotten} leases expired long ago, and no scheduler has reclaimed them"
             found["lease",] = Stall("lease", text)
         for key in found.keys() - self._found.keys():
             self._report(found[key])
         for key in self._found.keys() - found.keys():
-            _log.info("goes on again: %s", self._found[key].text)
+            _log.info("stall resolved: %s", self._found[key].text)
         self._found = found
 
     async def _idle_jobs(self, census: Census, now: float) -> dict[tuple[str, ...], Stall]:
@@ -128,7 +128,7 @@ class Watchdog:
             since, had = before.get((tenant, model), (now, items))
             self._still[tenant, model] = (since if items >= had else now), items
             if items >= had and now - since >= _PATIENCE:
-                text = f"{items} items of {model} wait, and nobody takes them though workers are free"
+                text = f"{items} items of {model} are queued but not dispatched, although workers are idle"
                 if entries := await self._store.call("ZRANGE", keys.lane(tenant, model), 0, 0):
                     text = f"{job_name(entries[0].decode().partition(':')[0])}: {text}"
                 found["job", tenant, model] = Stall("job", text, tenant)

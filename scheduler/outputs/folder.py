@@ -76,13 +76,13 @@ class Folder:
         for name in (_OWNER, MANIFEST, *(f"part-00000.{suffix}" for suffix in SUFFIXES.values())):
             if self._read(name) is not None:
                 raise AlreadyExistsError(
-                    f"{self._uri[:200]!r} has the output of another job: {name}; name an empty folder"
+                    f"{self._uri[:200]!r} has the output of another job: {name}; choose an empty folder"
                 )
         try:
             self.write(_PROBE, b"")
         except NotFoundError:
             raise NotFoundError(
-                f"{self._uri[:200]!r} cannot be written: there is no such bucket, or no folder can be made there"
+                f"{self._uri[:200]!r} cannot be written: there is no such bucket, or the folder cannot be created"
             ) from None
         self._storage.delete(f"{self._uri}/{_PROBE}")
 
@@ -136,7 +136,7 @@ def checked_output(
         raise InvalidArgumentError(f"output format {wanted} is unknown; accepted: JSONL, PARQUET and COCO")
     if wanted == jobs_pb2.Output.FORMAT_COCO and list(kinds) != [TaskKind.DETECT]:
         raise InvalidArgumentError(
-            "the output format COCO is for jobs of one task, which detects; accepted: JSONL, PARQUET"
+            "the output format COCO requires a job with a single detection task; accepted: JSONL, PARQUET"
         )
     if wanted == jobs_pb2.Output.FORMAT_PARQUET:
         parquet.require_pyarrow()

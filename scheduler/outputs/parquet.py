@@ -19,7 +19,8 @@ def require_pyarrow() -> None:
     """Raise FailedPreconditionError where pyarrow is not installed."""
     if find_spec("pyarrow") is None:
         raise FailedPreconditionError(
-            "the scheduler lacks pyarrow, which Parquet needs: pip install 'zoofleet[parquet]'; or use another format"
+            "Parquet output requires pyarrow on the scheduler: run pip install '.[parquet]' in a clone of Zoofleet, "
+            "or use another format"
         )
 
 

@@ -60,7 +60,7 @@ class OutputWriter:
             except JobNotFoundError:
                 continue  # deleted meanwhile
             except ZoofleetError as error:
-                _log.warning("outputs cannot be written: %s", error)
+                _log.warning("cannot write outputs: %s", error)
             await asyncio.sleep(self._pause)
 
     async def _go_on(self, claim: Claim) -> None:
@@ -99,7 +99,7 @@ class OutputWriter:
     async def _fail(self, claim: Claim, error: ZoofleetError) -> None:
         """Leave an output for later, or give it up where it has failed for too long."""
         given_up = await self._progress.fail(claim, error)
-        what = "gives up its output" if given_up else "cannot write its output yet"
+        what = "stopped retrying its output" if given_up else "cannot write its output yet"
         _log.warning("%s %s: %s", job_name(claim.job_id), what, error)
 
     def _write_part(

@@ -112,8 +112,8 @@ class Blobs:
         if not self._root:
             if name is not None:
                 raise FailedPreconditionError(
-                    "the schedulers of this Redis have a blob store, and this one has none: give all of them the same "
-                    f"blob_uri. If none has one any more, delete the key '{keys.BLOB_STORE}'"
+                    "other schedulers of this Redis use a blob store, but this one has none; set the same blob_uri on "
+                    f"all of them. If none uses one any more, delete the key '{keys.BLOB_STORE}'"
                 )
             return
         if name is None:  # this is the first replica, or Redis has lost its data
@@ -123,9 +123,9 @@ class Blobs:
             if self._home:
                 await self.check()  # where the one before is away as well, it is the disk, not the setting
             raise FailedPreconditionError(
-                f"blob_uri {self._config.blob_uri!r} is not the blob store of this Redis's other schedulers: it has no "
-                f"{name.decode()}/identity. Give all of them the same. If what it held is lost for good, stop all of "
-                f"them and delete the key '{keys.BLOB_STORE}'"
+                f"blob_uri {self._config.blob_uri!r} is not the blob store of this Redis's other schedulers: it has "
+                f"no {name.decode()}/identity. Set the same blob_uri on all of them. If its data is permanently lost, "
+                f"stop all schedulers and delete the key '{keys.BLOB_STORE}'"
             )
         if home != self._home:
             await self._check_format(home)
@@ -188,9 +188,9 @@ class Blobs:
         if folder is None:
             raise self.full(tenant)
         if folder == b"GONE":
-            raise AbortedError("another call goes on with this upload")
+            raise AbortedError("another call has resumed this upload")
         if not folder:
-            raise UnavailableError("Redis has lost its data and is about to get another folder in the blob store")
+            raise UnavailableError("Redis has lost its data; a new blob store folder is being assigned")
         placed, files = [], []
         for index, item in enumerate(items, first):
             if len(item.data) > limit:
@@ -294,8 +294,8 @@ class Blobs:
     def full(self, tenant: str) -> ResourceExhaustedError:
         """Return the error for a tenant that has too many bytes in the store."""
         return ResourceExhaustedError(
-            f"tenant {tenant!r} has its limit of {self._config.max_tenant_blob_bytes} bytes in the blob store; delete "
-            "finished jobs, or try later",
+            f"tenant {tenant!r} has reached its limit of {self._config.max_tenant_blob_bytes} bytes in the blob store "
+            "(max_tenant_blob_bytes); delete finished jobs, or try later",
             5.0,
         )
 
@@ -327,7 +327,7 @@ class Blobs:
         try:
             self._storage.write(f"{home}/{name}", data, root=home)
         except NotFoundError:
-            raise UnavailableError("the folder in the blob store is away: is its disk mounted?") from None
+            raise UnavailableError("the blob store folder is missing: is its disk mounted?") from None
 
     async def _is_there(self, home: str) -> bool:
         with suppress(NotFoundError):
@@ -340,7 +340,7 @@ class Blobs:
             async with asyncio.timeout(timeout):
                 return await asyncio.get_running_loop().run_in_executor(self._threads, step)
         except TimeoutError:
-            raise UnavailableError(f"the blob store did not answer within {timeout} s") from None
+            raise UnavailableError(f"the blob store did not respond within {timeout} s") from None
 
     def _delete_abandoned(self, home: str) -> None:
         for used in list(self._storage.list(f"{self._root}/*/used")):

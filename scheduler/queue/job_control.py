@@ -57,7 +57,9 @@ class JobControl(JobReader):
         if outcome == b"UNFINISHED":
             raise FailedPreconditionError(f"{job_name(job_id)} has not finished; cancel it first")
         if outcome == b"WRITING":
-            raise FailedPreconditionError(f"the output of {job_name(job_id)} is being written; wait until it has ended")
+            raise FailedPreconditionError(
+                f"the output of {job_name(job_id)} is being written; wait until it is complete"
+            )
 
 
 def milliseconds(seconds: float) -> int:

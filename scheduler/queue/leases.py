@@ -41,7 +41,7 @@ _REFUSALS_KEPT: Final = 600.0
 _LONGEST_PAUSE: Final = 30.0
 """Most seconds for which a worker that keeps failing is left alone."""
 
-_DATA_LOST: Final = to_status(DataLossError("the store has lost this item; submit it again")).SerializeToString()
+_DATA_LOST: Final = to_status(DataLossError("Redis has lost this item; submit it again")).SerializeToString()
 
 
 class Leases(JobControl):
@@ -52,7 +52,7 @@ class Leases(JobControl):
         self.newest = Newest(is_wanted=config.status_address is not None)
         """The newest of the results that were committed here."""
         poison = PoisonItemError(
-            f"given up after {config.max_attempts} attempts, each of which ended with a dead worker"
+            f"dead-lettered after {config.max_attempts} attempts, each of which ended with a dead worker"
         )
         self._poison = to_status(poison).SerializeToString()
         # A worker that lives beats in this time, even if it has to find another scheduler first.

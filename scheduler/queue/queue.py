@@ -30,4 +30,4 @@ class Queue(Submission, Leases):
     async def migrate(self) -> None:
         """Bring what an earlier version left in Redis into the present form. Call it before anything else."""
         if jobs := await self._store.run("migrate"):
-            _log.warning("brought %d jobs of an earlier version over", jobs)
+            _log.warning("migrated %d jobs from an earlier version", jobs)

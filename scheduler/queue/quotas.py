@@ -16,15 +16,16 @@ _QUOTA_RETRY: Final = 5.0
 def too_many_jobs(config: SchedulerConfig, tenant: str) -> ResourceExhaustedError:
     """Return the error for a tenant at its limit of unfinished jobs."""
     return ResourceExhaustedError(
-        f"tenant {tenant!r} has its limit of {config.max_tenant_jobs} unfinished jobs", _QUOTA_RETRY
+        f"tenant {tenant!r} has reached its limit of {config.max_tenant_jobs} unfinished jobs (max_tenant_jobs)",
+        _QUOTA_RETRY,
     )
 
 
 def too_many_items(config: SchedulerConfig, tenant: str, held: int, count: int) -> ResourceExhaustedError:
     """Return the error for a job of `count` items from a tenant that already has `held`."""
     return ResourceExhaustedError(
-        f"tenant {tenant!r} has {held} items in its unfinished jobs, this one {count}; accepted: together "
-        f"{config.max_tenant_items}",
+        f"tenant {tenant!r} has {held} items in its unfinished jobs, and this job has {count}; accepted: "
+        f"{config.max_tenant_items} in total (max_tenant_items)",
         _QUOTA_RETRY,
     )
 
@@ -35,7 +36,7 @@ def too_many_bytes(config: SchedulerConfig, which: bytes, tenant: str) -> Resour
         limit = f"tenant {tenant!r} has more than its limit of {config.max_tenant_bytes} bytes"
         setting = "--max-tenant-bytes"
     else:
-        limit = f"the store has more than its limit of {config.max_stored_bytes} bytes"
+        limit = f"Redis holds more than its limit of {config.max_stored_bytes} bytes"
         setting = "--max-stored-bytes"
     return ResourceExhaustedError(
         f"{limit} of items and results ({setting}); submit with --manifest, which reads files in place, wait for "

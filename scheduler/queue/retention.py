@@ -32,7 +32,7 @@ async def make_room(store: Store, config: SchedulerConfig, tenant: str, size: in
         )
         total += count
     if total:
-        _log.warning("deleted %d finished jobs, to make room for tenant %s", total, tenant)
+        _log.warning("deleted %d finished jobs to free space for tenant %s", total, tenant)
     return bool(has_room)
 
 
@@ -42,5 +42,5 @@ async def make_room_for_blobs(store: Store, config: SchedulerConfig, tenant: str
         return False
     count, has_room = await store.run("evict_blobs", tenant, size, config.max_tenant_blob_bytes)
     if count:
-        _log.warning("deleted %d finished jobs, to make room in the blob store for tenant %s", count, tenant)
+        _log.warning("deleted %d finished jobs to free space in the blob store for tenant %s", count, tenant)
     return bool(has_room)

@@ -125,7 +125,7 @@ class Submission(JobControl):
         if outcome in _FULL:
             return too_many_bytes(self._config, outcome, tenant)
         return AbortedError(
-            f"the upload paused for more than {self._config.upload_timeout:g} s, or the store lost some of it; it was "
+            f"the upload paused for more than {self._config.upload_timeout:g} s, or Redis lost some of it; it was "
             "discarded"
         )
 
@@ -175,7 +175,8 @@ class Submission(JobControl):
             raise too_many_items(self._config, spec.tenant, details[0], job.item_count or 0)
         if outcome == b"FOLDER":
             raise AlreadyExistsError(
-                f"{job_name(details[0].decode())} writes its output to {spec.output.uri[:200]!r}; name an empty folder"
+                f"{job_name(details[0].decode())} writes its output to {spec.output.uri[:200]!r}; choose an empty "
+                "folder"
             )
         if outcome == b"EXISTS":
             return await self.get(details[0].decode())

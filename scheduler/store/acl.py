@@ -39,11 +39,9 @@ async def check_rights(store: Store) -> None:
     except UnavailableError as error:
         if "NOPERM" in str(error):
             raise UnavailableError(
-                f"the user of the queue's store may not run scripts on the keys {keys.ROOT}*, or not listen to the "
-                f"channel {keys.EVENTS}; {needed}"
+                f"the Redis user may not run scripts on the keys {keys.ROOT}*, or may not subscribe to the channel "
+                f"{keys.EVENTS}; {needed}"
             ) from error
         raise
     if missing:
-        raise UnavailableError(
-            f"the user of the queue's store may not use {', '.join(missing)} on the keys {keys.ROOT}*; {needed}"
-        )
+        raise UnavailableError(f"the Redis user may not use {', '.join(missing)} on the keys {keys.ROOT}*; {needed}")

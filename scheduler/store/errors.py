@@ -23,20 +23,20 @@ _MEMORY_RETRY: Final = 5.0
 """Seconds after which a client should try again that met a Redis without memory."""
 
 _STATES: Final = {
-    "READONLY": "is a replica: a failover is under way, or --redis-url names a replica",
+    "READONLY": "is a replica: a failover is under way, or --redis-url points to a replica",
     "LOADING": "is loading its data",
-    "MISCONF": "cannot save its data to disk and takes no writes; see its log and its disk's free space",
-    "NOREPLICAS": "has fewer replicas than its min-replicas-to-write and takes no writes",
+    "MISCONF": "cannot save its data to disk and rejects writes; check its log and free disk space",
+    "NOREPLICAS": "has fewer replicas than its min-replicas-to-write and rejects writes",
     "MASTERDOWN": "is a replica that has lost its primary",
     "CLUSTERDOWN": "is a cluster that is down or has no node for our slot; see 'CLUSTER INFO'",
-    "TRYAGAIN": "is moving our slot to another node; work goes on once the slot has arrived",
-    "ASK": "is moving our slot to another node; work goes on once the slot has arrived",
+    "TRYAGAIN": "is moving our slot to another node; work resumes when the migration completes",
+    "ASK": "is moving our slot to another node; work resumes when the migration completes",
     "MOVED": "is part of a cluster; write --redis-url as redis+cluster://HOST:PORT",
-    "BUSY": "is busy with a script that does not end; 'SCRIPT KILL' ends it",
-    "NOAUTH": "asks for a password; give one by --redis-url or --redis-password-file",
-    "WRONGPASS": "refuses the user or the password of --redis-url or --redis-password-file",
-    "NOPERM": "does not let our user do this; docs/redis.md has the ACL that it needs",
-    "DENIED": "is in protected mode: it takes no connections from other machines until it has a password",
+    "BUSY": "is busy with a long-running script; stop it with 'SCRIPT KILL'",
+    "NOAUTH": "requires a password; set it in --redis-url or --redis-password-file",
+    "WRONGPASS": "rejected the user or the password of --redis-url or --redis-password-file",
+    "NOPERM": "denied this command to our user; see docs/redis.md for the required ACL permissions",
+    "DENIED": "is in protected mode: it rejects connections from other machines until it has a password",
 }
 """Error codes of a Redis that cannot serve us for now, each with what it says about the store."""
 
@@ -85,15 +85,13 @@ def explain(error: Exception) -> ZoofleetError:
         return UnavailableError(too_new("the data in Redis", found[1], REDIS_FORMAT))
     code = code_of(error)
     if code == _FULL:
-        return ResourceExhaustedError(
-            "the queue's store is out of memory; delete finished jobs, or try later", _MEMORY_RETRY
-        )
+        return ResourceExhaustedError("Redis is out of memory; delete finished jobs, or try later", _MEMORY_RETRY)
     if code:
-        return UnavailableError(f"the queue's store {_STATES[code]} ({code})")
+        return UnavailableError(f"Redis {_STATES[code]} ({code})")
     if isinstance(error, ResponseError):
-        return fault("a command to the queue's store")
+        return fault("a Redis command")
     if isinstance(error, MaxConnectionsError):
-        return UnavailableError("all connections to the queue's store are busy")
+        return UnavailableError("all connections to Redis are busy")
     if isinstance(error, RedisClusterException | IndexError):
-        return UnavailableError("no node of the queue's store can be reached, or none serves our slot")
-    return UnavailableError(f"the queue's store cannot be reached: {type(error).__name__}")
+        return UnavailableError("no Redis node can be reached, or none serves our slot")
+    return UnavailableError(f"Redis cannot be reached: {type(error).__name__}")

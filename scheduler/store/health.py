@@ -68,10 +68,10 @@ class Health:
         self.note_answer()
         offset = seconds + microseconds / 1e6 - time.monotonic()
         if self.process and process != self.process:
-            _log.warning("another Redis process answers, after a failover or a restart")
+            _log.warning("the Redis process has changed, after a failover or a restart")
             if last_job < self._last_job:
                 _log.error(
-                    "it has lost data: %d jobs or more that were acknowledged, and results; see --min-replicas",
+                    "Redis has lost data: at least %d acknowledged jobs, and results; see --min-replicas",
                     self._last_job - last_job,
                 )
         elif self._clock_offset is not None and offset - self._clock_offset > self._longest_pause:
@@ -105,11 +105,13 @@ def weaknesses(fields: Sequence[bytes], min_replicas: int) -> list[str]:
     found = dict(zip(fields[::2], fields[1::2], strict=True))
     weaknesses = []
     if not found:
-        weaknesses.append("this Redis does not tell how it is set up; see to it that it cannot lose jobs")
+        weaknesses.append(
+            "this Redis does not report its configuration; check that its persistence and eviction settings cannot "
+            "lose jobs"
+        )
     if found.get(b"aof_enabled") == b"0":
         weaknesses.append(
-            "this Redis has no append-only file: what was acknowledged since its last snapshot is lost when it "
-            "dies; set 'appendonly yes'"
+            "this Redis has no append-only file: a crash loses all writes since the last snapshot; set 'appendonly yes'"
         )
     policy = found.get(b"maxmemory_policy", b"noeviction").decode()
     if policy != "noeviction":
@@ -119,10 +121,10 @@ def weaknesses(fields: Sequence[bytes], min_replicas: int) -> list[str]:
         )
     replicas = int(found.get(b"connected_slaves", 0))
     if replicas < min_replicas:
-        weaknesses.append(f"this Redis has {replicas} replicas, fewer than --min-replicas: no job is taken")
+        weaknesses.append(f"this Redis has {replicas} replicas, fewer than --min-replicas: new jobs are rejected")
     elif replicas and not min_replicas:
         weaknesses.append(
-            "this Redis has replicas: a failover loses what was acknowledged and has not reached them; set "
+            "this Redis has replicas: a failover loses acknowledged writes that have not been replicated; set "
             "--min-replicas"
         )
     return weaknesses

@@ -198,9 +198,9 @@ class Store:
                 if isinstance(answer, Exception):
                     raise answer
             if replicas < self._replicas:
-                few = f"{replicas} replicas of the queue's store have what was written, and {self._replicas} must"
+                few = f"{replicas} Redis replicas acknowledged the write, but {self._replicas} are required"
                 self._health.note_replication(UnavailableError(few))
-                raise UnavailableError(f"{few}; send it again, with the same request_id where it has one")
+                raise UnavailableError(f"{few}; retry, with the same request_id if the request has one")
             self._health.note_replication(None)
             return reply
         raise TryAgainError("the slot moves")
@@ -212,7 +212,7 @@ class Store:
                 async with asyncio.timeout(self._timeout):
                     await self._room.acquire()
             except TimeoutError:
-                raise UnavailableError("all connections to the queue's store are busy") from None
+                raise UnavailableError("all connections to Redis are busy") from None
         else:
             await self._room.acquire()
 

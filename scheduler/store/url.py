@@ -91,7 +91,7 @@ def parse_redis_url(text: str) -> RedisUrl:
     """
     match = _SCHEME.fullmatch(text)
     if match is None:
-        raise _wrong("it has another beginning")
+        raise _wrong("its scheme is not supported")
     scheme, kind, rest = match[1].replace("valkey", "redis"), match[2], match[3]
     rest, _, query = rest.partition("?")
     options = dict(parse_qsl(query, keep_blank_values=True))
@@ -110,12 +110,12 @@ def parse_redis_url(text: str) -> RedisUrl:
     if setup is Setup.SENTINEL:
         primary, _, path = path.partition("/")
         if not primary:
-            raise _wrong("the name of the primary is missing behind the Sentinels, as in .../mymaster/0")
+            raise _wrong("the name of the primary is missing after the Sentinels, as in .../mymaster/0")
     elif setup is Setup.SINGLE and len(hosts) > 1:
         raise _wrong("several hosts need redis+sentinel:// or redis+cluster://")
     database = options.pop("db", path.strip("/")) or "0"
     if not re.fullmatch(r"[0-9]{1,6}", database):
-        raise _wrong("the database is no number")
+        raise _wrong("the database is not a number")
     if setup is Setup.CLUSTER and int(database):
         raise _wrong("a cluster has database 0 only")
     sentinel_login = ("", "")
@@ -154,4 +154,4 @@ def _plain(url: str, options: dict[str, str]) -> str:
 
 
 def _wrong(why: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"the URL of Redis is not accepted: {why}; accepted: {ACCEPTED}")
+    return InvalidArgumentError(f"the Redis URL is invalid: {why}; accepted: {ACCEPTED}")

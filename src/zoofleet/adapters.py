@@ -48,7 +48,9 @@ def to_supervision(found: Detections) -> supervision.Detections:
     try:
         import supervision
     except ModuleNotFoundError as error:
-        raise FailedPreconditionError(f"{error.name} is missing: pip install 'zoofleet[supervision]'") from None
+        raise FailedPreconditionError(
+            f"{error.name} is not installed: run pip install '.[supervision]' in a clone of Zoofleet"
+        ) from None
     return supervision.Detections(
         xyxy=found.boxes,
         mask=found.masks,
@@ -84,7 +86,7 @@ def to_torchvision(found: Detections, *, tensors: bool = True) -> dict[str, Any]
     try:
         import torch
     except ModuleNotFoundError:
-        raise FailedPreconditionError("torch is missing: pip install torch, or ask for tensors=False") from None
+        raise FailedPreconditionError("torch is not installed: run pip install torch, or pass tensors=False") from None
     return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
 

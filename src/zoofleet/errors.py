@@ -1,21 +1,21 @@
-"""Every error that Zoofleet raises, as one tree.
+"""The exception hierarchy of Zoofleet.
 
     ZoofleetError
-    ├── InvalidArgumentError            a value that can never be accepted
+    ├── InvalidArgumentError            an invalid value; retrying does not help
     │   ├── InvalidModelNameError
-    │   ├── InvalidMediaError           bytes that are not the image or video they claim to be
+    │   ├── InvalidMediaError           an image or video that cannot be decoded
     │   └── ItemTooLargeError           over the byte or pixel limit
     ├── NotFoundError
     │   ├── UnknownModelError
     │   ├── UnknownWeightsError
-    │   ├── MediaNotFoundError          a path without a file; also an InvalidMediaError
+    │   ├── MediaNotFoundError          a missing file; also an InvalidMediaError
     │   ├── JobNotFoundError
     │   └── WorkerNotFoundError
     ├── AlreadyExistsError
-    ├── UnauthenticatedError            the server does not know who calls
+    ├── UnauthenticatedError            missing or invalid credentials
     ├── PermissionDeniedError
-    │   └── MediaPermissionError        a file that may not be read; also an InvalidMediaError
-    ├── FailedPreconditionError         right value, wrong state
+    │   └── MediaPermissionError        an unreadable file; also an InvalidMediaError
+    ├── FailedPreconditionError         a valid request in the wrong state
     ├── ResourceExhaustedError          try again after `retry_after`
     ├── UnavailableError                try again
     │   ├── ThrottledError              a web server limits the request rate; try again after `retry_after`
@@ -28,12 +28,11 @@
     ├── AbortedError                    lost a race; the work continues elsewhere
     │   └── LeaseLostError
     ├── InternalError
-    │   ├── DeviceHungError             a batch that does not end; the worker's process does
-    │   └── PoisonItemError             an item that killed every worker it met
+    │   ├── DeviceHungError             a batch timed out; the worker exits
+    │   └── PoisonItemError             an item that crashed every worker that ran it
     └── KernelLibraryError              libzoofleet_ops does not load
 
-Each class has the gRPC status code that it travels under. On its way to a client, an error keeps its class and its
-message; its stack trace stays behind.
+Each class maps to a gRPC status code. Clients receive an error's class and message, but not its stack trace.
 """
 
 from __future__ import annotations
@@ -79,15 +78,15 @@ class ZoofleetError(Exception):
     """The base class of all errors that Zoofleet raises."""
 
     code: ClassVar[int] = 2
-    """The `google.rpc.Code` that the error travels under. 2 is UNKNOWN."""
+    """The `google.rpc.Code` of the error. 2 is UNKNOWN."""
 
 
 class InvalidArgumentError(ZoofleetError, ValueError):
-    """A value that is never accepted. The message has the value and what is accepted.
+    """An invalid value. The message names the value and what is accepted.
 
     Args:
         message: the value, and what is accepted.
-        field: the request's field or parameter that has the value; empty where there is none to name.
+        field: the request's field or parameter that has the value; empty if not applicable.
     """
 
     code = 3
@@ -98,23 +97,23 @@ class InvalidArgumentError(ZoofleetError, ValueError):
 
 
 class InvalidModelNameError(InvalidArgumentError):
-    """A model name that is not written `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`."""
+    """A model name not of the form `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`."""
 
 
 class InvalidMediaError(InvalidArgumentError):
-    """Bytes that cannot be decoded as the image or video they should be."""
+    """An image or video cannot be decoded."""
 
 
 class ItemTooLargeError(InvalidArgumentError):
-    """An item that has more bytes, pixels or frames than are accepted."""
+    """An item exceeds a byte, pixel or frame limit."""
 
 
 class NotFoundError(ZoofleetError, LookupError):
-    """Something that a name stands for does not exist.
+    """A named resource does not exist.
 
     Args:
-        message: the name, and what else it may be.
-        resource: the resource name that nothing has, such as `models/resnet99`; empty where it is no resource.
+        message: the name, and any suggestions.
+        resource: the missing resource's name, such as `models/resnet99`; empty if not applicable.
     """
 
     code = 5
@@ -129,11 +128,11 @@ class UnknownModelError(NotFoundError, ValueError):
 
 
 class UnknownWeightsError(NotFoundError, ValueError):
-    """The builder has no weight set of this name. The message lists those that it has."""
+    """The builder has no weight set of this name. The message lists the available ones."""
 
 
 class MediaNotFoundError(NotFoundError, InvalidMediaError, FileNotFoundError):
-    """There is no file at a path that a caller gave as an item. The message has the path."""
+    """An item's file does not exist. The message names the path."""
 
 
 class JobNotFoundError(NotFoundError):
@@ -145,29 +144,29 @@ class WorkerNotFoundError(NotFoundError):
 
 
 class AlreadyExistsError(ZoofleetError):
-    """A name or a request id is in use for something different."""
+    """A name or a request id is already in use."""
 
     code = 6
 
 
 class UnauthenticatedError(ZoofleetError):
-    """The call has no credentials where the server asks for them, or the server does not accept them."""
+    """The call's credentials are missing or invalid."""
 
     code = 16
 
 
 class PermissionDeniedError(ZoofleetError):
-    """The caller's roles do not allow it, a URI is outside of the operator's prefixes, or a file may not be read."""
+    """The caller lacks a required role, a URI is outside the allowed prefixes, or a file is not readable."""
 
     code = 7
 
 
 class MediaPermissionError(PermissionDeniedError, InvalidMediaError):
-    """The caller may not read a file that it gave as an item. The message has the path."""
+    """The caller has no permission to read an item's file. The message names the path."""
 
 
 class FailedPreconditionError(ZoofleetError):
-    """The system is in a state in which the call cannot be carried out."""
+    """The system is not in the state that the call requires."""
 
     code = 9
 
@@ -176,8 +175,8 @@ class ResourceExhaustedError(ZoofleetError):
     """A quota, a queue or a memory budget is full.
 
     Args:
-        message: what is full.
-        retry_after: seconds after which another attempt may succeed. None where waiting alone does not help.
+        message: the exhausted resource.
+        retry_after: seconds to wait before retrying. None if waiting alone does not help.
     """
 
     code = 8
@@ -188,7 +187,7 @@ class ResourceExhaustedError(ZoofleetError):
 
 
 class UnavailableError(ZoofleetError):
-    """The other side cannot be reached or is shutting down. The call may be tried again."""
+    """The server is unreachable or shutting down. The call can be retried."""
 
     code = 14
 
@@ -211,7 +210,7 @@ class WeightsUnavailableError(UnavailableError):
 
 
 class DeadlineExceededError(ZoofleetError, TimeoutError):
-    """The deadline passed before the call had ended."""
+    """The deadline passed before the call completed."""
 
     code = 4
 
@@ -223,7 +222,7 @@ class CancelledError(ZoofleetError):
 
 
 class DataLossError(ZoofleetError):
-    """Bytes that were stored, received or downloaded are not what they should be."""
+    """Stored, received or downloaded data is missing or corrupt."""
 
     code = 15
 
@@ -233,33 +232,33 @@ class InvalidWeightsError(DataLossError):
 
 
 class UnimplementedError(ZoofleetError, NotImplementedError):
-    """The call asks for a part of the contract that this version does not serve yet."""
+    """This version does not implement the requested part of the gRPC API."""
 
     code = 12
 
 
 class AbortedError(ZoofleetError):
-    """Another party has already done this, or something that excludes it."""
+    """The operation conflicts with a concurrent one."""
 
     code = 10
 
 
 class LeaseLostError(AbortedError):
-    """The lease's fencing token is not the current one any more, so nothing was committed."""
+    """The lease's fencing token is stale, so nothing was committed."""
 
 
 class InternalError(ZoofleetError):
-    """A fault in Zoofleet. The message has a reference, under which the server's log has the details."""
+    """An internal error. The message has a reference to the details in the server's log."""
 
     code = 13
 
 
 class DeviceHungError(InternalError):
-    """A worker's device does not finish a batch. The message says of which model, and how long it has been running."""
+    """A batch timed out on a worker's device. The message names the model and the elapsed time."""
 
 
 class PoisonItemError(InternalError):
-    """Every attempt to process the item ended with the death of a worker's process."""
+    """Every attempt to process the item crashed a worker."""
 
 
 class KernelLibraryError(ZoofleetError, ImportError):

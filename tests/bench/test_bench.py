@@ -240,7 +240,7 @@ def test_the_command_prints_and_writes(server: Server, tmp_path: Path) -> None:
     short = ("--duration", "0.5", "--warmup", "0.1")
     done = zoofleet("bench", "-m", "resnet18@random", "--json", out, "--rate", "40", *short, address=server.address)
     assert done.returncode == 0, done.stderr
-    for words in ("open loop", "p99.9", "latency, from its turn", "codes: OK", "precision: EXACT", "client: "):
+    for words in ("open loop", "p99.9", "latency, from scheduled time", "codes: OK", "precision: EXACT", "client: "):
         assert words in done.stdout
     record = json.loads(out.read_text())
     assert record["asked_rate"] == 40 and record["item_count"] > 0 and record["codes"]["OK"] == record["item_count"]
@@ -273,9 +273,9 @@ def test_the_command_asks_for_a_precision(server: Server) -> None:
         (["-m", "resnet18", "--rate", "-1"], "rate -1.0; accepted: more than 0"),
         (["-m", "resnet18", "--size", "5by3"], "WIDTHxHEIGHT"),
         (["-m", "resnet81"], "resnet18"),
-        (["-m", "r3d_18"], "takes clips"),
+        (["-m", "r3d_18"], "takes video clips"),
         (["-m", "resnet18", "nowhere/"], "does not exist"),
-        (["-m", "resnet18", "--json", "nowhere/x.json"], "no folder"),
+        (["-m", "resnet18", "--json", "nowhere/x.json"], "not a folder"),
         (["-m", "resnet18"], "no Zoofleet server answers at 127.0.0.1:1; start one with 'zoofleet up'"),
     ],
 )

@@ -204,7 +204,7 @@ def test_a_video_is_followed_at_the_frames_asked_for(server: Server, media: Path
     assert len((tmp_path / "door.jsonl").read_text(encoding="utf-8").splitlines()) == 3
     assert all(each.key_frames for each in server.flaky.headers[1].task_options)
     refused = zoofleet(*command, "--key-frames", "--frame-step", "2", address=server.address)
-    assert refused.returncode == 2 and "give one of" in refused.stderr
+    assert refused.returncode == 2 and "pass only one of" in refused.stderr
     refused = zoofleet(*command[:2], "-m", "resnet50@random", "--track", address=server.address)
     assert refused.returncode == 2 and "--track is for detection" in refused.stderr
 
@@ -241,9 +241,9 @@ def test_masks_travel_as_asked_for(server: Server, photos: Path) -> None:
     ("arguments", "code", "message"),
     [
         (["submit", ".", "-m", "resnt50"], 2, "did you mean resnet50"),
-        (["submit", ".", "-m", "resnet50", "--score-threshold", "0.5"], 2, "none of the models detects"),
-        (["submit", ".", "-m", "resnet50", "--max-detections", "5"], 2, "none of the models detects"),
-        (["submit", ".", "-m", "resnet50", "--mask-encoding", "png"], 2, "none of the models detects"),
+        (["submit", ".", "-m", "resnet50", "--score-threshold", "0.5"], 2, "none of the models is a detector"),
+        (["submit", ".", "-m", "resnet50", "--max-detections", "5"], 2, "none of the models is a detector"),
+        (["submit", ".", "-m", "resnet50", "--mask-encoding", "png"], 2, "none of the models is a detector"),
         (["submit", ".", "-m", "resnet50", "--flow-encoding", "flo"], 2, "none of the models estimates it"),
         (["submit", __file__, "-m", "raft_small", "-m", "resnet50"], 2, "need separate jobs"),
         (["submit", "missing", "-m", "resnet50"], 1, "error: 'missing' does not exist"),

@@ -29,4 +29,4 @@ def test_a_certificate_is_looked_at_before_it_ends(tmp_path: Path, monkeypatch: 
     assert found[-1].remedy.startswith("renew it")
     authority.issue_cert("localhost").private_key_pem.write_to_path(str(tmp_path / "key"))
     (wrong,) = _certificate()
-    assert wrong.verdict is Verdict.BROKEN and "do not go together" in wrong.text
+    assert wrong.verdict is Verdict.BROKEN and "do not match" in wrong.text

@@ -124,6 +124,6 @@ def test_what_does_not_parse_is_refused_and_hardly_logged(cluster: Cluster, tmp_
         assert not fuzzer.violations
         assert {"picture: InvalidMediaError", "picture: ok", "connection"} <= fuzzer.counts.keys()
     log = (tmp_path / "cluster.log").read_text()
-    refusals = [line for line in log.splitlines() if "requests that do not parse" in line]
+    refusals = [line for line in log.splitlines() if "malformed requests" in line]
     assert "Traceback" not in log
     assert 2 <= len(refusals) <= 8, "one for each server at once, and one a minute"

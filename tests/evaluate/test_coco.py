@@ -236,8 +236,8 @@ def test_categories_without_keypoints_have_none_counted(tmp_path: Path) -> None:
         ({"image_size": (WIDTH, HEIGHT)}, "are for 160 x 120 pixels; the upright image has 120 x 160"),
         ({"rles": (encode(np.ones((3, 3), np.bool_)),) * 2}, "a mask describes 9 pixels; the image has 19200"),
         ({"rles": (b"\xff",) * 2}, "counts"),
-        ({"keypoints": np.zeros((2, 9, 3), np.float32)}, "9 keypoints an object; the annotations have 4"),
-        ({"boxes": np.full((2, 4), np.nan, np.float32)}, "no finite numbers"),
+        ({"keypoints": np.zeros((2, 9, 3), np.float32)}, "9 keypoints per object; the annotations have 4"),
+        ({"boxes": np.full((2, 4), np.nan, np.float32)}, "not finite numbers"),
     ],
     ids=["size", "mask", "counts", "keypoints", "nan"],
 )

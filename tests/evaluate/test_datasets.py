@@ -63,8 +63,8 @@ def test_categories_that_differ_only_in_case_need_their_exact_name(tmp_path: Pat
     [
         ([], "has no folders"),
         (["a.jpg"], "has no folders"),
-        (["tench/a.jpg", "dodo/a.jpg", "moa/a.jpg"], "2 of 3 folders in .* are no category of .*: dodo, moa;"),
-        (["n1/a.jpg", "n2/a.jpg"], "2 of 2 folders .*; its 1000 categories are tench, .* must be as many"),
+        (["tench/a.jpg", "dodo/a.jpg", "moa/a.jpg"], "2 of 3 folders in .* match no category of .*: dodo, moa;"),
+        (["n1/a.jpg", "n2/a.jpg"], "2 of 2 folders .*; its 1000 categories are tench, .* one folder per category"),
     ],
 )
 def test_folders_that_match_no_category_are_named(tmp_path: Path, names: list[str], message: str) -> None:
@@ -85,11 +85,11 @@ def test_clips_are_videos_in_folders(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("model", "annotations", "message"),
     [
-        (CLASSIFIER, "maps", "the names of folders are the annotations"),
+        (CLASSIFIER, "maps", "its labels come from folder names"),
         (SEGMENTER, None, "needs annotations: a folder of label maps"),
         (DETECTOR, None, "needs annotations: a COCO JSON file"),
         (FLOW, None, "needs annotations: a folder of flows"),
-        (SEGMENTER, "missing", "is no folder"),
+        (SEGMENTER, "missing", "is not a folder"),
         ("vgg16@IMAGENET1K_FEATURES", None, "has no list of categories"),
     ],
 )
@@ -102,7 +102,7 @@ def test_annotations_are_of_the_kind_that_the_model_needs(
 
 
 def test_what_is_not_there_is_said(tmp_path: Path) -> None:
-    with pytest.raises(InvalidArgumentError, match="'missing' is no folder"):
+    with pytest.raises(InvalidArgumentError, match="'missing' is not a folder"):
         open_dataset(CLASSIFIER, Path("missing"))
     with pytest.raises(UnknownModelError, match="did you mean resnet50"):
         open_dataset("resnt50", tmp_path)
@@ -131,7 +131,7 @@ def test_label_maps_may_stand_beside_their_images(tmp_path: Path) -> None:
 
 def test_label_maps_without_one_image_are_named(tmp_path: Path) -> None:
     root = files(tmp_path, "images/a.jpg", "images/a.bmp", "maps/a.png", "lonely/b.png")
-    with pytest.raises(InvalidArgumentError, match=r"several images have one name: .*a\.bmp, .*a\.jpg"):
+    with pytest.raises(InvalidArgumentError, match=r"several images have the same name: .*a\.bmp, .*a\.jpg"):
         open_dataset(SEGMENTER, root / "images", root / "maps")
     with pytest.raises(InvalidArgumentError, match=r"1 label maps have no image in .*: .*b\.png"):
         open_dataset(SEGMENTER, root / "images", root / "lonely")
@@ -202,7 +202,7 @@ def test_images_and_categories_of_a_coco_file(tmp_path: Path) -> None:
         Sample("a.jpg", tmp_path / "images" / "a.jpg", 5),
         Sample("sub/b.jpg", tmp_path / "images" / "sub" / "b.jpg", 6),
     )
-    assert dataset.notes == (f"{DETECTOR} lacks these categories, which do not count: dodo.",)
+    assert dataset.notes == (f"{DETECTOR} lacks these categories, which are ignored: dodo.",)
     assert dataset.task == Detect(DETECTOR, score_threshold=0.0, max_detections=1000)
     metric = dataset.new_metric()
     assert isinstance(metric, AveragePrecision)
@@ -211,17 +211,17 @@ def test_images_and_categories_of_a_coco_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("names", "changes", "message"),
     [
-        (["dodo", "moa"], {}, "no category of .* is one of .*: dodo, moa"),
+        (["dodo", "moa"], {}, "no category of .* matches a category of .*: dodo, moa"),
         (
             ["person", "Person"],
             {"annotations": [{"image_id": 5, "category_id": number, "bbox": [1, 2, 3, 4]} for number in (10, 20)]},
-            "several categories of .* are the same one",
+            "several categories of .* map to the same category",
         ),
         (["person"], {"images": [], "annotations": []}, "lists no images"),
         (
             ["person"],
             {"images": [{"id": 5, "file_name": "c.jpg", "height": 1, "width": 1}]},
-            r"1 images that .* names are not in .*: c\.jpg",
+            r"1 images listed in .* are not in .*: c\.jpg",
         ),
         (
             ["person"],
@@ -251,8 +251,8 @@ def test_coco_files_that_do_not_fit_are_refused(
 @pytest.mark.parametrize(
     ("count", "names", "message"),
     [
-        (3, [], "finds 17 keypoints; the annotations have 3"),
-        (17, [f"point {i}" for i in range(17)], "finds the keypoints nose, .*; the annotations have point 0"),
+        (3, [], "predicts 17 keypoints; the annotations have 3"),
+        (17, [f"point {i}" for i in range(17)], "predicts the keypoints nose, .*; the annotations have point 0"),
     ],
 )
 def test_keypoints_are_those_of_the_model(tmp_path: Path, count: int, names: list[str], message: str) -> None:

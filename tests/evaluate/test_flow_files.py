@@ -88,11 +88,11 @@ def flipped() -> bytes:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"", "is no flow"),
-        (b"words", "is no flow"),
-        (b"PIEH", "which is no .flo file of 0 x 0"),
-        (b"PIEH" + struct.pack("<ii", 2, 2) + bytes(31), "has 43 bytes, which is no .flo file of 2 x 2 pixels"),
-        (b"PIEH" + struct.pack("<ii", -1, -1) + bytes(8), "no .flo file of -1 x -1"),
+        (b"", "is not a flow file"),
+        (b"words", "is not a flow file"),
+        (b"PIEH", "which is not a .flo file of 0 x 0"),
+        (b"PIEH" + struct.pack("<ii", 2, 2) + bytes(31), "has 43 bytes, which is not a .flo file of 2 x 2 pixels"),
+        (b"PIEH" + struct.pack("<ii", -1, -1) + bytes(8), "not a .flo file of -1 x -1"),
         (eight_bits(), "8 bits, colour type 2; accepted: RGB"),
         (kitti()[:30], "cannot read the flow"),
         (kitti()[: len(kitti()) // 2], "cannot read the flow"),

@@ -99,7 +99,7 @@ def broken(*path: str, value: Any) -> str:
 )
 def test_other_files_are_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.json").write_text(text)
-    with pytest.raises(InvalidArgumentError, match=r"is no file of 'zoofleet evaluate --json'"):
+    with pytest.raises(InvalidArgumentError, match=r"was not written by 'zoofleet evaluate --json'"):
         Evaluation.from_json(tmp_path / "a.json")
     with pytest.raises(InvalidArgumentError, match="No such file"):
         Evaluation.from_json(tmp_path / "b.json")
@@ -144,7 +144,7 @@ def test_compare_refuses_different_tasks(tmp_path: Path) -> None:
     assert run.returncode == 1
     assert run.stderr == (
         "error: resnet50@IMAGENET1K_V2 was measured on the task 'classify'; "
-        "it compares with the same task, not 'estimate_flow'\n"
+        "it cannot be compared with the task 'estimate_flow'\n"
     )
 
 
@@ -152,9 +152,9 @@ def test_compare_refuses_different_tasks(tmp_path: Path) -> None:
     ("arguments", "code", "message"),
     [
         (["resnt50", "."], 1, "did you mean resnet50"),
-        (["resnet50", "missing"], 1, "'missing' is no folder"),
-        (["resnet50", ".", "--num-flow-updates", "3"], 2, "is for optical flow; resnet50 is of the task 'classify'"),
-        (["resnet50", ".", "--json", "missing/a.json"], 2, "missing is no folder"),
+        (["resnet50", "missing"], 1, "'missing' is not a folder"),
+        (["resnet50", ".", "--num-flow-updates", "3"], 2, "is for optical flow; resnet50 has the task 'classify'"),
+        (["resnet50", ".", "--json", "missing/a.json"], 2, "missing is not a folder"),
         (["resnet50", ".", "--baseline", "missing.json"], 1, "cannot read missing.json: No such file"),
         (["resnet50", ".", "--limit", "0"], 2, "--limit"),
     ],

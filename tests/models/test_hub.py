@@ -72,7 +72,7 @@ def test_a_bad_cached_file_is_named_and_left_alone(hub: Hub, cache: Path) -> Non
     name = hub.publish(STATE)
     cache.mkdir(parents=True)
     (cache / name).write_bytes(b"half a file")
-    with pytest.raises(InvalidWeightsError, match=r"delete .* to fetch it again"):
+    with pytest.raises(InvalidWeightsError, match=r"delete .* to download it again"):
         get(hub.at(name))
     assert (cache / name).read_bytes() == b"half a file" and hub.requests == []
 
@@ -94,7 +94,7 @@ def test_a_server_without_ranges_starts_over(hub: Hub) -> None:
 def test_attempts_are_bounded(hub: Hub, cache: Path) -> None:
     name = hub.publish(STATE)
     hub.cuts = [1] * 50
-    with pytest.raises(WeightsUnavailableError, match=r"cannot fetch http.*ended after 6 of \d+ bytes"):
+    with pytest.raises(WeightsUnavailableError, match=r"cannot fetch http.*closed after 6 of \d+ bytes"):
         get(hub.at(name))
     assert len(hub.requests) == 6 and visible(cache) == [f".{name}.partial"]
 

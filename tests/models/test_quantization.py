@@ -284,7 +284,7 @@ def test_conversion_refuses_what_it_cannot_convert() -> None:
     with pytest.raises(InvalidArgumentError, match="at least one batch"):
         quantization.convert(model, [])
     quantization.convert(model, pictures)
-    with pytest.raises(FailedPreconditionError, match="is INT8 already"):
+    with pytest.raises(FailedPreconditionError, match="is already INT8"):
         quantization.convert(model, pictures)
 
 

@@ -292,14 +292,14 @@ def test_settings_of_a_built_detector_can_be_changed() -> None:
 
 def test_wrong_compositions_are_refused() -> None:
     backbone: Any = models.mobilenet_v3_small(weights=None).features
-    with pytest.raises(InvalidArgumentError, match="needs an attribute out_channels"):
+    with pytest.raises(InvalidArgumentError, match="needs an out_channels attribute"):
         faster_rcnn.FasterRCNN(backbone, 2)
     backbone.out_channels = 576
     with pytest.raises(InvalidArgumentError, match="num_classes must be a positive integer, got None"):
         faster_rcnn.FasterRCNN(backbone)
-    with pytest.raises(InvalidArgumentError, match="num_classes must be None where box_predictor is given, got 2"):
+    with pytest.raises(InvalidArgumentError, match="num_classes must be None when box_predictor is given, got 2"):
         faster_rcnn.FasterRCNN(backbone, 2, box_predictor=faster_rcnn.FastRCNNPredictor(1024, 2))
-    with pytest.raises(InvalidArgumentError, match="must be that of a builder of ResNet, got 'alexnet'"):
+    with pytest.raises(InvalidArgumentError, match="must name a builder of ResNet, got 'alexnet'"):
         resnet_fpn_backbone(backbone_name="alexnet", weights=None)
 
 
@@ -328,14 +328,14 @@ def test_features_are_extracted_by_name() -> None:
     }
     torch.testing.assert_close(model.fc(found["mean"]), model(x))
     assert set(model.state_dict()) - set(extractor.state_dict()) == {"fc.weight", "fc.bias"}
-    with pytest.raises(InvalidArgumentError, match="no result 'layer5'"):
+    with pytest.raises(InvalidArgumentError, match="no node 'layer5'"):
         create_feature_extractor(model, ["layer5"])
 
 
 @torch.inference_mode()
 def test_extractors_follow_the_mode() -> None:
     model = models.googlenet(weights=None, init_weights=False)
-    with pytest.warns(UserWarning, match="other results in training"):
+    with pytest.warns(UserWarning, match="different nodes in training"):
         train, evaluation = get_graph_node_names(model)
     assert "aux1.fc2" in train and "aux1.fc2" not in evaluation
     extractor = create_feature_extractor(model, train_return_nodes=["aux1"], eval_return_nodes=["inception5b", "fc"])

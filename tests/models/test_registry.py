@@ -121,7 +121,7 @@ def test_unknown_names_suggest_the_nearest() -> None:
     with pytest.raises(UnknownWeightsError, match="it has IMAGENET1K_V1, IMAGENET1K_V2, DEFAULT"):
         get_weight("ResNet50_Weights.IMAGENET1K_V3")
     for name in ("ResNet50_Weights", "ResNet50_Weights.", ""):
-        with pytest.raises(InvalidArgumentError, match="is not written"):
+        with pytest.raises(InvalidArgumentError, match="is invalid"):
             get_weight(name)
 
 

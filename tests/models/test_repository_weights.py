@@ -88,7 +88,7 @@ def test_a_file_with_another_hash_is_refused_and_left_alone(checkout: Path) -> N
 def test_without_a_checkout_the_error_says_where_the_file_is(checkout: Path) -> None:
     with pytest.raises(
         WeightsUnavailableError,
-        match=r"comes with a clone .* not with the wheel; ZOOFLEET_WEIGHTS_MIRROR may name a clone's demo/weights",
+        match=r"included in a clone .* not in the wheel; set ZOOFLEET_WEIGHTS_MIRROR to a clone's demo/weights",
     ):
         get(f"{FOLDER}/net-01234567.safetensors")
 
@@ -132,7 +132,7 @@ def test_other_bytes_under_that_name_are_refused_without_running_them(
         "text": b"version https://git-lfs.github.com/spec/v1\n",
     }[what]
     url = put(checkout / FOLDER, content)
-    with pytest.raises(InvalidWeightsError, match=r"shapes-\w+\.safetensors is not a file of tensors alone"):
+    with pytest.raises(InvalidWeightsError, match=r"shapes-\w+\.safetensors contains objects other than tensors"):
         get(url)
     assert not ran.exists() and (checkout / url).exists()
 
@@ -147,9 +147,9 @@ def test_a_path_that_leads_out_of_the_repository_is_refused(checkout: Path, tmp_
         f"//{tmp_path}/{name}",
         f"{FOLDER}/{name}",
     ):
-        with pytest.raises(InvalidArgumentError, match="have a path within it, not '"):
+        with pytest.raises(InvalidArgumentError, match="need a path inside the repository, got '"):
             get(url)
-        with pytest.raises(InvalidArgumentError, match="have a path within it, not '"):
+        with pytest.raises(InvalidArgumentError, match="need a path inside the repository, got '"):
             download.fetch(url, tmp_path / "pulled", check_hash=True)
 
 
@@ -259,7 +259,7 @@ def test_the_command_line_lists_and_pulls_it(checkout: Path, tmp_path: Path) -> 
     assert copy.read_bytes() == save(STATE)
     (checkout / url).unlink()
     failed = models("pull", model)
-    assert failed.returncode == 1 and "comes with a clone" in failed.stderr
+    assert failed.returncode == 1 and "included in a clone" in failed.stderr
     mirrored = models("pull", model, mirror=str(copy.parent))
     assert mirrored.returncode == 0 and mirrored.stdout == f"{model} {download.cache_dir() / copy.name}\n"
 

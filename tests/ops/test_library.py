@@ -45,7 +45,7 @@ def test_library_of_another_interface(tmp_path: Path) -> None:
     source.write_text("int zoofleet_ops_abi(void) { return 99; }")
     stale = tmp_path / "stale.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", stale, source], check=True)
-    assert f"{stale}: built for interface 99, this package needs {_library.ABI}" in import_ops(stale).stderr
+    assert f"{stale}: built for ABI version 99, this package needs {_library.ABI}" in import_ops(stale).stderr
     source.write_text("int unrelated;")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", stale, source], check=True)
     assert "undefined symbol: zoofleet_ops_abi" in import_ops(stale).stderr

@@ -34,7 +34,7 @@ def test_a_part_that_fails_ends_the_process_with_an_error(redis_server: RedisSer
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == 1
     assert said in ended.stderr
-    assert "a part of the server failed" in ended.stderr and "\nstopped\n" in ended.stderr
+    assert "a background task failed" in ended.stderr and "\nstopped\n" in ended.stderr
 
 
 def test_a_connection_that_broke_after_it_was_given_up_is_no_error(redis_server: RedisServer) -> None:

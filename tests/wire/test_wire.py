@@ -55,7 +55,7 @@ def test_a_broken_stream_is_refused() -> None:
         ([request(task=vision_pb2.Task())], "'task'"),
         ([part, request(item=item(0))], "before the last part of item 'a'"),
         ([part, request(part=vision_pb2.Part(item_id="b"))], "before the last part of item 'a'"),
-        ([request(part=vision_pb2.Part(data=b"\xff", last=True))], "do not join"),
+        ([request(part=vision_pb2.Part(data=b"\xff", last=True))], "do not form"),
     ):
         joiner = Joiner(vision_pb2.Item, PART_BYTES)
         for message in messages[:-1]:
@@ -103,7 +103,7 @@ def test_names_are_read_as_they_are_written() -> None:
         (names.parse_model_name, ["", "models/", "resnet50", "models/a/b", "jobs/a"]),
     ):
         for name in wrong:
-            with pytest.raises(errors.InvalidArgumentError, match="is not written"):
+            with pytest.raises(errors.InvalidArgumentError, match="is invalid"):
                 parse(name)
 
 

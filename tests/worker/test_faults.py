@@ -94,7 +94,7 @@ async def test_a_part_that_fails_ends_the_process_with_an_error(fault: str) -> N
                     await call.read()
         log = await log_of(worker)
         assert worker.returncode == 1
-        assert "a part of the server failed" in log and "injected" in log and "stopped" in log
+        assert "a background task failed" in log and "injected" in log and "stopped" in log
 
 
 async def test_a_worker_with_a_failed_part_stops_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -67,7 +67,7 @@ async def test_an_answer_that_cannot_be_read_is_asked_for_again(caplog: pytest.L
         fleet.garbled = False
         await until(lambda: bool(fleet.beats))
         await worker.stop()
-    assert "its answer cannot be read" in caplog.text
+    assert "its response cannot be parsed" in caplog.text
 
 
 def settings(

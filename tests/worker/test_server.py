@@ -142,11 +142,11 @@ async def test_requests_that_do_not_parse_are_counted_in_the_log(
     async with grpc.aio.insecure_channel(worker.address) as channel:
         get_model: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/zoofleet.v1.Models/GetModel")
         for _ in range(5):
-            with pytest.raises(grpc.aio.AioRpcError, match=r"do not parse as zoofleet\.v1\.GetModelRequest"):
+            with pytest.raises(grpc.aio.AioRpcError, match=r"cannot be parsed as zoofleet\.v1\.GetModelRequest"):
                 await get_model(b"\xff")
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     last = "the last one of /zoofleet.v1.Models/GetModel"
-    assert said == [f"requests that do not parse: {count} refused, {last}" for count in (1, 3)]
+    assert said == [f"malformed requests: {count} rejected, {last}" for count in (1, 3)]
 
 
 async def test_a_stream_that_is_half_closed_ends_well_at_sigterm(media: Path) -> None:

@@ -130,7 +130,9 @@ def _deadline(timeout: Any) -> int | None:
     if timeout is None:
         return None
     if type(timeout) is not int or not 0 <= timeout < 2**53:
-        raise InvalidArgumentError(f"parameter 'timeout' is {timeout!r:.80}; accepted: whole microseconds from 0 on")
+        raise InvalidArgumentError(
+            f"parameter 'timeout' is {timeout!r:.80}; accepted: a non-negative integer of microseconds"
+        )
     return round(time.time() * 1000) + timeout // 1000 if timeout else None
 
 
@@ -152,7 +154,7 @@ def _task(model: ModelName, given: dict[str, Any]) -> vision_pb2.Task:
             if name in enums:
                 value = enums[name].Value(f"{name}_{value}".upper())
             elif isinstance(value, bool):
-                raise TypeError("a truth value")
+                raise TypeError("a boolean")
             setattr(task if name == "precision" else options, name, value)
         except (TypeError, ValueError):
             names = [text.removeprefix(f"{name.upper()}_") for text in enums[name].keys()[1:]] if name in enums else []
@@ -218,8 +220,8 @@ def _check_shape(where: str, shape: tuple[int, ...], tensor: Tensor) -> None:
     fits = all(size >= 1 and wanted in (-1, size) for size, wanted in sizes)
     if len(shape) != 1 + len(tensor.dims) or not 1 <= shape[0] <= BATCH_ITEMS or not fits:
         raise InvalidArgumentError(
-            f"{where} has the shape {list(shape[:8])}; accepted: {[-1, *tensor.dims]}, where -1 is any size from 1 on, "
-            f"with a batch of 1 to {BATCH_ITEMS}"
+            f"{where} has the shape {list(shape[:8])}; accepted: {[-1, *tensor.dims]}, where -1 is any size of at "
+            f"least 1, with a batch of 1 to {BATCH_ITEMS}"
         )
 
 
@@ -234,7 +236,7 @@ def _raw(where: str, data: bytes, tensor: Tensor, shape: Sequence[int]) -> _Arra
         return _objects(texts)
     dtype = _DTYPES[tensor.datatype]
     if len(data) % dtype.itemsize:
-        raise InvalidArgumentError(f"{where} has {len(data)} bytes, which are no whole number of {tensor.datatype}")
+        raise InvalidArgumentError(f"{where} has {len(data)} bytes, which is not a whole number of {tensor.datatype}")
     elements = np.frombuffer(data, dtype)
     _check_count(where, len(elements), shape)
     return elements
@@ -250,8 +252,8 @@ def _texts(where: str, data: bytes) -> Iterator[bytes]:
             at, end = end, end + size
         if end > len(data):
             raise InvalidArgumentError(
-                f"{where} ends after {len(data)} bytes, within an element; accepted: elements that each have their "
-                "length in 4 bytes before them"
+                f"{where} ends after {len(data)} bytes, within an element; accepted: elements with a 4-byte length "
+                "prefix"
             )
         yield data[at:end]
         at = end

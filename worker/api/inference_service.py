@@ -142,7 +142,7 @@ class WorkerInference(InferenceService):
                 held.bytes += size
                 check_size(held.bytes)
                 if sum(each.bytes for each in tuple(self._results)) > _MAX_RESULT_BYTES:
-                    raise ResourceExhaustedError("the worker holds as many results as it may", retry_after=1.0)
+                    raise ResourceExhaustedError("the worker's result buffer is full", retry_after=1.0)
             return outcome, precision
 
         running = []

@@ -246,7 +246,7 @@ class ItemStream:
         if which == "uri":
             return await self._read_uri(media.uri, tenant, max_file_bytes)
         if which is None:
-            raise InvalidArgumentError("a media without data or uri")
+            raise InvalidArgumentError("media has neither data nor uri")
         if which == "segment":
             raise InvalidArgumentError("a segment of a video for a task without 'video'")
         if len(media.data) > limit:

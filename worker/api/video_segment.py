@@ -154,7 +154,7 @@ def _taken_of(segment: vision_pb2.VideoSegment, options: vision_pb2.VideoTaskOpt
     count = len(segment.frame_packets)
     taken = next((taken for taken in segment.taken if taken.options == options), None)
     if taken is None:
-        raise InvalidArgumentError("a segment does not say which frames the task takes; see 'taken'")
+        raise InvalidArgumentError("a segment does not specify which frames to analyze; see 'taken'")
     if len(segment.frame_seconds) != count or segment.context_count > count or segment.first_frame > _MAX_FRAMES:
         raise InvalidArgumentError(
             f"a segment of {count} frames from {segment.first_frame} on, {segment.context_count} of them earlier, "

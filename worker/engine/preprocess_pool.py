@@ -48,7 +48,7 @@ class Decoders(Executor):
         """
         with self._changed:
             if self._closed:
-                raise RuntimeError("cannot take work after shutdown")
+                raise RuntimeError("cannot accept work after shutdown")
             (self._bulk if bulk else self._interactive).append(work)
             self._changed.notify()
 

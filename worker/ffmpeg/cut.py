@@ -95,7 +95,7 @@ class _DistantFile(io.RawIOBase):
         self._output.tell("read", offset=self._position, size=size)
         data = self._pieces.read(size)
         if not data:  # the file has become shorter
-            raise UnavailableError("the video breaks off")
+            raise UnavailableError("the video is truncated")
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)

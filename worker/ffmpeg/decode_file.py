@@ -146,7 +146,7 @@ class Output:
         if not self._free:
             self._free += self._connection.recv(1)
             if not self._free:
-                raise BrokenPipeError("nobody reads the frames")
+                raise BrokenPipeError("the frame reader has disconnected")
         place = self._free.pop()
         return place, np.frombuffer(self._memory, np.uint8, size, place * (len(self._memory) // PLACES))
 
@@ -210,7 +210,10 @@ def run(
     except ZoofleetError as raised:
         error = raised
     except MemoryError:
-        error = ItemTooLargeError(f"the decoder exceeded its memory limit after {output.decoded_count} frames")
+        error = ItemTooLargeError(
+            f"the decoder exceeded its memory limit after {output.decoded_count} frames; the limit scales with the "
+            "worker's --max-pixels"
+        )
     output.tell("end", error=error and describe(error), **fields)
 
 

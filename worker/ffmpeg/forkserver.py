@@ -66,7 +66,7 @@ def fork(work: Work, connection: socket.socket, files: Sequence[int], max_bytes:
                 _server = None
             else:
                 return
-    raise ChildProcessError("the server that forks decoders dies as it starts")
+    raise ChildProcessError("the decoder fork server exited during startup")
 
 
 def _connected() -> socket.socket:

@@ -81,8 +81,8 @@ class PlanCache:
             ) from None
         if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise FailedPreconditionError(
-                f"plan_cache is {str(self._folder)!r}, which others may write to; accepted: a folder of this user's "
-                "own, with mode 0700"
+                f"plan_cache is {str(self._folder)!r}, which is writable by other users; accepted: a folder owned by "
+                "this user, with mode 0700"
             )
 
     def path(self, key: Mapping[str, Any]) -> Path:

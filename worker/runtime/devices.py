@@ -34,7 +34,7 @@ def find_device(name: str) -> torch.device:
         return torch.device("cpu")
     index = int(name.partition(":")[2] or 0)
     if index >= torch.cuda.device_count():
-        raise InvalidArgumentError(f"device is {name!r}; CUDA devices here: {torch.cuda.device_count()}")
+        raise InvalidArgumentError(f"device is {name!r}; available CUDA devices: {torch.cuda.device_count()}")
     return torch.device("cuda", index)
 
 

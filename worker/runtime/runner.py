@@ -204,7 +204,8 @@ class Runner(ABC, Generic[_Options]):
             largest = float(tensor.abs().max())
             if not largest <= _MAX_INPUT_VALUE:  # NaN is not either
                 raise InvalidArgumentError(
-                    f"an input with the value {largest:g}; accepted: what the weights' transforms give, -10 to 10"
+                    f"an input with the value {largest:g}; accepted: the output range of the weights' transforms, -10 "
+                    "to 10"
                 )
         prepared = self._taken([self._transfer.pinned(tensor) for tensor in inputs], options)
         # Where others send bytes and a table, floats must not share a batch with them.
@@ -244,7 +245,7 @@ class Runner(ABC, Generic[_Options]):
         plans = self.plans_for(plan.precision)
         for shape_class, status in list(plans.items()):
             if status.plan == plan:
-                _log.warning("%s of %s failed; %s serves from now on: %s", plan.name, self.name, EXACT.name, error)
+                _log.warning("%s of %s failed; falling back to %s: %s", plan.name, self.name, EXACT.name, error)
                 message = f"{plan.name} failed in a forward pass: {error}"
                 plans[shape_class] = PlanStatus(PlanState.FAILED, EXACT, shape_class, message=message)
                 self.forms.pop(plan, None)

@@ -397,5 +397,5 @@ def published(name: ModelName) -> _catalog.WeightsInfo:
     """Return the model's weight set; for random weights the set in whose place they stand."""
     info = name.published
     if info is None:
-        raise InternalError(f"{name.builder} has no published weights, which say how its input is made")
+        raise InternalError(f"{name.builder} has no published weights, so its preprocessing is unknown")
     return info

@@ -15,8 +15,8 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: No scheduler gives metrics
-            description: No scheduler has been scraped for 3 minutes. Clients are probably not served.
+            summary: No scheduler is reporting metrics
+            description: No scheduler has been scraped for 3 minutes. The service is probably unavailable.
             runbook_url: docs/alerts.md#zoofleetschedulermissing
         - alert: ZoofleetRedisNotReady
           expr: min(zoofleet_scheduler_redis_ready) == 0
@@ -24,8 +24,8 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: Redis does not take writes
-            description: For a scheduler at least, Redis is away, full, or lacks replicas. Jobs stand still.
+            summary: Redis is not accepting writes
+            description: At least one scheduler finds Redis unreachable, full or short of replicas. Jobs are stalled.
             runbook_url: docs/alerts.md#zoofleetredisnotready
         - alert: ZoofleetNoWorkers
           expr: max(zoofleet_workers{state="ready"}) == 0 and on () sum(max by (model) (zoofleet_queue_items)) > 0
@@ -33,8 +33,8 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: Items wait, and there is no worker
-            description: No worker has taken work for 10 minutes although items wait for one.
+            summary: Items are queued but no worker is ready
+            description: Items are queued, and no worker has been ready for 10 minutes.
             runbook_url: docs/alerts.md#zoofleetnoworkers
         - alert: ZoofleetQueueStuck
           expr: |
@@ -45,32 +45,32 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: Items wait, workers are there, and nothing gets done
-            description: '{{ $value }} items wait, and no result has been committed for 15 minutes.'
+            summary: Queued items are not being processed
+            description: '{{ $value }} items are queued, and no result has been committed for 15 minutes.'
             runbook_url: docs/alerts.md#zoofleetqueuestuck
         - alert: ZoofleetStall
           expr: sum by (what) (increase(zoofleet_scheduler_stalls_total[15m])) > 0
           labels:
             severity: warning
           annotations:
-            summary: Something is stuck
-            description: 'A scheduler has found something stuck in the last 15 minutes: {{ $labels.what }}.'
+            summary: A scheduler detected a stall
+            description: 'A scheduler detected a stall in the last 15 minutes: {{ $labels.what }}.'
             runbook_url: docs/alerts.md#zoofleetstall
         - alert: ZoofleetWorkersFail
           expr: sum(increase(zoofleet_scheduler_releases_total{cause=~"died|fault"}[15m])) > 5
           labels:
             severity: warning
           annotations:
-            summary: Workers die or fail at their work
-            description: '{{ $value | printf "%.0f" }} chunks came back from workers that died or failed, in 15 minutes.'
+            summary: Workers are crashing or failing
+            description: '{{ $value | printf "%.0f" }} chunks were requeued after worker failures in 15 minutes.'
             runbook_url: docs/alerts.md#zoofleetworkersfail
         - alert: ZoofleetDeadLetters
           expr: max(zoofleet_queue_dead_letters) > max(zoofleet_queue_dead_letters offset 15m)
           labels:
             severity: warning
           annotations:
-            summary: Items were given up
-            description: Items ended as dead letters in the last 15 minutes, since each worker that ran them died.
+            summary: Items were dead-lettered
+            description: Items became dead letters in the last 15 minutes because every worker that ran them crashed.
             runbook_url: docs/alerts.md#zoofleetdeadletters
         - alert: ZoofleetManyErrors
           expr: |
@@ -80,7 +80,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Many results of jobs are errors
+            summary: High error rate in job results
             description: '{{ $value | humanizePercentage }} of the results of the last 15 minutes are errors.'
             runbook_url: docs/alerts.md#zoofleetmanyerrors
         - alert: ZoofleetStoreNearlyFull
@@ -89,8 +89,8 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Redis is nearly full of items and results
-            description: '{{ $value | humanizePercentage }} of max_stored_bytes are taken. Above 100 % no job is taken.'
+            summary: Redis storage is nearly full
+            description: '{{ $value | humanizePercentage }} of max_stored_bytes is used. Above 100 %, new jobs are rejected.'
             runbook_url: docs/alerts.md#zoofleetstorenearlyfull
         - alert: ZoofleetJobsWaitLong
           expr: max(zoofleet_queue_oldest_job_age_seconds) > 6 * 3600
@@ -98,8 +98,8 @@ spec:
           labels:
             severity: info
           annotations:
-            summary: A job has waited for hours
-            description: Items still wait whose job was made {{ $value | humanizeDuration }} ago.
+            summary: A job has been queued for hours
+            description: A job created {{ $value | humanizeDuration }} ago still has queued items.
             runbook_url: docs/alerts.md#zoofleetjobswaitlong
         - alert: ZoofleetVersionsDiffer
           expr: count(count by (version) (zoofleet_build_info)) > 1
@@ -107,6 +107,6 @@ spec:
           labels:
             severity: info
           annotations:
-            summary: Programs of several versions run
-            description: An upgrade has gone on for an hour, or has stopped halfway.
+            summary: Several Zoofleet versions are running
+            description: An upgrade has been in progress for an hour, or has stalled.
             runbook_url: docs/alerts.md#zoofleetversionsdiffer

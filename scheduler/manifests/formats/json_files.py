@@ -61,7 +61,7 @@ def _is_document(head: str, *, prefer_lines: bool) -> bool:
 def _parse_line(text: str) -> object:
     value, end = _DECODER.raw_decode(text)
     if end != len(text):
-        raise ValueError(f"more follows at character {end + 1}")
+        raise ValueError(f"extra data at character {end + 1}")
     return _fields(value)
 
 

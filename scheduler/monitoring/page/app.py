@@ -177,7 +177,7 @@ class _Page:
         _check_reader(await self._identities.of_token(token))
         value = quote(token, safe="")
         if len(value) > _MOST_COOKIE:
-            raise InvalidArgumentError(f"the token has {len(token)} characters, more than browsers keep in a cookie")
+            raise InvalidArgumentError(f"the token has {len(token)} characters, more than browsers allow in a cookie")
         answer = RedirectResponse(".", 303)
         answer.set_cookie(self._cookie, value, httponly=True, samesite="strict", secure=self._is_encrypted)
         return answer
@@ -216,7 +216,7 @@ class _Page:
         token = token if scheme.lower() == "bearer" else unquote(request.cookies.get(self._cookie, ""))
         names = _names_in(request.state.certificate)
         if not token and not names:
-            raise UnauthenticatedError("no token is given")
+            raise UnauthenticatedError("no token was provided")
         caller = await self._identities.of_token(token) if token else self._identities.of_certificate(names)
         _check_reader(caller)
         return seen_by(caller)
@@ -247,7 +247,7 @@ class _Events(Response):
         if isinstance(sending, TimeoutError):
             return  # it would not read the end either
         if isinstance(sending, Exception):
-            _log.error("a fault in the status page's changes", exc_info=sending)
+            _log.error("internal error while updating the status page", exc_info=sending)
         async with asyncio.timeout(_SEND_SECONDS):
             await send({"type": "http.response.body", "body": b""})
 
@@ -287,7 +287,7 @@ async def _form(request: Request) -> dict[str, str]:
                 if len(body) > _MOST_FORM_BYTES:
                     raise InvalidArgumentError(f"the form has more than {_MOST_FORM_BYTES} bytes")
     except (TimeoutError, ClientDisconnect):
-        raise InvalidArgumentError("the form is not complete") from None
+        raise InvalidArgumentError("the form is incomplete") from None
     return {name: values[0] for name, values in parse_qs(body.decode("utf-8", "replace")).items()}
 
 

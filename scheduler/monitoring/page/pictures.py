@@ -102,7 +102,7 @@ class Pictures:
         """
         data: bytes | None = await self._store.call("HGET", keys.picture_data(tenant or "*"), name)
         if data is None:
-            raise NotFoundError(f"there is no picture {name[:80]!r}, or it is there no more")
+            raise NotFoundError(f"image {name[:80]!r} does not exist or has expired")
         return data
 
     async def run(self) -> None:
@@ -116,7 +116,7 @@ class Pictures:
                     try:
                         await self._draw_for(whose)
                     except ZoofleetError as error:
-                        _log.info("results are not drawn: %s", error)
+                        _log.info("cannot draw results: %s", error)
 
     def _note(self, whose: str) -> None:
         if whose:  # not a gap in the events

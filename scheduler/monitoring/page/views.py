@@ -118,11 +118,11 @@ class Views:
         try:
             values |= await self._read(tenant)
             if values["waiting_count"] and not workers:
-                problems.append("items wait, and no worker is registered")
+                problems.append("items are queued, but no worker is registered")
             if self._store.trouble is not None:
                 problems.insert(0, str(self._store.trouble))
         except ZoofleetError as error:
-            problems.insert(0, f"jobs cannot go on, nor be shown: {error}")
+            problems.insert(0, f"jobs cannot run or be shown: {error}")
             sections = ("problems", "workers")
         return {name: render(f"{name}.html", **values, problems=problems) for name in sections}
 

@@ -78,7 +78,7 @@ class Load:
         if not 0 <= self.warmup < float("inf"):
             raise InvalidArgumentError(f"warmup {self.warmup}; accepted: 0 or more")
         if self.rate is None and self.concurrency is None:
-            raise InvalidArgumentError("a load without a rate; it needs a concurrency")
+            raise InvalidArgumentError("a load without a rate needs a concurrency")
 
     def turns(self, rate: float) -> Iterator[float]:
         """Yield when each of `rate` requests a second has its turn, in seconds from the start of the warm-up."""

@@ -158,13 +158,13 @@ class Summary:
         found = []
         if self.client_cpu > _BUSY_CLIENT:
             found.append(
-                f"the client took {self.client_cpu:.2f} cores; its event loop has one, so it may be what limits the "
-                "rate: run several clients"
+                f"the client used {self.client_cpu:.2f} cores; its single event loop may be limiting the rate, so run "
+                "several clients"
             )
         if self.lag.p99 > _LATE:
             found.append(
-                f"the client was {self.lag.p99 * 1000:.0f} ms behind its schedule at p99, which the latencies contain: "
-                "give it a core of its own, or run several clients"
+                f"the client was {self.lag.p99 * 1000:.0f} ms behind its schedule at p99, which is included in the "
+                "latencies; give it a dedicated core, or run several clients"
             )
         if self.asked_rate is not None and self.rate < _BEHIND * self.asked_rate and not self.is_cut_short:
             found.append(f"{self.rate:.2f} requests/s were sent, not {self.asked_rate:g}")

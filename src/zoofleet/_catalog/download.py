@@ -101,7 +101,7 @@ def fetch(
         path, advice = original, "restore it from the repository"
     else:
         path = (cache_dir() if folder is None else folder) / name
-        advice = f"delete {path} to fetch it again"
+        advice = f"delete {path} to download it again"
     try:
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -113,7 +113,7 @@ def fetch(
         if check_hash:
             _check_hash(path, name, advice)
     except OSError as error:
-        raise WeightsUnavailableError(f"cannot keep {url} as {path}: {error}") from error
+        raise WeightsUnavailableError(f"cannot save {url} as {path}: {error}") from error
     return path
 
 
@@ -158,7 +158,7 @@ def locked(path: Path) -> Iterator[None]:
 def _check_hash(path: Path, name: str, advice: str) -> None:
     match = HASH_PREFIX.search(name)
     if match is None:
-        raise InvalidWeightsError(f"{name} does not carry the first digits of its SHA-256, so it cannot be checked")
+        raise InvalidWeightsError(f"{name} has no SHA-256 prefix in its name, so it cannot be verified")
     with path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
     if not digest.startswith(match[1]):
@@ -169,7 +169,7 @@ def _in_checkout(path: str) -> Path | None:
     """Return where a file of the repository is in the checkout. None where it is not there."""
     place = (_REPOSITORY / path).resolve()
     if not place.is_relative_to(_REPOSITORY):
-        raise InvalidArgumentError(f"weights in the repository have a path within it, not {path[:200]!r}")
+        raise InvalidArgumentError(f"bundled weights need a path inside the repository, got {path[:200]!r}")
     return place if place.is_file() else None
 
 
@@ -180,8 +180,8 @@ def _source(url: str, name: str) -> str | Path:
         url = f"{mirror.rstrip('/')}/{name}"
     elif in_repository(url):
         raise WeightsUnavailableError(
-            f"{url} comes with a clone of Zoofleet's repository, not with the wheel; "
-            f"{MIRROR} may name a clone's {PurePosixPath(url).parent} folder"
+            f"{url} is included in a clone of Zoofleet, not in the wheel; set {MIRROR} to a clone's "
+            f"{PurePosixPath(url).parent} folder"
         )
     if mirror and "://" not in mirror:
         return Path(url)
@@ -189,7 +189,7 @@ def _source(url: str, name: str) -> str | Path:
     if parts.scheme == "file" and parts.netloc in ("", "localhost"):
         return Path(unquote(parts.path))
     if parts.scheme not in ("http", "https"):
-        raise InvalidArgumentError(f"weights come by http, https or file, not from {url[:200]!r}")
+        raise InvalidArgumentError(f"unsupported weights URL {url[:200]!r}; accepted: http, https or file")
     return url
 
 
@@ -267,7 +267,7 @@ def _receive(response: http.client.HTTPResponse, file: BinaryIO, have: int, repo
         if report:
             report(file.tell(), total)
     if total is not None and file.tell() < total:
-        raise http.client.HTTPException(f"the connection ended after {file.tell()} of {total} bytes")
+        raise http.client.HTTPException(f"the connection closed after {file.tell()} of {total} bytes")
 
 
 def _empty(file: BinaryIO) -> None:

@@ -72,7 +72,7 @@ def main(
         typer.Option(
             envvar="ZOOFLEET_TLS_CA",
             metavar="FILE",
-            help="Encrypt the connection; the authorities that sign the server's certificate, or [bold]public[/].",
+            help="Use TLS, and verify the server with this CA certificate file, or [bold]public[/] for public CAs.",
             rich_help_panel=_SECURITY,
         ),
     ] = None,
@@ -81,7 +81,7 @@ def main(
         typer.Option(
             envvar="ZOOFLEET_TLS_CERTIFICATE",
             metavar="FILE",
-            help="Your own certificate, for servers that ask for one.",
+            help="Client certificate, for mutual TLS.",
             rich_help_panel=_SECURITY,
         ),
     ] = None,
@@ -90,7 +90,7 @@ def main(
         typer.Option(
             envvar="ZOOFLEET_TLS_KEY",
             metavar="FILE",
-            help="The private key of your certificate.",
+            help="Private key of the client certificate.",
             rich_help_panel=_SECURITY,
         ),
     ] = None,
@@ -99,7 +99,7 @@ def main(
         typer.Option(
             envvar="ZOOFLEET_TLS_SERVER_NAME",
             metavar="HOST",
-            help="The name in the server's certificate, where that is not the one in its address.",
+            help="Name to verify in the server's certificate, if it differs from the address.",
             rich_help_panel=_SECURITY,
         ),
     ] = None,
@@ -108,7 +108,7 @@ def main(
         typer.Option(
             envvar="ZOOFLEET_TOKEN_FILE",
             metavar="FILE",
-            help="The token that says who you are. The variable ZOOFLEET_TOKEN takes the token itself.",
+            help="File with the access token. Alternatively, set ZOOFLEET_TOKEN to the token itself.",
             rich_help_panel=_SECURITY,
         ),
     ] = None,
@@ -117,12 +117,12 @@ def main(
         typer.Option(
             "--insecure",
             envvar="ZOOFLEET_INSECURE",
-            help="Send the token even where the connection is not encrypted.",
+            help="Allow sending the token over an unencrypted connection.",
             rich_help_panel=_SECURITY,
         ),
     ] = False,
 ) -> None:
-    """Set up what all commands need."""
+    """Apply the global options."""
     given = {
         "tls_ca": tls_ca,
         "tls_certificate": tls_certificate,

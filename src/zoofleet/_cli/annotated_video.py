@@ -119,7 +119,7 @@ class AnnotatedVideo:
         except av.FFmpegError as error:
             self._stream = None
             raise FailedPreconditionError(
-                f"cannot write {self._target_path}: {error.strerror}; pass --no-annotate for the results alone"
+                f"cannot write {self._target_path}: {error.strerror}; pass --no-annotate to write only the results"
             ) from None
 
     def _panel(self, model: str, image: Image.Image, outcome: Any) -> tuple[str, Image.Image]:

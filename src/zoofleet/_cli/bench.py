@@ -55,14 +55,14 @@ def bench(
     paths: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[PATH]...", help="Files, folders or globs to send, over and over. Synthetic JPEGs where left out."
+            metavar="[PATH]...", help="Files, folders or globs to send repeatedly. Default: synthetic JPEGs."
         ),
     ] = None,
     size: Annotated[
         str, typer.Option(metavar="WxH", callback=_size, help="The size of synthetic JPEGs in pixels.")
     ] = "500x375",
     mode: Annotated[
-        Mode, typer.Option(help="A request is a call with one item, an item of a long stream, or a job.")
+        Mode, typer.Option(help="Request type: a single-item call, an item on a long-lived stream, or a job.")
     ] = Mode.CALLS,
     concurrency: Annotated[
         int | None,
@@ -70,31 +70,35 @@ def bench(
             "--concurrency",
             "-c",
             min=1,
-            help="Requests on the way at once: 32 by default. With --rate the most there may be: no limit by default.",
+            help="Concurrent requests (default: 32). With --rate, the maximum (default: unlimited).",
         ),
     ] = None,
     rate: Annotated[
         float | None,
-        typer.Option("--rate", "-r", help="Send so many requests a second, whether or not earlier ones are answered."),
+        typer.Option(
+            "--rate", "-r", help="Requests per second, sent without waiting for earlier responses (open loop)."
+        ),
     ] = None,
     arrivals: Annotated[
-        Arrivals, typer.Option(help="With --rate: send at random moments, as many users do, or at equal intervals.")
+        Arrivals, typer.Option(help="With --rate: send at random or at equal intervals.")
     ] = Arrivals.POISSON,
-    duration: Annotated[float, typer.Option("--duration", "-d", metavar="SECONDS", help="How long to send.")] = 10.0,
+    duration: Annotated[
+        float, typer.Option("--duration", "-d", metavar="SECONDS", help="Duration of the measurement.")
+    ] = 10.0,
     count: Annotated[
-        int | None, typer.Option("--count", "-n", min=1, help="Send so many requests, if that takes less time.")
+        int | None, typer.Option("--count", "-n", min=1, help="Stop early after this many requests.")
     ] = None,
     warmup: Annotated[
-        float, typer.Option(min=0, metavar="SECONDS", help="How long to send before anything counts.")
+        float, typer.Option(min=0, metavar="SECONDS", help="Warm-up time before the measurement starts.")
     ] = 2.0,
     timeout: Annotated[
-        float, typer.Option(metavar="SECONDS", help="How long to wait for an answer, or for a job's results.")
+        float, typer.Option(metavar="SECONDS", help="Timeout for a response, or for a job's results.")
     ] = 30.0,
     streams: Annotated[int, typer.Option(min=1, help="With --mode stream: number of streams.")] = 1,
-    job_items: Annotated[int, typer.Option(min=1, help="With --mode jobs: items of each job.")] = 100,
+    job_items: Annotated[int, typer.Option(min=1, help="With --mode jobs: items per job.")] = 100,
     precision: PrecisionOption = None,
     json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write all numbers to this file.")
+        Path | None, typer.Option("--json", metavar="FILE", help="Write all measurements to this JSON file.")
     ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
@@ -115,7 +119,7 @@ def bench(
 
     (task,) = tasks_of([model], precision)
     if json_file is not None and not json_file.parent.is_dir():
-        raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is no folder")
+        raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is not a folder")
     load = Load(
         mode=mode,
         rate=rate,
@@ -147,7 +151,7 @@ def _media(task: Task, paths: list[str], size: str) -> list[ItemSource]:
     kind = FileKind.VIDEO if isinstance(task, ClassifyClip) else FileKind.IMAGE
     if not paths:
         if kind is FileKind.VIDEO:
-            raise typer.BadParameter(f"{task.model} takes clips; name the files or folders that hold some")
+            raise typer.BadParameter(f"{task.model} takes video clips; pass files or folders that contain clips")
         width, height = size.split("x")
         encoded = synthetic_jpegs(int(width), int(height), _PICTURES)
         return list(pairwise(encoded)) if isinstance(task, EstimateFlow) else list(encoded)
@@ -181,14 +185,14 @@ async def _run(address: str, task: Task, media: list[ItemSource], load: Load) ->
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
 
     def began() -> None:
-        stderr().print(f"Sending for {load.warmup + load.duration:g} s, {load.warmup:g} s of that to warm up …")
+        stderr().print(f"Sending for {load.warmup + load.duration:g} s, including {load.warmup:g} s of warm-up …")
 
     async with AsyncClient(address, retry_timeout=0) as client:
         try:
             await client.wait_ready(5.0)
         except UnavailableError as error:
             raise unreachable(error) from None
-        stderr().print(f"Waiting for the first answer of {task.model} …", markup=False)
+        stderr().print(f"Waiting for the first response from {task.model} …", markup=False)
         return await run(sender_of(client, task, media, load), load, stop=stop, ahead=began)
 
 
@@ -201,7 +205,7 @@ def _words(load: Load) -> str:
     if load.rate is None:
         return f"{what}, {load.concurrency} at once (closed loop)"
     most = f", at most {load.concurrency} at once" if load.concurrency else ""
-    return f"{what}, {load.rate:g} a second, {load.arrivals.value}{most} (open loop)"
+    return f"{what}, {load.rate:g} per second, {load.arrivals.value}{most} (open loop)"
 
 
 def _media_words(paths: list[str] | None, size: str) -> str:
@@ -212,7 +216,7 @@ def _print(summary: Summary, load: Load, title: str) -> None:
     out = stdout()
     out.print(printable(title), markup=False, soft_wrap=True)
     out.print(
-        f"{summary.request_count} requests in {summary.duration:.1f} s: {summary.rate:.2f} sent a second"
+        f"{summary.request_count} requests in {summary.duration:.1f} s: {summary.rate:.2f} sent per second"
         + (f" of {summary.asked_rate:g} asked" if summary.asked_rate is not None else "")
         + f", {summary.throughput:.2f} items/s answered, {summary.error_count} failed",
         soft_wrap=True,
@@ -221,7 +225,7 @@ def _print(summary: Summary, load: Load, title: str) -> None:
     columns |= {"p99_9": "p99.9", "max": "max"}
     rows = {"latency": summary.latency}
     if load.rate is not None:
-        rows = {"latency, from its turn": summary.latency, "from when it was sent": summary.service_time}
+        rows = {"latency, from scheduled time": summary.latency, "latency, from send time": summary.service_time}
     result = table("ms", *(f">{column}" for column in columns.values()))
     for name, distribution in rows.items():
         result.add_row(name, *(_milliseconds(getattr(distribution, column)) for column in columns))

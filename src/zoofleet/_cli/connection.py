@@ -36,6 +36,6 @@ def connect(address: str, timeout: float = 5.0) -> Iterator[Client]:
 def unreachable(error: UnavailableError) -> UnavailableError:
     """Return the error of a server that does not answer, with what the user may do."""
     return type(error)(
-        f"{error}; start one with 'zoofleet up', name another with --address, or, where it encrypts, give "
-        "'zoofleet --tls-ca FILE'"
+        f"{error}; start one with 'zoofleet up', set --address, or, if the server uses TLS, run 'zoofleet --tls-ca "
+        "FILE'"
     )

@@ -19,14 +19,12 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Look at items that were given up because every worker that ran them died. Run them again, or delete them.",
+    help="Inspect, retry or delete dead letters: items that crashed every worker that ran them.",
 )
 
 _NAME_HELP: Final = "The dead letter: [bold]deadLetters/ID[/], or the ID alone."
 
-Names: TypeAlias = Annotated[
-    list[str] | None, typer.Argument(metavar="NAME", help=f"{_NAME_HELP} May be given several times.")
-]
+Names: TypeAlias = Annotated[list[str] | None, typer.Argument(metavar="NAME", help=f"{_NAME_HELP} Repeatable.")]
 
 
 def _full(name: str) -> str:
@@ -36,20 +34,20 @@ def _full(name: str) -> str:
 def _selected(names: Sequence[str] | None, tenant: str, every: bool) -> list[str]:
     """Return the full names, and see to it that the user has said in one way which dead letters are meant."""
     if bool(names) + bool(tenant) + every != 1:
-        raise typer.BadParameter("say which: give names, or --tenant, or --all")
+        raise typer.BadParameter("no dead letters selected; pass names, --tenant or --all")
     return [_full(name) for name in names or ()]
 
 
 @app.command("list")
 def list_(
     tenant: Annotated[str, typer.Option(help="List the dead letters of this tenant only.")] = "",
-    limit: Annotated[int, typer.Option(min=1, help="Number of dead letters to list at most.")] = 50,
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of dead letters to list.")] = 50,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """List items that were given up, the newest first."""
+    """List dead letters, newest first."""
     from itertools import islice
 
-    listing = table("dead letter", "item", "model", "tenant", "job", ">attempts", ">KiB", ">given up")
+    listing = table("dead letter", "item", "model", "tenant", "job", ">attempts", ">KiB", ">failed")
     listing.columns[0].no_wrap = True  # names are there to be copied
     with connect(address) as client:
         for letter in islice(client.list_dead_letters(tenant=tenant), limit):
@@ -75,12 +73,13 @@ def show(
     save: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Write the item's image or video to this file. Of a pair, the files get -0 and -1."
+            metavar="FILE",
+            help="Write the item's image or video to this file. For a pair, the file names get the suffixes -0 and -1.",
         ),
     ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Show an item that was given up, and why."""
+    """Show a dead letter and its last error."""
     with connect(address) as client:
         letter = client.get_dead_letter(_full(name))
         item = client.read_dead_letter_item(letter.name) if save is not None else None
@@ -92,7 +91,7 @@ def show(
         ("tenant", letter.tenant),
         ("job", letter.job),
         ("attempts", str(letter.attempt_count)),
-        ("given up", f"{letter.create_time:%Y-%m-%d %H:%M:%S} UTC"),
+        ("failed", f"{letter.create_time:%Y-%m-%d %H:%M:%S} UTC"),
         ("expires", f"{letter.expire_time:%Y-%m-%d %H:%M:%S} UTC"),
     ):
         stdout().print(f"[bold]{label:<12}[/]{escape(value)}", soft_wrap=True)
@@ -115,11 +114,11 @@ def _save(item: Item, path: Path) -> None:
 @app.command()
 def requeue(
     names: Names = None,
-    tenant: Annotated[str, typer.Option(help="Take all dead letters of this tenant.")] = "",
-    every: Annotated[bool, typer.Option("--all", help="Take all dead letters.")] = False,
+    tenant: Annotated[str, typer.Option(help="Retry all dead letters of this tenant.")] = "",
+    every: Annotated[bool, typer.Option("--all", help="Retry all dead letters.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Run items again that were given up: a new job for each tenant and task among them."""
+    """Retry dead letters, in one new job per tenant and task."""
     selected = _selected(names, tenant, every)
     with connect(address) as client:
         jobs = client.requeue_dead_letters(selected, tenant=tenant, all_tenants=every)
@@ -136,7 +135,7 @@ def purge(
     every: Annotated[bool, typer.Option("--all", help="Delete all dead letters.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Delete items that were given up."""
+    """Delete dead letters."""
     selected = _selected(names, tenant, every)
     with connect(address) as client:
         count = client.delete_dead_letters(selected, tenant=tenant, all_tenants=every)

@@ -54,7 +54,7 @@ def _read(name: str) -> str:
     try:
         return (ACCOUNT / name).read_text().strip()
     except OSError as error:
-        raise FailedPreconditionError(f"{error}; this is for pods with a token of their service account") from None
+        raise FailedPreconditionError(f"{error}; this command must run in a pod with a service account token") from None
 
 
 def _ask(method: str, path: str, change: dict[str, Any] | None = None) -> Any:

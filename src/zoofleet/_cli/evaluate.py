@@ -37,14 +37,16 @@ def evaluate(
         ),
     ] = None,
     json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write all numbers to this file.")
+        Path | None, typer.Option("--json", metavar="FILE", help="Write all metrics to this JSON file.")
     ] = None,
-    baseline: Annotated[Path | None, typer.Option(metavar="FILE", help="Compare with this older --json file.")] = None,
+    baseline: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Compare with this earlier --json file.")
+    ] = None,
     limit: Annotated[
-        int | None, typer.Option(min=1, help="Measure N items only, evenly spread over the data.", metavar="N")
+        int | None, typer.Option(min=1, help="Evaluate only N items, evenly spaced over the dataset.", metavar="N")
     ] = None,
     num_flow_updates: Annotated[
-        int | None, typer.Option(min=1, max=32, help="Number of times that optical flow is refined. 12 by default.")
+        int | None, typer.Option(min=1, max=32, help="Number of optical flow refinement iterations. 12 by default.")
     ] = None,
     precision: PrecisionOption = None,
     address: Address = DEFAULT_ADDRESS,
@@ -65,9 +67,9 @@ def evaluate(
     name = resolved(model, address)
     kind = kind_of(name)
     if num_flow_updates is not None and kind is not TaskKind.ESTIMATE_FLOW:
-        raise typer.BadParameter(f"--num-flow-updates is for optical flow; {model} is of the task {kind.field!r}")
+        raise typer.BadParameter(f"--num-flow-updates is for optical flow; {model} has the task {kind.field!r}")
     if json_file is not None and not json_file.parent.is_dir():
-        raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is no folder")
+        raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is not a folder")
     before = Evaluation.from_json(baseline) if baseline is not None else None
     if before is not None:
         require_task(before, kind.field)
@@ -89,9 +91,9 @@ def evaluate(
 
 def compare(
     before: Annotated[
-        Path, typer.Argument(metavar="BEFORE.json", help="A file that 'zoofleet evaluate --json' has written.")
+        Path, typer.Argument(metavar="BEFORE.json", help="A file written by 'zoofleet evaluate --json'.")
     ],
-    after: Annotated[Path, typer.Argument(metavar="AFTER.json", help="Another such file, of the same task.")],
+    after: Annotated[Path, typer.Argument(metavar="AFTER.json", help="A second such file, for the same task.")],
 ) -> None:
     """Compare two evaluations, metric by metric."""
     from zoofleet._evaluate import Evaluation
@@ -119,7 +121,9 @@ def _run(dataset: Dataset, address: str) -> Evaluation:
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Stopped: nothing was measured.[/]")
             for name in jobs:
-                stderr().print(f"{name} goes on; end it with [bold]zoofleet jobs cancel {name}[/].", soft_wrap=True)
+                stderr().print(
+                    f"{name} is still running; cancel it with [bold]zoofleet jobs cancel {name}[/].", soft_wrap=True
+                )
             raise typer.Exit(130) from None
 
 

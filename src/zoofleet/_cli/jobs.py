@@ -25,7 +25,7 @@ def list_(
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of jobs to list.")] = 50,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """List jobs, the newest first."""
+    """List jobs, newest first."""
     from itertools import islice
 
     with connect(address) as client:
@@ -119,7 +119,7 @@ def _local_picture(item_id: str) -> Path | None:
 
 @app.command()
 def cancel(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
-    """Stop a job. Items that have not run yet do not run."""
+    """Cancel a job. Items that have not started are not run."""
     with connect(address) as client:
         job = client.cancel_job(name)
     stdout().print(f"{job.name} {job_state(job)}")

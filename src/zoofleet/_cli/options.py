@@ -54,34 +54,30 @@ Models: TypeAlias = Annotated[
         "-m",
         metavar="NAME",
         autocompletion=complete_model,
-        help="A model, such as [bold]resnet50[/] or [bold]resnet50@IMAGENET1K_V2[/]. May be given several times.",
+        help="A model, such as [bold]resnet50[/] or [bold]resnet50@IMAGENET1K_V2[/]. Repeatable.",
     ),
 ]
 TopK: TypeAlias = Annotated[
     int | None, typer.Option(min=1, max=1000, help="Number of categories to return. 5 by default.")
 ]
 ScoreThreshold: TypeAlias = Annotated[
-    float | None, typer.Option(min=0, max=1, help="Lowest score of a detection to return. 0.5 by default.")
+    float | None, typer.Option(min=0, max=1, help="Minimum detection score. 0.5 by default.")
 ]
 MaxDetections: TypeAlias = Annotated[
     int | None,
-    typer.Option(
-        min=1, max=1000, help="Number of detections to return for an image at most, best first. 100 by default."
-    ),
+    typer.Option(min=1, max=1000, help="Maximum detections per image, highest scores first. 100 by default."),
 ]
 FrameStep: TypeAlias = Annotated[
-    int, typer.Option(min=1, help="Analyse every N-th frame of a video, beginning with the first.", metavar="N")
+    int, typer.Option(min=1, help="Analyze every Nth frame of a video, starting with the first.", metavar="N")
 ]
 FramesPerSecond: TypeAlias = Annotated[
     float | None,
-    typer.Option(min=0.001, max=1000, help="Analyse N frames for each second of a video instead.", metavar="N"),
+    typer.Option(min=0.001, max=1000, help="Analyze N frames per second of video.", metavar="N"),
 ]
-KeyFrames: TypeAlias = Annotated[
-    bool, typer.Option("--key-frames", help="Analyse only frames that can be decoded without others: fast.")
-]
+KeyFrames: TypeAlias = Annotated[bool, typer.Option("--key-frames", help="Analyze only key frames, which is faster.")]
 Track: TypeAlias = Annotated[
     bool,
-    typer.Option("--track", help="Follow objects from frame to frame: each detection gets its track's number."),
+    typer.Option("--track", help="Track objects across frames: each detection gets a track ID."),
 ]
 
 
@@ -121,8 +117,8 @@ PrecisionOption: TypeAlias = Annotated[
     PrecisionName | None,
     typer.Option(
         "--precision",
-        help="How closely results must follow the reference: exact, or fast for whatever way of running the models was "
-        "found to be fast and to give nearly the same. By default, the operator's choice.",
+        help="Numerical precision: exact matches the float32 reference; fast uses the fastest optimized variant "
+        "within tolerance. Default: the server's setting.",
     ),
 ]
 
@@ -136,7 +132,9 @@ def deadline_at(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):
-        raise typer.BadParameter(f"{text!r} is no time such as 2027-01-31T18:00 or 2027-01-31T18:00Z") from None
+        raise typer.BadParameter(
+            f"{text!r} is not a valid time; use a format such as 2027-01-31T18:00 or 2027-01-31T18:00Z"
+        ) from None
 
 
 _SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]*://", re.IGNORECASE)

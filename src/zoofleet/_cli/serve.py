@@ -74,8 +74,8 @@ def worker(
     """
     if standalone and options["schedulers"]:
         raise InvalidArgumentError(
-            f"--standalone (ZOOFLEET_STANDALONE) with the schedulers {options['schedulers']} (--scheduler, "
-            "ZOOFLEET_SCHEDULER); give one or the other"
+            f"--standalone (ZOOFLEET_STANDALONE) conflicts with the schedulers {options['schedulers']} (--scheduler, "
+            "ZOOFLEET_SCHEDULER); set only one"
         )
     config = settings_from(WorkerConfig, context, options)
     try:

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from zoofleet import Task, VideoTask
 
 _OPTION_USES: Final = {
-    "top_k": "classification; none of the models classifies",
-    "score_threshold": "detection; none of the models detects",
-    "max_detections": "detection; none of the models detects",
-    "mask_encoding": "detection; none of the models detects",
+    "top_k": "classification; none of the models is a classifier",
+    "score_threshold": "detection; none of the models is a detector",
+    "max_detections": "detection; none of the models is a detector",
+    "mask_encoding": "detection; none of the models is a detector",
     "flow_encoding": "optical flow; none of the models estimates it",
 }
 
@@ -64,9 +64,9 @@ def in_videos(
     from zoofleet import Detect, VideoTask
 
     if (frame_step != 1) + (frames_per_second is not None) + key_frames > 1:
-        raise typer.BadParameter("give one of --frame-step, --frames-per-second and --key-frames")
+        raise typer.BadParameter("pass only one of --frame-step, --frames-per-second and --key-frames")
     if track and not any(isinstance(task, Detect) for task in tasks):
-        raise typer.BadParameter("--track is for detection; none of the models detects")
+        raise typer.BadParameter("--track is for detection; none of the models is a detector")
     return [
         VideoTask(
             task,

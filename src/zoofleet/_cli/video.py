@@ -54,7 +54,7 @@ def video(
     key_frames: KeyFrames = False,
     track: Track = False,
     max_frames: Annotated[
-        int, typer.Option(min=0, help="Stop after N analysed frames; 0 for no limit.", metavar="N")
+        int, typer.Option(min=0, help="Stop after N analyzed frames; 0 for no limit.", metavar="N")
     ] = 0,
     live: Annotated[
         bool,

@@ -77,7 +77,7 @@ def drain(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The worker: [bold]workers/ID[/], or the ID alone.")],
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Give a worker no further work. It finishes the work that it has."""
+    """Drain a worker: it finishes its current work and receives no new work."""
     with connect(address) as client:
         worker = client.drain_worker(worker_name(name.removeprefix("workers/")))
     stdout().print(f"{escape(worker.name)} {state(worker.state.name)}")

@@ -56,7 +56,7 @@ def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: downl
         return _from_hub(text)
     if scheme in ("http", "https"):
         if download.file_name(text) in ("", ".", ".."):
-            raise InvalidArgumentError(f"{text[:200]!r} names no file", "source")
+            raise InvalidArgumentError(f"{text[:200]!r} is not a file path", "source")
         return Checkpoint(download.fetch(text, folder, check_hash=False, report=report, use_mirror=False))
     if scheme in _BUCKET_EXTRAS:
         return Checkpoint(_from_bucket(text, scheme, folder / "checkpoint"))

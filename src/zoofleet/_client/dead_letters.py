@@ -73,7 +73,7 @@ class DeadLettersCalls(Connection):
                 await backoff.pause(error)
                 continue
             if joined is None or isinstance(joined[1], ZoofleetError):
-                raise DataLossError(f"the server sent {name} without its end")
+                raise DataLossError(f"the server sent an incomplete response for {name}")
             return _item(joined[1])
 
     async def requeue_dead_letters(

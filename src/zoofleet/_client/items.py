@@ -123,7 +123,7 @@ def item_id_of(source: ItemSource, position: int) -> str:
     try:
         size = len(item_id.encode())
     except UnicodeEncodeError:
-        raise InvalidArgumentError(f"item_id {item_id[:80]!r} is no valid Unicode text") from None
+        raise InvalidArgumentError(f"item_id {item_id[:80]!r} is not valid Unicode text") from None
     if size > MAX_ITEM_ID_BYTES:
         raise InvalidArgumentError(f"item_id {item_id[:80]!r}… has {size} bytes; accepted: {MAX_ITEM_ID_BYTES}")
     return item_id or str(position)

@@ -157,10 +157,10 @@ class JobsCalls(Connection):
                 await resumption.after(error)
         if output is not None and queued.output is None:  # an older scheduler passes over what it does not know
             await self.cancel_job(queued.name)
-            raise UnimplementedError(f"the scheduler cannot write results to {output.uri!r}; bring it up to date")
+            raise UnimplementedError(f"the scheduler cannot write results to {output.uri!r}; upgrade it")
         if of_videos and not queued.of_videos:
             await self.cancel_job(queued.name)
-            raise UnimplementedError("the scheduler knows no jobs of videos; bring it up to date")
+            raise UnimplementedError("the scheduler does not support video jobs; upgrade it")
         return queued
 
     async def _send_manifest(self, spec: jobs_pb2.JobSpec, manifest: Manifest, metadata: Carried) -> Job:
@@ -339,7 +339,7 @@ class JobsCalls(Connection):
         given = {"priority": priority, "ttl": ttl, "deadline": deadline}
         paths = [field for field, value in given.items() if value is not None]
         if not paths:
-            raise InvalidArgumentError(f"nothing to change of {name}; accepted: {', '.join(given)}")
+            raise InvalidArgumentError(f"nothing to change in {name}; accepted: {', '.join(given)}")
         try:
             job = jobs_pb2.Job(name=name, priority=priority or 0)
             if ttl is not None:
@@ -385,7 +385,7 @@ class JobsCalls(Connection):
                     yield job
                     if job.finished:
                         return
-                raise UnavailableError(f"the server ended its report on {name} before the job had finished")
+                raise UnavailableError(f"the server closed the watch stream of {name} before the job finished")
             except UnavailableError as error:
                 await backoff.pause(error)
 
@@ -410,7 +410,7 @@ class JobsCalls(Connection):
             if isinstance(error, ZoofleetError):
                 raise
             raise DeadlineExceededError(f"{name} has not finished within {timeout:g} s") from None
-        raise UnavailableError(f"{name} was not watched to its end")
+        raise UnavailableError(f"watching {name} stopped before the job finished")
 
     async def wait_output(self, name: str, *, timeout: float | None = None) -> Job:
         """Wait until a job has finished and its output is written or given up, and return the job.
@@ -477,7 +477,7 @@ class JobsCalls(Connection):
         """
         job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name))
         if not any(task.HasField("video") for task in job.tasks):
-            raise FailedPreconditionError(f"{name} has no videos; read_results gives the results of its items")
+            raise FailedPreconditionError(f"{name} has no videos; read_results returns its results")
         ordered = FramesInOrder(job.tasks)
         async with aclosing(self._read(name, follow=follow)) as results:
             async for result in results:
@@ -509,7 +509,7 @@ def _plain(tasks: Iterable[Task | VideoTask]) -> list[vision_pb2.Task]:
     messages = []
     for task in tasks:
         if isinstance(task, VideoTask):
-            raise InvalidArgumentError(f"{task} for items that are no `Videos`; accepted: a `Task`")
+            raise InvalidArgumentError(f"{task} for items that are not `Videos`; accepted: a `Task`")
         messages.append(task.to_proto())
     return messages
 

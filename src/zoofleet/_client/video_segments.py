@@ -26,8 +26,8 @@ __all__ = ["SegmentItems", "Videos", "video_tasks"]
 class Videos:
     """Long videos as the items of a job, which several workers analyse at once.
 
-    Each is cut into segments as it is sent: at key frames where there are enough of them. PyAV must be installed, as
-    `pip install 'zoofleet[video]'` does.
+    Each is cut into segments as it is sent: at key frames where there are enough of them. Requires PyAV: run
+    `pip install '.[video]'` in a clone.
 
     Attributes:
         paths: the files. A path is its video's name in the results; of one that is too long for that, its end.
@@ -60,7 +60,7 @@ def video_tasks(tasks: Iterable[Task | VideoTask]) -> list[vision_pb2.Task]:
         messages.append(message)
     names = [str(ModelName.parse(message.model)) for message in messages]
     if len(set(names)) < len(names):
-        raise InvalidArgumentError(f"a job of videos with the models {', '.join(names)}; accepted: each once")
+        raise InvalidArgumentError(f"a video job has the models {', '.join(names)}; accepted: each once")
     return messages
 
 
@@ -79,7 +79,9 @@ class SegmentItems:
         try:
             import av  # noqa: F401
         except ImportError:
-            raise FailedPreconditionError("to cut videos needs PyAV: pip install 'zoofleet[video]'") from None
+            raise FailedPreconditionError(
+                "splitting videos requires PyAV: run pip install '.[video]' in a clone of Zoofleet"
+            ) from None
         if isinstance(videos.paths, str | os.PathLike):
             raise InvalidArgumentError(f"a single path {os.fspath(videos.paths)!r}; accepted: a list of paths")
         self._files = item_ids((Path(path) for path in videos.paths), room=SEGMENT_ID_BYTES)

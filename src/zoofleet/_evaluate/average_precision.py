@@ -101,10 +101,10 @@ class AveragePrecision:
         keypoints = found.keypoints if self._keypoint_count else None
         if keypoints is not None and keypoints.shape[1] != self._keypoint_count:
             raise InvalidArgumentError(
-                f"{keypoints.shape[1]} keypoints an object; the annotations have {self._keypoint_count}"
+                f"{keypoints.shape[1]} keypoints per object; the annotations have {self._keypoint_count}"
             )
         if not (np.isfinite(found.boxes).all() and np.isfinite(found.scores).all()):
-            raise InvalidArgumentError("boxes or scores are no finite numbers")
+            raise InvalidArgumentError("boxes or scores are not finite numbers")
         pixels = found.image_size[0] * found.image_size[1]
         for mask in found.rles or ():  # pycocotools does not check them
             if (covered := int(rle.runs_of(mask).sum())) != pixels:

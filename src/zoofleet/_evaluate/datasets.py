@@ -98,9 +98,9 @@ def open_dataset(
     if limit is not None and limit < 1:
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
     if layout.annotations is None and annotations is not None:
-        raise InvalidArgumentError(f"{name} classifies: the names of folders are the annotations, not {annotations}")
+        raise InvalidArgumentError(f"{name} is a classifier: its labels come from folder names, not from {annotations}")
     if not images.is_dir():
-        raise InvalidArgumentError(f"{str(images)!r} is no folder")
+        raise InvalidArgumentError(f"{str(images)!r} is not a folder")
     if layout.annotations is not None and annotations is None:
         raise InvalidArgumentError(f"{name} needs annotations: {layout.annotations}")
     task = replace(layout.task(str(name)), precision=precision)
@@ -184,7 +184,7 @@ def _samples(root: Path, media: Sequence[Path | tuple[Path, Path]], truths: Sequ
     ids = item_ids((one[0] if isinstance(one, tuple) else one).relative_to(root) for one in media)
     if len(ids) < len(media):
         twice = Counter(one[0] if isinstance(one, tuple) else one for one in media).most_common(1)[0][0]
-        raise InvalidArgumentError(f"several annotations are of {twice}")
+        raise InvalidArgumentError(f"several annotations refer to {twice}")
     return [Sample(*row) for row in zip(ids, media, truths, strict=True)]
 
 
@@ -192,7 +192,7 @@ def _require_files(samples: Sequence[Sample], images: Path, annotations: Path | 
     missing = [one.item_id for one in samples if not (isinstance(one.media, Path) and one.media.is_file())]
     if missing:
         raise InvalidArgumentError(
-            f"{len(missing)} images that {annotations} names are not in {images}: {_listed(missing)}"
+            f"{len(missing)} images listed in {annotations} are not in {images}: {_listed(missing)}"
         )
 
 
@@ -210,10 +210,11 @@ def _read_categories(model: ModelName, images: Path, _: Path, *, kind: FileKind)
         truths = list(range(len(folders)))
     elif unknown or not folders:
         raise InvalidArgumentError(
-            f"{len(unknown)} of {len(folders)} folders in {images} are no category of {model}: {_listed(unknown)}; its "
-            f"{len(categories)} categories are {_listed(categories)}; folders without their names must be as many"
+            f"{len(unknown)} of {len(folders)} folders in {images} match no category of {model}: {_listed(unknown)}; "
+            f"its {len(categories)} categories are {_listed(categories)}; to match by order instead, provide one "
+            "folder per category"
             if folders
-            else f"{images} has no folders; one for each category is needed"
+            else f"{images} has no folders; expected one per category"
         )
     found = [
         (path, truth)
@@ -235,12 +236,12 @@ def _read_coco(model: ModelName, images: Path, annotations: Path) -> _Contents:
     for row in sorted(truth.categories, key=lambda row: row.category_id not in annotated):
         label = find(row.name)
         if label in category_ids and row.category_id in annotated:
-            raise InvalidArgumentError(f"several categories of {annotations} are the same one of {model}")
+            raise InvalidArgumentError(f"several categories of {annotations} map to the same category of {model}")
         if label is not None:
             category_ids.setdefault(label, row.category_id)
     unknown = [row.name for row in truth.categories if find(row.name) is None]
     if not category_ids:
-        raise InvalidArgumentError(f"no category of {annotations} is one of {model}: {_listed(unknown)}")
+        raise InvalidArgumentError(f"no category of {annotations} matches a category of {model}: {_listed(unknown)}")
     if model.published and model.published.meta.get("keypoint_names"):
         _check_keypoints(model, truth, category_ids)
     else:
@@ -248,7 +249,7 @@ def _read_coco(model: ModelName, images: Path, annotations: Path) -> _Contents:
     if not truth.images:
         raise InvalidArgumentError(f"{annotations} lists no images")
     samples = [Sample(item_id, path, image.image_id) for item_id, path, image in find_images(truth, images)]
-    notes = (f"{model} lacks these categories, which do not count: {', '.join(unknown)}.",) if unknown else ()
+    notes = (f"{model} lacks these categories, which are ignored: {', '.join(unknown)}.",) if unknown else ()
     return samples, partial(AveragePrecision, truth, category_ids), notes + truth.notes
 
 
@@ -259,12 +260,12 @@ def _check_keypoints(model: ModelName, truth: CocoFile, category_ids: Mapping[in
     if not names or not count:
         return
     if count != len(names):
-        raise InvalidArgumentError(f"{model} finds {len(names)} keypoints; the annotations have {count}")
+        raise InvalidArgumentError(f"{model} predicts {len(names)} keypoints; the annotations have {count}")
     for category in truth.categories:
         given = [normalized(name) for name in category.keypoint_names]
         if category.category_id in with_keypoints and given and given != names and names[0] != "keypoint 0":
             raise InvalidArgumentError(
-                f"{model} finds the keypoints {', '.join(names)}; the annotations have {', '.join(given)}"
+                f"{model} predicts the keypoints {', '.join(names)}; the annotations have {', '.join(given)}"
             )
 
 
@@ -284,7 +285,7 @@ def _by_stem(folder: Path, without: Iterable[Path], suffixes: Collection[str] = 
 
 def _only(paths: Sequence[Path]) -> Path:
     if len(paths) > 1:
-        raise InvalidArgumentError(f"several images have one name: {_listed(paths)}")
+        raise InvalidArgumentError(f"several images have the same name: {_listed(paths)}")
     return paths[0]
 
 
@@ -317,7 +318,7 @@ def _read_flows(_: ModelName, images: Path, annotations: Path) -> _Contents:
 
 def _require_folder(annotations: Path) -> None:
     if not annotations.is_dir():
-        raise InvalidArgumentError(f"{str(annotations)!r} is no folder")
+        raise InvalidArgumentError(f"{str(annotations)!r} is not a folder")
 
 
 def _following(paths: Iterable[Path]) -> Mapping[Path, Path]:

@@ -128,7 +128,7 @@ class Evaluation:
             raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
             reason = f"it lacks {error}" if isinstance(error, KeyError) else str(error)
-            raise InvalidArgumentError(f"{path} is no file of 'zoofleet evaluate --json': {reason}") from None
+            raise InvalidArgumentError(f"{path} was not written by 'zoofleet evaluate --json': {reason}") from None
 
 
 def _without_nan(values: Mapping[str, float]) -> dict[str, float | None]:

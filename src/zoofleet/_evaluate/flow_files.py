@@ -38,7 +38,7 @@ def read_flow(path: Path) -> tuple[Float32, Bool]:
         return _parse_flo(data, path)
     if data.startswith(PNG_MAGIC):
         return _parse_kitti_png(data, path)
-    raise InvalidMediaError(f"{path} is no flow; accepted: .flo files and KITTI's 16-bit PNGs")
+    raise InvalidMediaError(f"{path} is not a flow file; accepted: .flo files and KITTI's 16-bit PNGs")
 
 
 def require_png_reader() -> None:
@@ -50,7 +50,9 @@ def require_png_reader() -> None:
     try:
         import av  # noqa: F401
     except ImportError:
-        raise FailedPreconditionError("KITTI's 16-bit PNGs need PyAV: pip install 'zoofleet[evaluate]'") from None
+        raise FailedPreconditionError(
+            "KITTI's 16-bit PNGs require PyAV: run pip install '.[evaluate]' in a clone of Zoofleet"
+        ) from None
 
 
 def _parse_flo(data: bytes, path: Path) -> tuple[Float32, Bool]:

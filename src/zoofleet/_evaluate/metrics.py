@@ -45,7 +45,7 @@ class Sample:
             InvalidArgumentError: the truth is a file.
         """
         if isinstance(self.truth, Path):
-            raise InvalidArgumentError(f"the truth of {self.item_id!r} is a file, {self.truth}")
+            raise InvalidArgumentError(f"the ground truth of {self.item_id!r} is a file, {self.truth}")
         return self.truth
 
     @property
@@ -56,7 +56,7 @@ class Sample:
             InvalidArgumentError: the truth is a number.
         """
         if not isinstance(self.truth, Path):
-            raise InvalidArgumentError(f"the truth of {self.item_id!r} is a number, {self.truth}")
+            raise InvalidArgumentError(f"the ground truth of {self.item_id!r} is a number, {self.truth}")
         return self.truth
 
 
@@ -168,8 +168,8 @@ class MeanIou:
         unknown = np.flatnonzero(counts[len(self._categories) :].any(axis=1))
         if unknown.size:
             raise InvalidMediaError(
-                f"{sample.file} has the label {unknown[0] + len(self._categories)}; "
-                f"accepted: 0 to {len(self._categories) - 1}, and {VOID} for pixels that do not count"
+                f"{sample.file} has the label {unknown[0] + len(self._categories)}; accepted: 0 to "
+                f"{len(self._categories) - 1}, and {VOID} for ignored pixels"
             )
         self._confusion += counts
 

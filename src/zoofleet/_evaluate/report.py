@@ -79,7 +79,7 @@ def require_task(baseline: Evaluation, task: str) -> None:
     """
     if baseline.task != task:
         raise InvalidArgumentError(
-            f"{baseline.model} was measured on the task {baseline.task!r}; it compares with the same task, not {task!r}"
+            f"{baseline.model} was measured on the task {baseline.task!r}; it cannot be compared with the task {task!r}"
         )
 
 

@@ -45,7 +45,9 @@ async def _install(package: str, folder: Path) -> None:
     try:
         import rattler
     except ImportError as error:
-        raise UnavailableError("py-rattler is not installed; 'zoofleet[up]' brings it") from error
+        raise UnavailableError(
+            "py-rattler is not installed (run pip install '.[up]' in a clone of Zoofleet)"
+        ) from error
     platforms = [rattler.Platform.current(), rattler.Platform("noarch")]
     try:
         records = await rattler.solve(

@@ -74,7 +74,7 @@ def decode_flo(data: bytes) -> Float32:
     """
     width, height = struct.unpack_from("<ii", data, 4) if len(data) >= 12 else (0, 0)
     if not data.startswith(FLO_MAGIC) or width < 1 or height < 1 or len(data) != 12 + 8 * width * height:
-        raise InvalidMediaError(f"{len(data)} bytes, which is no .flo file of {width} x {height} pixels")
+        raise InvalidMediaError(f"{len(data)} bytes, which is not a .flo file of {width} x {height} pixels")
     return _planes(np.frombuffer(data, "<f4", offset=12).reshape(height, width, 2))
 
 

@@ -21,4 +21,4 @@ def fault(where: str) -> InternalError:
     """
     reference = uuid.uuid4().hex[:12]
     _log.exception("fault %s in %s", reference, where)
-    return InternalError(f"a fault of the server in {where}; its log has the details under {reference}")
+    return InternalError(f"internal error in {where}; see the server's log for reference {reference}")

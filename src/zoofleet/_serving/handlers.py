@@ -140,7 +140,7 @@ class Refusals:
         self._count += 1
         now = time.monotonic()
         if now >= self._silent_until:
-            _log.warning("%s: %d refused, the last one %s", self._what, self._count, last)
+            _log.warning("%s: %d rejected, the last one %s", self._what, self._count, last)
             self._count = 0
             self._silent_until = now + _LOG_SECONDS
 
@@ -173,7 +173,7 @@ class RequestCheck(grpc.aio.ServerInterceptor):
     """
 
     def __init__(self) -> None:
-        self._refusals = Refusals("requests that do not parse")
+        self._refusals = Refusals("malformed requests")
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
@@ -199,9 +199,7 @@ class RequestCheck(grpc.aio.ServerInterceptor):
             return deserializer(data)
         except DecodeError:
             self._refusals.add(f"of {method}")
-            raise InvalidArgumentError(
-                f"a request of {len(data)} bytes that do not parse as {kind.full_name}"
-            ) from None
+            raise InvalidArgumentError(f"a request of {len(data)} bytes cannot be parsed as {kind.full_name}") from None
 
 
 async def _first(context: grpc.aio.ServicerContext[Any, Any]) -> Any:

@@ -98,10 +98,10 @@ class Setting:
 
     def _range(self) -> str:
         if self.more_than is not None:
-            return f"more than {self.more_than:g}"
+            return f"more than {self.more_than:.15g}"
         if self.maximum is not None:
-            return f"{self.minimum:g} to {self.maximum:g}"
-        return "any" if self.minimum is None else f"{self.minimum:g} or more"
+            return f"{self.minimum:.15g} to {self.maximum:.15g}"
+        return "any" if self.minimum is None else f"{self.minimum:.15g} or more"
 
     def default_text(self) -> str:
         """Return the default as it is written, with a larger unit where that helps, such as `33554432 (32 MiB)`."""
@@ -155,7 +155,7 @@ class Setting:
             among = f" among {list(value)}" if len(value) > 1 else ""
             wrong = [f"has {each!r}{among}" for each in value if not self._takes(each)]
         elif value is not None and not self._takes(value):
-            wrong = ["holds a value (a secret, not shown) that is not valid" if self.secret else f"is {value!r}"]
+            wrong = ["has an invalid value (a secret, not shown)" if self.secret else f"is {value!r}"]
         if wrong:
             raise InvalidArgumentError(f"{shown} {wrong[0]}; accepted: {self.accepts}")
 

@@ -19,4 +19,4 @@ def member(enum: type[_E], value: int) -> _E:
     try:
         return enum(value)
     except ValueError:
-        raise DataLossError(f"{value} is no {enum.__name__} that this version knows") from None
+        raise DataLossError(f"{value} is not a {enum.__name__} known to this version") from None

@@ -58,7 +58,9 @@ class FramesInOrder:
             try:
                 import scipy  # noqa: F401
             except ImportError:
-                raise FailedPreconditionError("to follow objects needs SciPy: pip install 'zoofleet[video]'") from None
+                raise FailedPreconditionError(
+                    "object tracking requires SciPy: run pip install '.[video]' in a clone of Zoofleet"
+                ) from None
 
     @property
     def is_waiting(self) -> bool:

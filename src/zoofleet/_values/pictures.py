@@ -39,7 +39,7 @@ def annotate(outcome: Outcome, image: Image.Image, legend: Legend | None = None)
         image: the image that the task ran on, upright, in any size.
         legend: what colours mean in other pictures. None for a picture by itself.
     """
-    raise TypeError(f"no picture for {type(outcome).__name__}")
+    raise TypeError(f"cannot draw a result of type {type(outcome).__name__}")
 
 
 @annotate.register

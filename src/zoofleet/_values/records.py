@@ -35,7 +35,7 @@ def record_of(result: Result) -> dict[str, Any]:
 @singledispatch
 def _fields(outcome: Outcome) -> dict[str, Any]:
     """Return the fields that an outcome adds to its record."""
-    raise TypeError(f"no JSON for {type(outcome).__name__}")
+    raise TypeError(f"cannot convert a result of type {type(outcome).__name__} to JSON")
 
 
 @_fields.register

@@ -169,12 +169,12 @@ class Detections:
         count, keypoint_count = len(proto.scores), len(proto.keypoint_names)
         lengths = (len(proto.boxes), len(proto.labels), len(proto.keypoints), len(proto.keypoint_scores))
         if lengths != (4 * count, count, 3 * keypoint_count * count, keypoint_count * count):
-            raise DataLossError(f"{count} detections come with boxes, labels, keypoints, scores of lengths {lengths}")
+            raise DataLossError(f"{count} detections have boxes, labels, keypoints, scores of lengths {lengths}")
         has_masks = len(proto.masks) > 0
         if has_masks and len(proto.masks) != count:
-            raise DataLossError(f"{count} detections come with {len(proto.masks)} masks")
+            raise DataLossError(f"{count} detections have {len(proto.masks)} masks")
         if len(proto.track_ids) not in (0, count):
-            raise DataLossError(f"{count} detections come with {len(proto.track_ids)} tracks")
+            raise DataLossError(f"{count} detections have {len(proto.track_ids)} tracks")
         shape = (count, keypoint_count)
         keypoint_scores = np.array(proto.keypoint_scores, dtype=np.float32).reshape(shape)
         return cls(
@@ -286,10 +286,11 @@ class Result:
         """
         field = proto.WhichOneof("outcome")
         if field is None:
-            raise DataLossError(f"the result of item {proto.item_id!r} carries no outcome")
+            raise DataLossError(f"the result of item {proto.item_id!r} has no outcome")
         if field == "segment":
             raise FailedPreconditionError(
-                f"the result of item {proto.item_id!r} is that of many frames, which read_video_results gives in order"
+                f"the result of item {proto.item_id!r} covers several frames; use read_video_results to read them in "
+                "order"
             )
         outcome: Outcome | ZoofleetError
         outcome = from_status(proto.error) if field == "error" else _OUTCOMES[field].from_proto(getattr(proto, field))

@@ -50,7 +50,7 @@ def _result_of(coroutine: Coroutine[Any, Any, _T]) -> _T:
     except StopIteration as end:
         value: _T = end.value
         return value
-    raise AssertionError("a call that is done has its status")
+    raise AssertionError("a completed call must have a status")
 
 
 @contextmanager
@@ -69,7 +69,7 @@ def typed_errors(ending: Ending | None = None) -> Iterator[None]:
         if ending is not None:
             error = ending.restore(error)
         if error.code() is grpc.StatusCode.CANCELLED:  # our servers never answer so: the server's end cut the call off
-            raise UnavailableError("the server cut the call off") from None
+            raise UnavailableError("the server aborted the call") from None
         if error.details() == _STATUS_LOST:
             raise UnavailableError("the server ended the call; its reason was lost") from None
         raise from_rpc_error(error) from None

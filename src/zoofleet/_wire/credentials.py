@@ -99,8 +99,8 @@ class Credentials:
                 return grpc.aio.insecure_channel(address, options)
             if not (self._insecure or is_loopback(address)):
                 raise FailedPreconditionError(
-                    f"the token would travel to {address} in the clear; name the authority that signs the server's "
-                    "certificate by tls_ca (ZOOFLEET_TLS_CA), or accept it by insecure (ZOOFLEET_INSECURE=1)"
+                    f"the token would be sent to {address} unencrypted; set tls_ca (ZOOFLEET_TLS_CA) to the server's "
+                    "CA certificate, or allow it with insecure (ZOOFLEET_INSECURE=1)"
                 )
         elif self._server_name:
             options = (*options, ("grpc.ssl_target_name_override", self._server_name))
@@ -222,14 +222,14 @@ def check_pair(certificate: str | None, key: str | None) -> None:
     """Raise InvalidArgumentError unless two files are a certificate and its private key, as PEM."""
     if not certificate or not key:
         missing, there = ("tls_key", "tls_certificate") if certificate else ("tls_certificate", "tls_key")
-        raise InvalidArgumentError(f"{there} is given without {missing}; give both")
+        raise InvalidArgumentError(f"{there} is set without {missing}; set both")
     try:
         # The password keeps OpenSSL from asking the terminal for one.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
     except (ssl.SSLError, ValueError, OSError):
         raise InvalidArgumentError(
-            f"tls_certificate {certificate} and tls_key {key} do not go together; accepted: PEM files of a certificate "
-            "with its chain and of its private key without a password"
+            f"tls_certificate {certificate} and tls_key {key} do not match; accepted: PEM files with a certificate "
+            "chain and its unencrypted private key"
         ) from None
 
 

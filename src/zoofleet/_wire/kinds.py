@@ -210,9 +210,9 @@ def check_video(options: vision_pb2.VideoTaskOptions, model: ModelName, kind: Ta
     """Raise InvalidArgumentError where what a task is to do in a video does not fit it, or a number is out of range."""
     rule(options)
     if options.clip_stride and kind is not TaskKind.CLASSIFY_CLIP:
-        raise InvalidArgumentError(f"clip_stride is {options.clip_stride} for {model}, which takes no clips")
+        raise InvalidArgumentError(f"clip_stride is {options.clip_stride} for {model}, which is not a video model")
     if options.track and kind is not TaskKind.DETECT:
-        raise InvalidArgumentError(f"track is set for {model}, which detects nothing")
+        raise InvalidArgumentError(f"track is set for {model}, which is not a detector")
 
 
 def resolve_all(

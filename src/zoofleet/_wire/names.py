@@ -56,7 +56,7 @@ def parse_job_name(name: str) -> str:
     """
     job_id = _id_in("jobs", name)
     if _JOB_ID.fullmatch(job_id) is None:
-        raise InvalidArgumentError(f"job name {name[:80]!r} is not written 'jobs/ID' with 32 hex digits", "name")
+        raise InvalidArgumentError(f"job name {name[:80]!r} is invalid; accepted: 'jobs/ID' with 32 hex digits", "name")
     return job_id
 
 
@@ -69,7 +69,7 @@ def parse_letter_name(name: str) -> str:
     letter_id = _id_in("deadLetters", name)
     if _LETTER_ID.fullmatch(letter_id) is None:
         raise InvalidArgumentError(
-            f"dead letter name {name[:80]!r} is not written 'deadLetters/ID' with 1 to 16 digits", "name"
+            f"dead letter name {name[:80]!r} is invalid; accepted: 'deadLetters/ID' with 1 to 16 digits", "name"
         )
     return letter_id
 
@@ -83,7 +83,7 @@ def parse_worker_name(name: str) -> str:
     worker_id = _id_in("workers", name)
     if not is_worker_id(worker_id):
         raise InvalidArgumentError(
-            f"worker name {name[:80]!r} is not written 'workers/ID' with {WORKER_ID_RULE}", "name"
+            f"worker name {name[:80]!r} is invalid; accepted: 'workers/ID' with {WORKER_ID_RULE}", "name"
         )
     return worker_id
 
@@ -96,7 +96,7 @@ def parse_model_name(name: str) -> str:
     """
     builder = _id_in("models", name)
     if not builder or "/" in builder:
-        raise InvalidArgumentError(f"model name {name[:80]!r} is not written 'models/BUILDER'", "name")
+        raise InvalidArgumentError(f"model name {name[:80]!r} is invalid; accepted: 'models/BUILDER'", "name")
     return builder
 
 

@@ -29,7 +29,7 @@ def decode(field: str, scope: str, token: str) -> str:
     except (binascii.Error, UnicodeError):
         found = newline = position = ""
     if not newline or found != scope:
-        raise InvalidArgumentError(f"{field} {token[:80]!r} is not one that this list gave out", field)
+        raise InvalidArgumentError(f"{field} {token[:80]!r} is not a valid token for this list", field)
     return position
 
 
@@ -42,7 +42,7 @@ def decode_number(field: str, scope: str, token: str) -> int:
     """
     position = decode(field, scope, token)
     if not (position.isascii() and position.isdecimal() and len(position) < 16):
-        raise InvalidArgumentError(f"{field} {token[:80]!r} is not one that this list gave out", field)
+        raise InvalidArgumentError(f"{field} {token[:80]!r} is not a valid token for this list", field)
     return int(position)
 
 

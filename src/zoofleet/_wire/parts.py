@@ -197,5 +197,5 @@ class Joiner(Generic[_M]):
         try:
             whole.ParseFromString(data)
         except DecodeError:
-            raise InvalidArgumentError(f"the parts of item {part.item_id[:80]!r} do not join into an item") from None
+            raise InvalidArgumentError(f"the parts of item {part.item_id[:80]!r} do not form an item") from None
         return whole

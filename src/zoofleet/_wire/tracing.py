@@ -61,7 +61,11 @@ def start_tracing(program: str) -> None:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:  # platforms set the variables for all programs: that must not end this one
-        _log.warning("no traces, although OTEL_ variables ask for them: %s; pip install 'zoofleet[tracing]'", error)
+        _log.warning(
+            "tracing is disabled although OTEL_ variables are set: %s; run pip install '.[tracing]' in a clone of "
+            "Zoofleet",
+            error,
+        )
         return
     if not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
         return  # `opentelemetry-instrument` has done it
@@ -85,7 +89,7 @@ def _exporter(name: str) -> Any:
         name = "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
     found = entry_points(group="opentelemetry_traces_exporter", name=name)
     if not found:
-        _log.warning("no traces by %r: install the package of OpenTelemetry that has this exporter", name)
+        _log.warning("trace exporter %r is unavailable; install the OpenTelemetry package that provides it", name)
         return None
     return next(iter(found)).load()()
 

@@ -53,7 +53,7 @@ class Watched(Generic[_T]):
                     self._value = self._read()
                     _log.info("read again: %s", ", ".join(map(str, self._paths.values())))
                 except ZoofleetError as error:
-                    _log.error("what was read before still holds: %s", error)
+                    _log.error("reload failed; keeping the previous contents: %s", error)
         return self._value
 
     def _look(self) -> list[tuple[int, int, int] | None]:

@@ -294,7 +294,9 @@ async def test_files_go_with_their_job(cluster: Cluster, tmp_path: Path, end: st
 async def test_the_store_has_a_limit_of_its_own(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(blob_uri=str(tmp_path / "blobs"), max_tenant_blob_bytes=200_000, max_tenant_bytes=2**30)
     name = await cluster.client.create([bytes(70_000)] * 2)
-    with pytest.raises(grpc.aio.AioRpcError, match="'default' has its limit of 200000 bytes in the blob store") as full:
+    with pytest.raises(
+        grpc.aio.AioRpcError, match="'default' has reached its limit of 200000 bytes in the blob store"
+    ) as full:
         await cluster.client.create([bytes(70_000)])
     assert full.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     await cluster.client.create([bytes(70_000)], tenant="other")

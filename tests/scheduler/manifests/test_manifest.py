@@ -216,7 +216,7 @@ def test_ids_that_were_used_before(shelf: Shelf, monkeypatch: pytest.MonkeyPatch
     expected: list[tuple[str, object]] = []
     for line, name in enumerate(names, 1):
         if name in first:
-            error = f"line {line}: item_id {name!r} is that of line {first[name]} already"
+            error = f"line {line}: item_id {name!r} is already used on line {first[name]}"
             expected.append((f"line {line}", error))
         else:
             first[name] = line

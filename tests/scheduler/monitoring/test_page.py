@@ -148,7 +148,7 @@ async def test_everybody_sees_what_they_may(cluster: Cluster, http: aiohttp.Clie
     # A browser sends a form, and gets a cookie.
     form = {"token": "token-of-acme"}
     async with http.post(url + "login", data={"token": "wrong"}) as answer:
-        assert answer.status == 401 and "not known" in await answer.text()
+        assert answer.status == 401 and "not recognized" in await answer.text()
     async with http.post(url + "login", data=form, headers={"origin": "http://elsewhere"}) as answer:
         assert answer.status == 403
     async with http.post(url + "login", data=form, allow_redirects=False) as answer:

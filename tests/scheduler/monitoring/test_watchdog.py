@@ -45,7 +45,7 @@ async def test_a_job_is_stuck_that_nobody_takes_though_workers_are_free(
     # While somebody works on it, and once it is done, it is not.
     lease = await claim(queue)
     await watchdog.look(1200)
-    assert watchdog.stalls == [] and "goes on again" in caplog.text
+    assert watchdog.stalls == [] and "stall resolved" in caplog.text
     await queue.commit(lease, outcomes(lease))
     await watchdog.look(1300)
     assert watchdog.stalls == []

@@ -84,7 +84,9 @@ async def test_a_count_of_leases_that_were_lost_is_put_right(store: Store) -> No
 async def test_a_tenants_queued_items_are_limited(store: Store) -> None:
     queue = Queue(store, SchedulerConfig(max_tenant_items=10))
     job_id = await put(queue, 7)
-    with pytest.raises(ResourceExhaustedError, match=r"'default' has 7 items .* this one 4; .* 10$") as caught:
+    with pytest.raises(
+        ResourceExhaustedError, match=r"'default' has 7 items .* this job has 4; .* 10 in total"
+    ) as caught:
         await put(queue, 4)
     assert caught.value.retry_after
     await put(queue, 4, tenant="other")

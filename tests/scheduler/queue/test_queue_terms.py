@@ -130,7 +130,7 @@ async def test_items_whose_data_are_lost_count(queue: Queue, store: Store) -> No
     assert await try_claim(queue) is None
     job = await queue.get(job_id)
     assert (job.state, job.committed, job.errors) == (jobs_pb2.Job.STATE_FAILED, 4, 4)
-    assert "the store has lost this item" in str(error_of(job))
+    assert "Redis has lost this item" in str(error_of(job))
 
 
 async def test_a_few_early_errors_do_not_end_a_job_whose_items_are_being_listed(queue: Queue, store: Store) -> None:

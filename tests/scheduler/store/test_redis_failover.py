@@ -108,7 +108,7 @@ async def test_a_failover_that_loses_jobs_says_so_and_keeps_the_others(
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await cluster.client.get(name)
         assert caught.value.code() is grpc.StatusCode.NOT_FOUND
-    assert "it has lost data: 3 jobs or more" in caplog.text
+    assert "Redis has lost data: at least 3 acknowledged jobs" in caplog.text
 
 
 async def test_a_restored_backup_goes_on_from_where_it_was(redis_installed: None, tmp_path: Path) -> None:

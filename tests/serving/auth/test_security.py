@@ -437,7 +437,7 @@ async def test_a_client_that_is_not_known_hears_why_at_once(cluster: Cluster, me
             anext(client.stream(Classify(MODEL), [media / "rocket.jpg"])),
             client.get_job(f"jobs/{'0' * 32}"),
         ):
-            with pytest.raises(UnauthenticatedError, match="token is not known"):
+            with pytest.raises(UnauthenticatedError, match="token is not recognized"):
                 await asyncio.wait_for(call, 60)
 
 
@@ -451,7 +451,9 @@ async def test_a_scheduler_that_workers_do_not_know_harms_nobody(cluster: Cluste
         credentials = cluster.credentials(token_of("acme"))
         async with AsyncClient(stranger.address, credentials=credentials, retry_timeout=0) as client:
             async with asyncio.timeout(60):
-                while "does not know this scheduler" not in (said := await refusal(client, media / "rocket.jpg")):
+                while "rejected this scheduler's credentials" not in (
+                    said := await refusal(client, media / "rocket.jpg")
+                ):
                     assert "none of 0 workers" in said, said  # it has not seen the worker yet
                     await asyncio.sleep(0.05)
             job = await client.create_job([media / "rocket.jpg"] * 8, [Classify(MODEL)])
@@ -677,7 +679,9 @@ async def test_a_tenant_has_its_limit_of_calls_a_second(tmp_path: Path) -> None:
     async with serving(tokens_file=str(tmp_path / "tokens"), max_tenant_rate=0.01) as address:
         assert await ask(address, token=token_of("acme")) is OK
         async with AsyncClient(address, credentials=Credentials(token=token_of("acme")), retry_timeout=0) as client:
-            with pytest.raises(ResourceExhaustedError, match=r"'acme' has its limit of 0.01 calls a second") as raised:
+            with pytest.raises(
+                ResourceExhaustedError, match=r"'acme' has reached its limit of 0.01 calls per second"
+            ) as raised:
                 _ = [model async for model in client.list_models()]
         assert 0 < (raised.value.retry_after or 0) < 100  # by a RetryInfo
         assert await ask(address, token=token_of("other")) is OK
@@ -714,15 +718,15 @@ async def test_what_is_no_call_harms_no_other_call(caplog: pytest.LogCaptureFixt
 @pytest.mark.parametrize(
     ("address", "given", "message"),
     [
-        ("0.0.0.0:0", [], r"no TLS \(.*\) and no authentication .*listen on 127.0.0.1, or accept it by --insecure"),
+        ("0.0.0.0:0", [], r"no TLS \(.*\) and no authentication .*listen on 127.0.0.1, or allow it with --insecure"),
         ("[::]:0", ["pair"], "there is no authentication"),
         ("0.0.0.0:0", ["tokens_file"], r"there is no TLS \("),
         ("0.0.0.0:0", ["pair", "tokens_file"], ""),
         ("0.0.0.0:0", ["pair", "tls_client_ca"], ""),
         ("127.0.0.1:0", [], ""),
-        ("localhost:0", ["token_file"], "the token in token_file would travel in the clear"),
+        ("localhost:0", ["token_file"], "the token in token_file would be sent unencrypted"),
         ("127.0.0.1:0", ["tls_client_ca"], "without tls_certificate"),
-        ("127.0.0.1:0", ["tls_key"], "tls_key is given without tls_certificate"),
+        ("127.0.0.1:0", ["tls_key"], "tls_key is set without tls_certificate"),
     ],
 )
 async def test_nobody_listens_widely_by_accident(
@@ -750,7 +754,7 @@ async def test_nobody_listens_widely_by_accident(
         return
     with pytest.raises((FailedPreconditionError, InvalidArgumentError), match=message):
         listen(grpc.aio.server(), address, SecuritySettings(**settings))
-    if "accept it" in message:
+    if "allow it" in message:
         listen(grpc.aio.server(), address, SecuritySettings(**settings, insecure=True))
         assert [record.levelname for record in caplog.records] == ["WARNING"]
 
@@ -758,12 +762,15 @@ async def test_nobody_listens_widely_by_accident(
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("my-secret acme read", "line 2 is not written 'CREDENTIAL TENANT ROLES'"),
-        (f"sha256:{'0' * 64} acme", "line 2 is not written"),
+        ("my-secret acme read", "line 2 is not in the format 'CREDENTIAL TENANT ROLES'"),
+        (f"sha256:{'0' * 64} acme", "line 2 is not in the format"),
         (f"sha256:{'0' * 64} acme read,write", "the role 'write'; accepted: submit, read, operate, worker"),
         (f"sha256:{'0' * 64} Acme read", "tenant 'Acme' is not 1 to 63"),
-        (f"sha256:{'0' * 64} - read", "no tenant is named"),
-        (f"sha256:{'0' * 64} acme read\nsha256:{'0' * 64} acme submit", "line 3 has the credential of an earlier line"),
+        (f"sha256:{'0' * 64} - read", "no tenant is specified"),
+        (
+            f"sha256:{'0' * 64} acme read\nsha256:{'0' * 64} acme submit",
+            "line 3 repeats the credential of an earlier line",
+        ),
     ],
 )
 def test_a_wrong_line_is_named_and_not_shown(tmp_path: Path, line: str, message: str) -> None:
@@ -777,7 +784,7 @@ async def test_a_client_keeps_its_token_to_itself(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("ZOOFLEET_TOKEN", "my-secret")
     credentials = Credentials.from_environment()
     assert "my-secret" not in f"{credentials!r} {vars(credentials)}"
-    with pytest.raises(FailedPreconditionError, match="the token would travel to elsewhere:1 in the clear") as raised:
+    with pytest.raises(FailedPreconditionError, match="the token would be sent to elsewhere:1 unencrypted") as raised:
         AsyncClient("elsewhere:1")
     assert "my-secret" not in str(raised.value)
     await AsyncClient("localhost:1").close()

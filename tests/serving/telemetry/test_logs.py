@@ -52,6 +52,6 @@ def test_a_warning_that_comes_again_and_again_is_counted() -> None:
     assert logged(0) == "Redis is away"
     assert [logged(second) for second in (1, 2, 29)] == [None] * 3
     assert logged(3, "%s is full") == "Redis is full"
-    assert logged(31) == "Redis is away (and 3 times before)"
+    assert logged(31) == "Redis is away (repeated 3 times)"
     assert logged(62) == "Redis is away"
     assert [logged(70, level=logging.INFO) for _ in range(2)] == ["Redis is away"] * 2

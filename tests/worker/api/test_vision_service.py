@@ -174,7 +174,7 @@ async def test_streams_that_are_no_streams_of_items_are_refused(worker: Worker) 
             "before the last part",
             [first, request(part=part), request(part=vision_pb2.Part(item_id="b"))],
         ),
-        (InvalidArgumentError, "do not join", [first, request(part=vision_pb2.Part(data=b"\xff\xff", last=True))]),
+        (InvalidArgumentError, "do not form", [first, request(part=vision_pb2.Part(data=b"\xff\xff", last=True))]),
         (UnknownModelError, "resnet50", [request(task=vision_pb2.Task(model="resnet5"))]),
         (InvalidArgumentError, "Detect", [request(task=vision_pb2.Task(model="maskrcnn_resnet50_fpn@random"))]),
         (
@@ -294,7 +294,7 @@ async def test_a_failing_item_does_not_take_its_batch_with_it(worker: Worker, me
     assert [result.HasField("error") for result in results] == [False, False, True, False]
     message = results[2].error.message
     assert results[2].error.code == 13
-    assert "its log has the details under" in message and "channels" not in message
+    assert "see the server's log for reference" in message and "channels" not in message
 
 
 async def test_an_answered_item_leaves_no_input_in_memory(worker: Worker, media: Path) -> None:

@@ -63,7 +63,7 @@ def save_int8(module: nn.Module, builder: str, batches: Sequence[Tensor], path: 
     state = {name: value for name, value in module.state_dict().items() if name in form.state_dict()}
     missing, _ = form.load_state_dict(state, strict=False)
     if lost := [name for name in missing if not name.lower().startswith("aux")]:
-        raise RuntimeError(f"{builder} has weights that the model has not, such as {lost[0]}")
+        raise RuntimeError(f"{builder} has weights that the model lacks, such as {lost[0]}")
     with without_expected_warnings():
         quantization.convert(form.eval(), batches)
         torch.save(form.state_dict(), path)

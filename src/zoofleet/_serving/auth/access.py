@@ -77,7 +77,7 @@ class Access(grpc.aio.ServerInterceptor):
             raise
         role = role_for(method)
         if role is None:
-            raise PermissionDeniedError(f"nobody may call {method}")
+            raise PermissionDeniedError(f"no role may call {method}")
         if not caller.may(role) and not (self._obeys_cluster and Role.WORKER in caller.roles):
             has = ", ".join(sorted(each.value for each in caller.roles))
             raise PermissionDeniedError(f"{method} needs the role {role.value}; the caller has {has}")
@@ -96,12 +96,13 @@ class Access(grpc.aio.ServerInterceptor):
         calls, config = self._calls.get(tenant, Counter()), self._config
         if calls.total() >= config.max_tenant_calls:
             raise ResourceExhaustedError(
-                f"tenant {tenant!r} has its limit of {config.max_tenant_calls} calls at once (max_tenant_calls)",
+                f"tenant {tenant!r} has reached its limit of {config.max_tenant_calls} concurrent calls "
+                "(max_tenant_calls)",
                 _RETRY_SECONDS,
             )
         if connection not in calls and len(calls) >= config.max_tenant_connections:
             raise ResourceExhaustedError(
-                f"tenant {tenant!r} calls over its limit of {config.max_tenant_connections} connections at once "
+                f"tenant {tenant!r} has reached its limit of {config.max_tenant_connections} concurrent connections "
                 "(max_tenant_connections)",
                 _RETRY_SECONDS,
             )
@@ -122,7 +123,7 @@ class Access(grpc.aio.ServerInterceptor):
         due = max(self._due.get(tenant, now), now)
         if (wait := due - now - _BURST_SECONDS) > 0:
             raise ResourceExhaustedError(
-                f"tenant {tenant!r} has its limit of {rate:g} calls a second (max_tenant_rate)", wait
+                f"tenant {tenant!r} has reached its limit of {rate:g} calls per second (max_tenant_rate)", wait
             )
         self._due[tenant] = due + 1 / rate
         if len(self._due) > _MAX_TENANTS:  # a JWT may name any
@@ -133,11 +134,11 @@ class Access(grpc.aio.ServerInterceptor):
         if given:
             scheme, _, token = given[0].partition(" ")
             if len(given) > 1 or scheme.lower() != "bearer" or not token:
-                raise UnauthenticatedError(f"the call's metadata '{AUTHORIZATION}' are not one 'Bearer TOKEN'")
+                raise UnauthenticatedError(f"the call's '{AUTHORIZATION}' metadata must be a single 'Bearer TOKEN'")
             return await self._identities.of_token(token)
         names = [name.decode("utf-8", "replace") for name in context.peer_identities() or ()]
         if not names:
             raise UnauthenticatedError(
-                "the call does not say who makes it; give a token, by ZOOFLEET_TOKEN or --token-file for instance"
+                "the call has no credentials; provide a token with ZOOFLEET_TOKEN or --token-file"
             )
         return self._identities.of_certificate(names)

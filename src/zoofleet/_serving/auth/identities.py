@@ -103,7 +103,7 @@ class Identities:
         if found is not None:
             return found
         if self._jwts is None or token.count(".") != 2:
-            raise UnauthenticatedError("the call's token is not known here")
+            raise UnauthenticatedError("the call's token is not recognized")
         claims = await self._jwts.claims(token)
         return self._find(f"subject:{claims['sub']}") or _claimed(claims)
 
@@ -116,7 +116,7 @@ class Identities:
         for name in names:
             if (found := self._find(f"certificate:{name}")) is not None:
                 return found
-        raise UnauthenticatedError("the call has no token, and its certificate is not known here")
+        raise UnauthenticatedError("the call has no token, and its certificate is not recognized")
 
     def _find(self, credential: str) -> Caller | None:
         return self._lines.value.get(self._digest(credential))
@@ -132,7 +132,7 @@ class Identities:
                 shown = f"tokens_file, line {number}"
                 if (digest := self._digest(words[0])) in callers:
                     raise InvalidArgumentError(
-                        f"{shown} has the credential of an earlier line; accepted: each one once"
+                        f"{shown} repeats the credential of an earlier line; accepted: each credential once"
                     )
                 callers[digest] = _caller(words, shown)
         return callers
@@ -142,8 +142,8 @@ def _caller(words: list[str], shown: str) -> Caller:
     """Make a caller of the words of a line. Messages do not repeat the credential, which may be a token by mistake."""
     if len(words) != 3 or not _CREDENTIAL.fullmatch(words[0]):
         raise InvalidArgumentError(
-            f"{shown} is not written 'CREDENTIAL TENANT ROLES'; accepted credentials: sha256:HASH of a token in lower "
-            "case, certificate:NAME, subject:NAME (docs/security.md)"
+            f"{shown} is not in the format 'CREDENTIAL TENANT ROLES'; accepted credentials: sha256:HASH of a token in "
+            "lower case, certificate:NAME, subject:NAME (docs/security.md)"
         )
     tenant, roles = words[1], words[2].split(",")
     if unknown := [role for role in roles if role not in _ROLES]:
@@ -160,18 +160,18 @@ def _claimed(claims: Mapping[str, Any]) -> Caller:
     named = roles.split() if isinstance(roles, str) else roles if isinstance(roles, list) else ()
     caller = Caller(str(tenant), frozenset(role for name, role in _ROLES.items() if name in named))
     if trouble := _trouble(caller):
-        raise PermissionDeniedError(f"the JWT's claims 'tenant' and 'roles': {trouble}")
+        raise PermissionDeniedError(f"the JWT's claims 'tenant' and 'roles' are invalid: {trouble}")
     return caller
 
 
 def _trouble(caller: Caller) -> str | None:
     """Return what is wrong with a caller, or None."""
     if not caller.roles:
-        return f"no role is named; accepted: {', '.join(_ROLES)}"
+        return f"no role is specified; accepted: {', '.join(_ROLES)}"
     if caller.tenant and not is_tenant(caller.tenant):
         return f"tenant {caller.tenant[:80]!r} is not {TENANT_RULE}"
     if not caller.tenant and caller.roles & {Role.SUBMIT, Role.READ} and Role.OPERATE not in caller.roles:
-        return "no tenant is named, which the roles submit and read need"
+        return "no tenant is specified; the roles submit and read require one"
     return None
 
 
@@ -187,7 +187,7 @@ class _Jwts:
 
     def __init__(self, config: SecuritySettings) -> None:
         if not config.jwt_issuer or not config.jwt_audience:
-            raise InvalidArgumentError("jwks is given without jwt_issuer and jwt_audience; give all three")
+            raise InvalidArgumentError("jwks is set without jwt_issuer and jwt_audience; set all three")
         self._issuer, self._audience = config.jwt_issuer, config.jwt_audience
         source = config.jwks or ""
         self._key_of: Callable[[str], Awaitable[jwt.PyJWK]]
@@ -259,7 +259,7 @@ class _FetchedKeys:
             return self._keys[name]
         await asyncio.shield(self._begin_fetch(now))  # others wait for it, too
         if self._trouble:
-            raise UnavailableError("the keys that sign JWTs cannot be fetched; try again")
+            raise UnavailableError("cannot fetch the JWT signing keys (JWKS); try again")
         return self._keys[name]
 
     def _begin_fetch(self, since: float) -> asyncio.Task[None]:
@@ -279,7 +279,7 @@ class _FetchedKeys:
                 keys = await asyncio.to_thread(self._client.get_signing_keys)
             except (jwt.PyJWTError, OSError, ValueError) as error:
                 self._trouble = str(error)
-                _log.warning("the keys that sign JWTs cannot be fetched: %s", error)
+                _log.warning("cannot fetch the JWT signing keys (JWKS): %s", error)
             else:
                 self._keys = {str(key.key_id): key for key in keys}
                 self._fetched, self._trouble = self._tried, ""

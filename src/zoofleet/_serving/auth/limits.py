@@ -11,7 +11,7 @@ from zoofleet._wire.limits import MAX_INFERENCE_BYTES
 
 __all__ = ["LimitSettings", "server_options"]
 
-_PANEL: Final = "Limits on callers"
+_PANEL: Final = "Rate and size limits"
 
 _HANDSHAKE_MS: Final = 20_000
 """Milliseconds in which a connection must have begun to speak HTTP/2. gRPC's default is two minutes."""
@@ -23,15 +23,15 @@ class LimitSettings(SecuritySettings):
 
     max_tenant_calls: int = setting(
         1_000,
-        "Most calls of a tenant that this server works on at once, streams among them.",
+        "Maximum concurrent calls per tenant on this server, including streams.",
         unit="calls",
         minimum=1,
         panel=_PANEL,
     )
     max_tenant_rate: float = setting(
         1_000.0,
-        "Most calls a second of a tenant that this server takes; a second's worth may come at once. Items and "
-        "jobs of a stream are no calls.",
+        "Maximum calls per second per tenant on this server, with a burst of one second's worth. Items and jobs sent "
+        "on a stream do not count.",
         unit="calls a second",
         metavar="CALLS",
         more_than=0,
@@ -39,29 +39,29 @@ class LimitSettings(SecuritySettings):
     )
     max_tenant_connections: int = setting(
         500,
-        "Most connections from which a tenant calls this server at once.",
+        "Maximum concurrent connections per tenant to this server.",
         unit="connections",
         minimum=1,
         panel=_PANEL,
     )
     max_connections: int = setting(
         2_000,
-        "Most connections that are open at once; further ones are closed at once. The process must be allowed as many "
-        "open files (ulimit -n).",
+        "Maximum open connections; additional ones are closed immediately. The open file limit (ulimit -n) must be at "
+        "least as high.",
         unit="connections",
         minimum=1,
         panel=_PANEL,
     )
     max_metadata_bytes: int = setting(
         16 * 1024,
-        "Most bytes of a call's metadata, its token among them.",
+        "Maximum size of a call's metadata, including its token.",
         unit="bytes",
         minimum=1024,
         panel=_PANEL,
     )
     max_inference_bytes: int = setting(
         MAX_INFERENCE_BYTES,
-        "Most bytes of a request of the Open Inference Protocol. All other messages have 4 MiB at most.",
+        "Maximum size of an Open Inference Protocol request. All other messages are limited to 4 MiB.",
         unit="bytes",
         minimum=4 * 1024 * 1024,
         maximum=2**31 - 1,

@@ -39,7 +39,7 @@ class Revocations:
         """Raise UnauthenticatedError where a certificate, as PEM, is revoked."""
         issuer, number = _issued(certificate)
         if number in self._revoked.value.get(issuer, ()):
-            raise UnauthenticatedError("the certificate that the caller shows has been revoked")
+            raise UnauthenticatedError("the client certificate has been revoked")
 
 
 class UnrevokedOnly(grpc.aio.ServerInterceptor):
@@ -83,7 +83,7 @@ def _parse(tls_client_crl: bytes) -> Mapping[x509.Name, AbstractSet[int]]:
     except ValueError:
         lists = []
     if not lists:
-        raise InvalidArgumentError("tls_client_crl has no list of revoked certificates; accepted: X509 CRLs as PEM")
+        raise InvalidArgumentError("tls_client_crl contains no certificate revocation list; accepted: X509 CRLs as PEM")
     revoked: defaultdict[x509.Name, set[int]] = defaultdict(set)
     for each in lists:
         revoked[each.issuer].update(entry.serial_number for entry in each)

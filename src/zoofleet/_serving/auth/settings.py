@@ -11,7 +11,7 @@ from zoofleet._serving.settings import Settings, setting
 __all__ = ["SecuritySettings"]
 
 _PANEL: Final = "Security"
-_FILE: Final = "a file that this program may read"
+_FILE: Final = "a readable file"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,8 +20,8 @@ class SecuritySettings(Settings):
 
     tls_certificate: str | None = setting(
         None,
-        "PEM file of this server's certificate with its chain. With it, the server takes encrypted connections only. "
-        "The program also shows it to servers that ask for a certificate.",
+        "PEM file with this server's certificate chain. If set, the server accepts only TLS connections. Also used as "
+        "the client certificate for mutual TLS.",
         metavar="FILE",
         accepts=_FILE,
         unset="connections are not encrypted",
@@ -29,7 +29,7 @@ class SecuritySettings(Settings):
     )
     tls_key: str | None = setting(
         None,
-        "PEM file of the private key of that certificate.",
+        "PEM file with the certificate's private key.",
         metavar="FILE",
         accepts=_FILE,
         unset="none",
@@ -37,25 +37,25 @@ class SecuritySettings(Settings):
     )
     tls_ca: str | None = setting(
         None,
-        "PEM file of the authorities that sign the certificates of the servers that this program connects to: workers, "
-        "for a scheduler; schedulers, for a worker. With it, those connections are encrypted.",
+        "PEM file with the CA certificates that verify outgoing connections (scheduler to workers, worker to "
+        "schedulers). If set, those connections use TLS.",
         metavar="FILE",
-        accepts=f"{_FILE}, or public for those that the public trusts",
+        accepts=f"{_FILE}, or public for publicly trusted CAs",
         unset="connections are not encrypted",
         panel=_PANEL,
     )
     tls_server_name: str | None = setting(
         None,
-        "The name in the certificates of the servers that this program connects to, where it does not connect to them "
-        "by that name.",
+        "Name to verify in server certificates on outgoing connections, if it differs from the address.",
         metavar="HOST",
         accepts="a host's name",
-        unset="the one in the address",
+        unset="the host in the address",
         panel=_PANEL,
     )
     tls_client_ca: str | None = setting(
         None,
-        "PEM file of the authorities that sign clients' certificates. With it, all clients must show one (mutual TLS).",
+        "PEM file with the CA certificates that verify clients. If set, every client must present a certificate "
+        "(mutual TLS).",
         metavar="FILE",
         accepts=_FILE,
         unset="clients need no certificate",
@@ -63,7 +63,7 @@ class SecuritySettings(Settings):
     )
     tls_client_crl: str | None = setting(
         None,
-        "PEM file of the certificates that those authorities have revoked (X509 CRLs). Whoever shows one is refused.",
+        "PEM file with certificate revocation lists (X509 CRLs). Clients with a revoked certificate are rejected.",
         metavar="FILE",
         accepts=_FILE,
         unset="none is revoked",
@@ -71,15 +71,15 @@ class SecuritySettings(Settings):
     )
     tokens_file: str | None = setting(
         None,
-        "File that says who is who: a line for each token, certificate or JWT's subject, with its tenant and roles.",
+        "File that maps credentials to tenants and roles: one line per token, certificate or JWT subject.",
         metavar="FILE",
         accepts=_FILE,
-        unset="every caller may do everything",
+        unset="no authentication; every caller has full access",
         panel=_PANEL,
     )
     token_file: str | None = setting(
         None,
-        "File with the token by which this program says who it is: a scheduler to workers, a worker to schedulers.",
+        "File with the token for outgoing connections (scheduler to workers, worker to schedulers).",
         metavar="FILE",
         accepts=_FILE,
         unset="none",
@@ -87,19 +87,19 @@ class SecuritySettings(Settings):
     )
     jwks: str | None = setting(
         None,
-        "File or URL of the keys (JWKS) that sign clients' JWTs.",
+        "File or URL of the key set (JWKS) that verifies client JWTs.",
         metavar="FILE|URL",
         matches=re.compile(r"https://\S+|(?!\w+://).+").fullmatch,
         accepts="a file, or an https:// URL",
-        unset="no JWTs are taken",
+        unset="JWTs are not accepted",
         panel=_PANEL,
     )
     jwt_issuer: str | None = setting(
-        None, "The issuer (iss) of those JWTs.", metavar="TEXT", accepts="any text", unset="none", panel=_PANEL
+        None, "Required issuer (iss) of client JWTs.", metavar="TEXT", accepts="any text", unset="none", panel=_PANEL
     )
     jwt_audience: str | None = setting(
         None,
-        "The audience (aud) that those JWTs must be for.",
+        "Required audience (aud) of client JWTs.",
         metavar="TEXT",
         accepts="any text",
         unset="none",
@@ -107,10 +107,10 @@ class SecuritySettings(Settings):
     )
     insecure: bool = setting(
         False,
-        "Listen beyond this machine without TLS or without knowing who calls, and send the token over connections that "
-        "are not encrypted.",
+        "Allow listening on non-loopback addresses without TLS or authentication, and sending the token over "
+        "unencrypted connections.",
         metavar="FLAG",
-        accepts="no value; the variable: 1 or 0",
+        accepts="a flag; 1 or 0 in the variable",
         panel=_PANEL,
     )
 

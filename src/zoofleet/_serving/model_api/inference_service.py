@@ -122,7 +122,9 @@ class InferenceService(GRPCInferenceServiceServicer):
         """
         size = request.ByteSize()
         if self._bytes + size > _MAX_BYTES:
-            raise ResourceExhaustedError(f"requests of {self._bytes} bytes wait, which is the limit", retry_after=1.0)
+            raise ResourceExhaustedError(
+                f"queued requests have reached the limit of {self._bytes} bytes", retry_after=1.0
+            )
         self._bytes += size
         try:
             return await self.infer(request, context)
@@ -197,7 +199,7 @@ class InferenceService(GRPCInferenceServiceServicer):
                     if str(ModelName(builder, member)) in loaded:
                         response.models.add(name=builder, version=member, state="READY")
                     elif member != _catalog.RANDOM and not request.ready:
-                        reason = "not in memory; it loads with its first request"
+                        reason = "not loaded; it loads on the first request"
                         response.models.add(name=builder, version=member, state="UNAVAILABLE", reason=reason)
             return response
 
@@ -207,7 +209,7 @@ class InferenceService(GRPCInferenceServiceServicer):
         async with aborting(context):
             _check_repository(request.repository_name)
             if request.parameters:
-                raise InvalidArgumentError(f"{_listed(request.parameters)} to load a model with; accepted: none")
+                raise InvalidArgumentError(f"{_listed(request.parameters)} given for loading a model; accepted: none")
             await self._models.LoadModel(models_pb2.LoadModelRequest(model=request.model_name), context)
             return pb.RepositoryModelLoadResponse()
 

@@ -44,7 +44,7 @@ class Parts:
         part = done.pop()
         if not part.cancelled() and (error := part.exception()) is not None:
             raise error
-        raise InternalError(f"the {part.get_name()} ended, which it never should")
+        raise InternalError(f"the {part.get_name()} stopped unexpectedly")
 
     async def cancel(self) -> None:
         """Cancel all parts, and wait until they have ended."""
@@ -91,7 +91,7 @@ async def serve_until_signal(server: Server) -> None:
     running.cancel()
     stopping.cancel()
     if failure is not None:
-        _log.error("a part of the server failed, which ends it", exc_info=failure)
+        _log.error("a background task failed; stopping the server", exc_info=failure)
     try:
         await server.stop()
     finally:
@@ -119,7 +119,7 @@ async def in_order(*steps: Callable[[], Awaitable[object] | None]) -> None:
             if (ended := step()) is not None:
                 await ended
         except Exception as error:  # noqa: BLE001 - the steps after it must not be skipped
-            _log.error("a step of the shutdown failed", exc_info=error)
+            _log.error("a shutdown step failed", exc_info=error)
             failures.append(error)
     if failures:
         raise failures[0]

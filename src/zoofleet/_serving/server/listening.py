@@ -62,13 +62,14 @@ def listen(server: grpc.aio.Server, address: str, config: SecuritySettings) -> s
 def check_openness(address: str, config: SecuritySettings) -> None:
     """Raise FailedPreconditionError or InvalidArgumentError where `listen` would, and warn of an open server."""
     if config.tls_client_ca and not config.tls_certificate:
-        raise InvalidArgumentError("tls_client_ca is given without tls_certificate and tls_key; give all three")
+        raise InvalidArgumentError("tls_client_ca is set without tls_certificate and tls_key; set all three")
     if config.tls_client_crl and not config.tls_client_ca:
-        raise InvalidArgumentError("tls_client_crl is given without tls_client_ca; give both")
+        raise InvalidArgumentError("tls_client_crl is set without tls_client_ca; set both")
     prefixes = [*getattr(config, "uri_prefixes", ()), *getattr(config, "output_prefixes", ())]
     if any(TENANT in prefix for prefix in prefixes) and not config.authenticates:
         raise FailedPreconditionError(
-            f"a prefix has {TENANT}, but callers may say any: give --tokens-file or --jwks, by which they are known"
+            f"a prefix contains {TENANT}, but callers are not authenticated and can claim any tenant; set "
+            "--tokens-file or --jwks"
         )
     missing = []
     if not config.tls_certificate:
@@ -78,13 +79,13 @@ def check_openness(address: str, config: SecuritySettings) -> None:
     if missing and not is_loopback(address):
         if not config.insecure:
             raise FailedPreconditionError(
-                f"{address} can be reached from other machines, and there is no {' and no '.join(missing)}. Set it "
-                "up (docs/security.md), listen on 127.0.0.1, or accept it by --insecure (ZOOFLEET_INSECURE=1)"
+                f"{address} can be reached from other machines, and there is no {' and no '.join(missing)}. Set it up "
+                "(docs/security.md), listen on 127.0.0.1, or allow it with --insecure (ZOOFLEET_INSECURE=1)"
             )
         _log.warning("insecure: other machines can reach %s, without %s", address, " and without ".join(missing))
     if config.token_file and not config.tls_ca and not config.insecure:
         raise FailedPreconditionError(
-            "the token in token_file would travel in the clear: give --tls-ca, or accept it by --insecure "
+            "the token in token_file would be sent unencrypted; set --tls-ca, or allow it with --insecure "
             "(ZOOFLEET_INSECURE=1)"
         )
 

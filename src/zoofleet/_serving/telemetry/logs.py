@@ -42,7 +42,7 @@ class _Repeats(logging.Filter):
             self._logged.clear()
         self._logged[key] = record.created, 0
         if left_out:
-            record.msg, record.args = f"{key[1]} (and {left_out} times before)", None
+            record.msg, record.args = f"{key[1]} (repeated {left_out} times)", None
         return True
 
 

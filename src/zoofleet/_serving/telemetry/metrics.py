@@ -78,7 +78,7 @@ def histogram(name: str, text: str, values: Mapping[tuple[str, ...], Buckets], *
 def build_info(program: str, **more: str) -> Metric:
     """Return what tells which build of a program runs, as a gauge that is 1."""
     labels = {"program": program, "version": zoofleet.__version__, "python": platform.python_version(), **more}
-    return gauge("zoofleet_build_info", "Which build runs; always 1.", {tuple(labels.values()): 1}, *labels)
+    return gauge("zoofleet_build_info", "Build information; always 1.", {tuple(labels.values()): 1}, *labels)
 
 
 def _filled(family: Any, values: Values) -> Metric:
@@ -143,7 +143,7 @@ class MetricsServer(Collector):
             try:
                 return app(environ, start_response)
             except (FutureTimeoutError, RuntimeError, ZoofleetError) as error:  # RuntimeError: the loop is closed
-                _log.warning("metrics cannot be read: %s", str(error) or type(error).__name__)
+                _log.warning("cannot collect metrics: %s", str(error) or type(error).__name__)
                 start_response("503 Service Unavailable", [("Content-Type", "text/plain")])
                 return [b"the server is too busy, or ends\n"]
 

@@ -11,6 +11,7 @@ from prometheus_client.core import Metric
 
 from zoofleet._catalog import metric_label
 from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, histogram, with_most
+from zoofleet.worker.api.custom_weights import WorkerWeights
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.devices import device_memory
@@ -31,16 +32,24 @@ class WorkerMetrics:
         pipeline: runs the items.
         residency: has the models.
         vision: has the streams.
+        weights: quantizes models.
     """
 
     def __init__(
-        self, device: torch.device, kernels: str, pipeline: Pipeline, residency: Residency, vision: VisionService
+        self,
+        device: torch.device,
+        kernels: str,
+        pipeline: Pipeline,
+        residency: Residency,
+        vision: VisionService,
+        weights: WorkerWeights,
     ) -> None:
         self._device = device
         self._kernels = kernels
         self._pipeline = pipeline
         self._residency = residency
         self._vision = vision
+        self._weights = weights
 
     async def read(self) -> Iterable[Metric]:
         """Return all metrics."""
@@ -122,6 +131,12 @@ class WorkerMetrics:
         )
         yield gauge("zoofleet_worker_models", "Loaded models.", len(residents))
         yield gauge("zoofleet_worker_model_budget_bytes", "Memory that loaded models may take.", self._residency.budget)
+        yield counter(
+            "zoofleet_worker_quantizations_total",
+            "Models that this worker was asked to quantize, by outcome: succeeded or failed.",
+            self._weights.quantizations,
+            "outcome",
+        )
         plans = Counter((status.plan.name, status.state.value) for each in residents for status in each.plans)
         yield gauge(
             "zoofleet_worker_plans",

@@ -115,6 +115,8 @@ class Worker:
         )
         find_by_name(self._server)
         self._vision = VisionService(config, self._pipeline, self._residency, self._draining)
+        self._weights = WorkerWeights(config, lambda: [resident.name for resident in self._residency.residents])
+        self._residency.fetch = self._weights.fetch
         self._add_services()
         self._registrations: list[Registration] = []
         self._parts = Parts()
@@ -145,7 +147,9 @@ class Worker:
             from zoofleet._serving.telemetry.metrics import MetricsServer  # not loaded by those who do without
             from zoofleet.worker.metrics import WorkerMetrics
 
-            metrics = WorkerMetrics(self._device, self._kernels, self._pipeline, self._residency, self._vision)
+            metrics = WorkerMetrics(
+                self._device, self._kernels, self._pipeline, self._residency, self._vision, self._weights
+            )
             try:
                 self._metrics = MetricsServer(self._config.metrics_address, metrics.read)
             except UnavailableError:
@@ -217,9 +221,7 @@ class Worker:
         models = ModelsService(self.name, self._residency, self._beat)
         inference = WorkerInference(self._config, self._pipeline, self._residency, self._vision, models, self._draining)
         self._server.add_generic_rpc_handlers((self._vision.handler(),))
-        weights = WorkerWeights(self._config, lambda: [resident.name for resident in self._residency.residents])
-        self._residency.fetch = weights.fetch
-        models_pb2_grpc.add_WeightsConverterServicer_to_server(weights, self._server)
+        models_pb2_grpc.add_WeightsConverterServicer_to_server(self._weights, self._server)
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)

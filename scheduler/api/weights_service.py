@@ -86,6 +86,10 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
             spec = first.spec
             spec.tenant = _tenant(spec.tenant)
             model = checked_spec(spec)[0]
+            if spec.HasField("calibration") and (source := ModelName.parse(spec.calibration.source_model)).is_custom:
+                spec.calibration.source_model = (
+                    await callers_weights(self._registry, source, spec.tenant)
+                ).pinned_model
             self._registry.check_upload(spec.size_bytes)
             demand = asyncio.create_task(self._demand_worker())
             try:

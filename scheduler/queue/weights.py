@@ -109,7 +109,7 @@ class WeightsRegistry:
             )
         if size > (limit := self._config.max_tenant_weights_bytes):
             raise ResourceExhaustedError(
-                f"a checkpoint of {size} bytes; accepted: at most {limit} (max_tenant_weights_bytes)"
+                f"an upload of {size} bytes; accepted: at most {limit} (max_tenant_weights_bytes)"
             )
 
     async def add(self, name: ModelName, weights: models_pb2.CustomWeights, data: AsyncIterator[bytes]) -> None:

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
         Task,
     )
     from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary, VideoTask
-    from zoofleet._values.weights import CustomWeights, Preprocessing
+    from zoofleet._values.weights import CustomWeights, Preprocessing, Quantization
     from zoofleet._wire.credentials import Credentials
     from zoofleet.errors import ZoofleetError
 
@@ -88,6 +88,7 @@ __all__ = [
     "PlanState",
     "Precision",
     "Preprocessing",
+    "Quantization",
     "Result",
     "Segment",
     "Segmentation",
@@ -143,7 +144,7 @@ _HOMES: Final = {
     "_client.video_analysis": ("AsyncVideoAnalysis", "VideoSource"),
     "_client.video_segments": ("Videos",),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
-    "_values.weights": ("CustomWeights", "Preprocessing"),
+    "_values.weights": ("CustomWeights", "Preprocessing", "Quantization"),
     "_wire.credentials": ("Credentials",),
     "errors": ("ZoofleetError",),
 }

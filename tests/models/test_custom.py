@@ -195,7 +195,7 @@ def test_bad_preprocessing_is_refused(given):
 
 
 def test_a_newer_format_is_refused():
-    text = PLAIN.to_json().replace(f'"format": {FORMAT}', f'"format": {FORMAT + 1}, "new": 1')
+    text = PLAIN.to_json().replace('"format": 1', f'"format": {FORMAT + 1}, "new": 1')
     with pytest.raises(InvalidWeightsError, match=f"format {FORMAT + 1}.*upgrade"):
         CustomConfig.from_json(text)
 

@@ -1,8 +1,10 @@
-"""Custom weights on a worker: converting checkpoints for a scheduler, and fetching stored weights from one."""
+"""Custom weights on a worker: converting and quantizing them for a scheduler, and fetching stored ones."""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 from typing import Any, Final
@@ -10,7 +12,7 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet._catalog import ModelName
-from zoofleet._catalog.custom import FORMAT
+from zoofleet._catalog.custom import Quantization
 from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._serving.model_api.model_messages import sees_weights_of
 from zoofleet._serving.server.listening import own_credentials
@@ -29,6 +31,7 @@ from zoofleet.errors import (
 )
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.plans.quantization import quantize
 from zoofleet.worker.runtime import conversion
 from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache, name_of
 
@@ -65,6 +68,9 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
         self._loaded = loaded
         self._cache = WeightsCache(config)
         self._converting = asyncio.Lock()
+        self._quantizing = asyncio.Lock()
+        self.quantizations = Counter(succeeded=0, failed=0)
+        """The number of quantizations by outcome."""
 
     async def ConvertWeights(  # noqa: D102, N802
         self, _: AsyncIterator[models_pb2.ConvertWeightsRequest], context: _Context
@@ -75,20 +81,36 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
             model, config = checked_spec(first.spec)
             self._cache.check_size(first.spec.size_bytes)
             with self._cache.staging() as folder:
-                await _receive(context, folder / conversion.CHECKPOINT, first.spec.size_bytes)
-                async with self._converting:  # one at a time bounds the memory
-                    threads = self._config.resolved_threads()
-                    notes = await conversion.convert(folder, model, config, first.spec.category_ids, threads)
+                await _receive(context, folder / conversion.UPLOAD, first.spec.size_bytes)
+                if first.spec.HasField("calibration"):
+                    measured, notes = await self._quantize(folder, first.spec)
+                else:
+                    async with self._converting:  # one at a time bounds the memory
+                        threads, ids = self._config.resolved_threads(), first.spec.category_ids
+                        measured, notes = None, await conversion.convert(folder, model, config, ids, threads)
                 pinned = await asyncio.to_thread(name_of, model.builder, folder / FILE)
                 size = (folder / FILE).stat().st_size
                 self._cache.check_size(size)
                 with (folder / FILE).open("rb") as file:
                     await asyncio.to_thread(self._cache.put, pinned, folder / FILE, self._loaded())
                     yield models_pb2.ConvertWeightsResponse(
-                        weights=_message(self._cache.described(pinned), size, notes)
+                        weights=_message(self._cache.described(pinned), size, notes, measured)
                     )
                     while data := await asyncio.to_thread(file.read, PART_BYTES):
                         yield models_pb2.ConvertWeightsResponse(data=data)
+
+    async def _quantize(self, folder: Path, spec: models_pb2.WeightsSpec) -> tuple[Quantization, list[str]]:
+        source, outcome = ModelName.parse(spec.calibration.source_model), "failed"
+        images = [(image.name, image.size_bytes) for image in spec.calibration.images]
+        try:
+            async with self._quantizing:  # it takes minutes, which conversions must not wait for
+                if source.is_custom:
+                    await self.fetch(source)
+                result = await quantize(folder, source, spec.tenant, images, self._config)
+            outcome = "succeeded"
+            return result
+        finally:
+            self.quantizations[outcome] += 1
 
     async def fetch(self, model: ModelName) -> None:
         """Make sure that the cache has an intact copy of custom weights.
@@ -145,7 +167,7 @@ async def _receive(context: _Context, path: Path, size: int) -> None:
             raise DataLossError(f"received {file.tell()} bytes of a checkpoint whose size_bytes is {size}")
 
 
-def _message(model: ModelName, size: int, notes: list[str]) -> models_pb2.CustomWeights:
+def _message(model: ModelName, size: int, notes: list[str], measured: Quantization | None) -> models_pb2.CustomWeights:
     config = model.custom
     assert config is not None  # noqa: S101 - it was read from the file
     return models_pb2.CustomWeights(
@@ -158,5 +180,6 @@ def _message(model: ModelName, size: int, notes: list[str]) -> models_pb2.Custom
         keypoint_names=config.keypoint_names,
         preprocessing=preprocessing_to_proto(config.preprocessing),
         notes=notes,
-        format=FORMAT,
+        format=config.format,
+        quantization=dataclasses.asdict(measured) if measured else None,
     )

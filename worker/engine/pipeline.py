@@ -187,6 +187,7 @@ class Pipeline:
         self._planner = Planner(config, residency.activations.on_growth)
         self._residency = residency
         residency.on_custom_unload = self._forget
+        residency.load_int8 = self._planner.load_int8
         self._loop = asyncio.get_running_loop()
         self.inflight_count = 0
         """Items that `run` has begun with and that are not answered."""

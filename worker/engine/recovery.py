@@ -56,7 +56,7 @@ class Recovery:
             self._transfer.release()
             if count == 1:
                 return ResourceExhaustedError(f"the worker has no memory to run {name} on this item", retry_after=1.0)
-        elif taken.batch[0].plan is not EXACT:
+        elif taken.batch[0].plan is not EXACT and not name.activation_ranges:  # INT8 never falls back to float32
             taken.batch[0].runner.drop(taken.batch[0].plan, error)
             for entry in taken.batch:
                 entry.fall_back()

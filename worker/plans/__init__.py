@@ -3,4 +3,6 @@
 The worker's `planner` asks the `cache` first. On a miss it starts `search_process`, which builds each of the
 `candidates` (`assembly`) from the `engines`, compares it with eager torch (`deviation`) on drawn images (`examples`),
 and times it. `regions` defines the parts of a model that an engine replaces.
+
+A quantized model has no search: `quantization` measures its activation ranges, and `calibrated` builds its one plan.
 """

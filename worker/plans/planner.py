@@ -28,9 +28,9 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.errors import InternalError, ZoofleetError
+from zoofleet.errors import InternalError, InvalidWeightsError, UnavailableError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans import regions
+from zoofleet.worker.plans import calibrated, regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
@@ -39,7 +39,7 @@ from zoofleet.worker.plans.trial import Request, Trial, best_of
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.transfer import transfer_for
-from zoofleet.worker.runtime.weights_cache import WeightsCache
+from zoofleet.worker.runtime.weights_cache import PLANS, WeightsCache
 
 __all__ = ["Planner"]
 
@@ -90,7 +90,7 @@ class Planner:
         self._wishes: queue.SimpleQueue[_Wish | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._child: subprocess.Popen[bytes] | None = None
+        self._children: set[subprocess.Popen[bytes]] = set()
         self._is_stopped = False
         self._looked_up: weakref.WeakKeyDictionary[Runner[Any], set[tuple[int, ...]]] = weakref.WeakKeyDictionary()
         self._forms: weakref.WeakValueDictionary[Path, nn.Module] = weakref.WeakValueDictionary()
@@ -98,6 +98,8 @@ class Planner:
 
     def ask(self, runner: Runner[Any], shape_class: tuple[int, ...], precision: Precision = Precision.FAST) -> None:
         """Have a plan searched for a model's items of a class of shapes, unless that was asked for before."""
+        if runner.name.activation_ranges:
+            return
         plans = runner.plans_for(precision)
         with self._lock:
             if self._is_stopped or shape_class in plans or len(plans) >= _MAX_SHAPE_CLASSES:
@@ -129,6 +131,37 @@ class Planner:
         if seconds >= _SEARCH_SECONDS and items >= _SEARCH_ITEMS:
             self.ask(runner, shape_class, Precision.EXACT)
 
+    def load_int8(self, runner: Runner[Any]) -> None:
+        """Give a quantized model its only plan, for both precisions. Blocks while that is built, unless it is cached.
+
+        Raises:
+            InvalidWeightsError: the plan cannot be built. That is not cached.
+            UnavailableError: the worker is shutting down.
+        """
+        key, cache = calibrated.cache_key(runner.name), self._cache_of(runner.name)
+        with cache.lock(key, lambda: self._is_stopped) as locked:
+            trial = entry.trial if (entry := cache.read(key)) else None
+            if trial is None:
+                _log.info("building the INT8 engine of %s", runner.name)
+                with cache.staged() as folder:
+                    trials, failure = self._build(key, folder) if locked else ([], "")
+                    if self._is_stopped:
+                        raise UnavailableError("the worker is shutting down")
+                    if not trials:
+                        raise InvalidWeightsError(f"the INT8 engine of {runner.name} cannot be built: {failure}")
+                    (trial,) = trials
+                    cache.write(key, Entry((trial,), trial.name, "", time.time()), folder)
+        folder = cache.path(key)
+        form = assemble(runner.module, calibrated.RUNG, trial.parts, folder, self._threads(runner.device))
+        size = memory_bytes(form, runner.module, [folder / name for name in trial.packages])
+        runner.forms[calibrated.PLAN] = form
+        runner.exact_plans[()] = PlanStatus(PlanState.READY, calibrated.PLAN, (), memory_bytes=size)
+
+    def _threads(self, device: torch.device) -> int:
+        """Return the CPU threads of each batch, where batches run side by side."""
+        threads = self._config.resolved_threads()
+        return threads // transfer_for(device).lanes(threads)
+
     def _optimizes_exact(self, runner: Runner[Any]) -> bool:
         is_float = runner.name.info.task != "quantization"
         return self._config.exact_engine == "auto" and runner.device.type == "cpu" and is_float
@@ -144,8 +177,8 @@ class Planner:
         with self._lock:
             self._is_stopped = True
             self._wishes.put(None)
-            if self._child is not None:
-                _kill(self._child)
+            for child in self._children:
+                _kill(child)
         if self._thread is not None:
             self._thread.join()
 
@@ -184,12 +217,12 @@ class Planner:
     def _cache_of(self, model: ModelName) -> PlanCache:
         """Return a model's plan cache. That of custom weights is in their cache folder, and is evicted with them."""
         if model.is_custom:
-            return PlanCache(str(WeightsCache(self._config).folder(model) / "plans"))
+            return PlanCache(str(WeightsCache(self._config).folder(model) / PLANS))
         return PlanCache(self._config.plan_cache)
 
     def _key(self, runner: Runner[Any], wish: _Wish) -> dict[str, Any]:
         """Return all that a search's result depends on."""
-        device, threads = runner.device, self._config.resolved_threads()
+        device = runner.device
         int8 = self._int8 and int8_builder(runner.name) is not None
         is_clip = kind_of(runner.name) is TaskKind.CLASSIFY_CLIP
         rungs = ladder(device, int8=int8, is_clip=is_clip) if wish.precision is Precision.FAST else (FLOAT32,)
@@ -202,7 +235,7 @@ class Planner:
             "onnxruntime": importlib.metadata.version("onnxruntime"),
             "device": str(device),
             "hardware": hardware(device),
-            "threads": threads // transfer_for(device).lanes(threads),  # of each batch, where they run side by side
+            "threads": self._threads(device),
             "rungs": [rung.name for rung in rungs],
         }
 
@@ -272,13 +305,14 @@ class Planner:
                     env=environment,
                     process_group=0,  # no session of its own, with which Linux shares the CPU whatever its niceness
                 )
-                self._child = child
-            yield child
+                self._children.add(child)
+            try:
+                yield child
+            finally:
+                _kill(child)
+                with self._lock:
+                    self._children.remove(child)
         finally:
-            if self._child is not None:
-                _kill(self._child)
-            with self._lock:
-                self._child = None
             os.close(reader)
             os.close(writer)
 

@@ -29,6 +29,7 @@ from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import Folds, Part, assemble, load_part, part_of, submodule
+from zoofleet.worker.plans.calibrated import Exported
 from zoofleet.worker.plans.candidates import DTYPES, Rung, ladder
 from zoofleet.worker.plans.deviation import Reference
 from zoofleet.worker.plans.engines.base import Source
@@ -84,12 +85,15 @@ def main() -> None:
     report = _reporter()
     reuse_large_blocks()  # as the worker does
     end_with_parent()
-    os.nice(_NICENESS)
     use_threads(request.threads)
     device = torch.device(request.device)
     runner = make_runner(
         ModelName.parse(request.model), device, WorkerConfig(device=request.device, weights_cache=request.weights_cache)
     )
+    if ranges := runner.name.activation_ranges:  # items wait for this plan, so it keeps its priority
+        report(dataclasses.asdict(Exported(runner, Path(request.folder)).quantize(ranges)))
+        return
+    os.nice(_NICENESS)
     builder = _Builder(runner, request)
     for rung in ladder(device, int8=True, is_clip=True):
         if rung.name in request.rungs and builder.differs(rung):

@@ -1,6 +1,6 @@
 """Converts an uploaded checkpoint to stored custom weights, in a child process with limited memory and time.
 
-The worker and the child share a folder: `CHECKPOINT` and a request go in, and the weights file and a report come out.
+The worker and the child share a folder: `UPLOAD` and a request go in, and the weights file and a report come out.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import torch
 from PIL import Image
@@ -34,11 +34,11 @@ from zoofleet.worker.runtime.loading import runner_of
 from zoofleet.worker.runtime.plan import EXACT
 from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
 
-__all__ = ["CHECKPOINT", "convert"]
+__all__ = ["UPLOAD", "Child", "child_main", "convert", "save"]
 
 _log: Final = logging.getLogger(__name__)
 
-CHECKPOINT: Final = "checkpoint"
+UPLOAD: Final = "upload"
 _REQUEST: Final = "request.json"
 _REPORT: Final = "report.json"
 
@@ -51,7 +51,7 @@ _STRIP: Final = (320, 32)
 
 
 async def convert(folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], threads: int) -> list[str]:
-    """Convert `folder / CHECKPOINT` to `folder / FILE`, after running the model once on the CPU.
+    """Convert `folder / UPLOAD` to `folder / FILE`, after running the model once on the CPU.
 
     Args:
         folder: a staging folder.
@@ -68,47 +68,77 @@ async def convert(folder: Path, model: ModelName, config: CustomConfig, ids: Seq
         InvalidArgumentError: the categories or the preprocessing do not fit the checkpoint.
         UnavailableError: the process was terminated.
     """
-    memory = _BASE_BYTES + 3 * (folder / CHECKPOINT).stat().st_size + 3 * 4 * model.info.num_params
+    memory = 3 * (folder / UPLOAD).stat().st_size + 3 * 4 * model.info.num_params
     request = {"builder": model.builder, "config": config.to_json(), "ids": list(ids), "threads": threads}
-    (folder / _REQUEST).write_text(json.dumps(request))
-    child = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", __name__, str(folder), str(memory)),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-        env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": str(threads)},
-    )
-    try:
-        output, _ = await child.communicate()
-    finally:
-        if child.returncode is None:
-            child.kill()
-            await child.wait()
-    if child.returncode in (-signal.SIGTERM, -signal.SIGINT):
-        raise UnavailableError("the conversion was interrupted; try again")
-    if child.returncode:
-        _log.warning("converting %s exited with %d: %s", model.builder, child.returncode, output[-2000:])
-        raise InvalidWeightsError(
-            f"converting the checkpoint failed, or exceeded {_TIMEOUT_SECONDS} s or {memory} bytes of memory (exit "
-            f"code {child.returncode}); save the weights alone with torch.save(model.state_dict(), path)"
+    advice = "save the weights alone with torch.save(model.state_dict(), path)"
+    child = Child(__name__, "converting the checkpoint", advice, _TIMEOUT_SECONDS)
+    return list((await child.run(folder, request, memory, threads))["notes"])
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Child:
+    """A child process with limited memory and time.
+
+    Attributes:
+        module: the module to run, which calls `child_main`.
+        action: what it does, for errors.
+        advice: what the user can do if it crashes.
+        timeout: its time limit in seconds.
+    """
+
+    module: str
+    action: str
+    advice: str
+    timeout: int
+
+    async def run(self, folder: Path, request: dict[str, Any], memory: int, threads: int) -> Any:
+        """Return the child's report, or raise its error. It may use `memory` bytes beyond a base amount."""
+        memory += _BASE_BYTES
+        (folder / _REQUEST).write_text(json.dumps(request))
+        child = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", self.module, str(folder), str(memory), str(self.timeout)),
+            stdin=asyncio.subprocess.PIPE,  # stays open, so that the child can tell when the worker has died
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": str(threads), "TMPDIR": str(folder)},
         )
-    report = json.loads((folder / _REPORT).read_text())
-    if "error" in report:
-        raise getattr(errors, report["error"])(report["message"])
-    return list(report["notes"])
+        assert child.stdout is not None  # noqa: S101 - it is a pipe
+        try:
+            output = await child.stdout.read()
+            await child.wait()
+        finally:
+            if child.returncode is None:
+                child.kill()
+                await child.wait()
+        if child.returncode in (-signal.SIGTERM, -signal.SIGINT):
+            raise UnavailableError(f"{self.action} was interrupted; try again")
+        if child.returncode:
+            _log.warning("%s exited with %d: %s", self.action, child.returncode, output[-2000:])
+            raise InvalidWeightsError(
+                f"{self.action} failed, or exceeded {self.timeout} s or {memory} bytes of memory (exit code "
+                f"{child.returncode}); {self.advice}"
+            )
+        report = json.loads((folder / _REPORT).read_text())
+        if "error" in report:
+            raise getattr(errors, report["error"])(report["message"])
+        return report
 
 
-def _convert(folder: Path) -> list[str]:
-    request = json.loads((folder / _REQUEST).read_text())
+def save(module: torch.nn.Module, config: CustomConfig, folder: Path) -> None:
+    """Write a model as `folder / FILE`."""
+    tensors = {key: tensor.contiguous() for key, tensor in module.state_dict().items()}
+    save_file(tensors, folder / FILE, {METADATA_KEY: config.to_json()})
+
+
+def _convert(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
     use_threads(request["threads"])
     builder = request["builder"]
-    state, found = read_checkpoint(folder / CHECKPOINT)
+    state, found = read_checkpoint(folder / UPLOAD)
     fitted = fit(builder, state, CustomConfig.from_json(request["config"]))
     config, named = with_labels(builder, fitted.config, request["ids"])
-    tensors = {key: tensor.contiguous() for key, tensor in fitted.model.state_dict().items()}
-    save_file(tensors, folder / FILE, {METADATA_KEY: config.to_json()})
+    save(fitted.model, config, folder)
     _run_once(dataclasses.replace(ModelName.pinned(builder, "0" * 64), custom=config), fitted.model)
-    return [*found, *fitted.notes, *named]
+    return {"notes": [*found, *fitted.notes, *named]}
 
 
 def _run_once(name: ModelName, module: torch.nn.Module) -> None:
@@ -125,18 +155,18 @@ def _run_once(name: ModelName, module: torch.nn.Module) -> None:
         raise InvalidWeightsError("the model returns NaN on a test image; check std, or use an earlier checkpoint")
 
 
-def _main() -> None:
+def child_main(work: Callable[[Path, dict[str, Any]], dict[str, Any]]) -> None:
+    """Apply the limits of a `Child`, and write the report that `work` makes of the folder and the request."""
     folder, memory = Path(sys.argv[1]), int(sys.argv[2])
-    signal.alarm(_TIMEOUT_SECONDS)  # its default action kills this process, even if the worker has died
+    signal.alarm(int(sys.argv[3]))  # its default action kills this process, even if the worker has died
     hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
     resource.setrlimit(resource.RLIMIT_DATA, (memory if hard == resource.RLIM_INFINITY else min(memory, hard), hard))
-    report: dict[str, object]
     try:
-        report = {"notes": _convert(folder)}
+        report = work(folder, json.loads((folder / _REQUEST).read_text()))
     except ZoofleetError as error:
         report = {"error": type(error).__name__, "message": str(error)[:1500]}
     (folder / _REPORT).write_text(json.dumps(report))
 
 
 if __name__ == "__main__":
-    _main()
+    child_main(_convert)

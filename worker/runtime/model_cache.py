@@ -125,6 +125,8 @@ class Residency:
         self.activations.on_growth = self._grown
         self.fetch: Callable[[ModelName], Awaitable[None]] | None = None
         """Puts custom weights into the disk cache before they are loaded."""
+        self.load_int8: Callable[[Runner[Any]], None]
+        """Gives a quantized model its INT8 plan before its first use. The pipeline sets it."""
         self.on_custom_unload: Callable[[ModelName], object] = lambda _: None
         """Called when custom weights are unloaded. There is no limit to their number, so nothing is kept of them."""
         self._loop = asyncio.get_running_loop()
@@ -269,19 +271,21 @@ class Residency:
             else:
                 runner = await asyncio.to_thread(runner_of, name, kept, self._device, self._config)
             del kept
-            size = memory_bytes(runner)
+            if runner.name.activation_ranges:
+                await asyncio.to_thread(self.load_int8, runner)
+            model_bytes = memory_bytes(runner)
         except ZoofleetError:
             raise
         except Exception:  # noqa: BLE001 - a builder may raise anything
             raise fault(f"loading {name}") from None
-        self._measured[name] = size
+        size = self._measured[name] = model_bytes + sum(status.memory_bytes for status in runner.exact_plans.values())
         try:
             await self._make_room(name, size)
         except ResourceExhaustedError:
             del runner
             await asyncio.to_thread(_release_memory)
             raise
-        self._residents[name] = Resident(runner.name if name.is_custom else name, runner, size)
+        self._residents[name] = Resident(runner.name if name.is_custom else name, runner, model_bytes)
         del self._reserved[name]
         _log.info("loaded %s: %.1f MB", name, size / 1e6)
 

@@ -24,9 +24,10 @@ from zoofleet._catalog.download import cache_dir
 from zoofleet.errors import ResourceExhaustedError, WeightsUnavailableError
 from zoofleet.worker.config import WorkerConfig
 
-__all__ = ["FILE", "METADATA_KEY", "WeightsCache", "name_of"]
+__all__ = ["FILE", "METADATA_KEY", "PLANS", "WeightsCache", "name_of"]
 
 FILE: Final = "weights.safetensors"
+PLANS: Final = "plans"
 METADATA_KEY: Final = "zoofleet"
 """The entry of the file's metadata that holds its `CustomConfig`."""
 
@@ -97,9 +98,11 @@ class WeightsCache:
             raise ResourceExhaustedError(f"the worker cannot write to its weights_cache: {error.strerror}") from None
 
     def put(self, model: ModelName, path: Path, keep: Collection[ModelName]) -> None:
-        """Move a verified file into the cache, and evict others, but not those of `keep`, while it is too large."""
+        """Move a verified file and any plans beside it into the cache. While it is full, evict others than `keep`."""
         self.folder(model).mkdir(exist_ok=True)
         path.replace(self.folder(model) / FILE)
+        with contextlib.suppress(OSError):  # there are none, or the cache has some already
+            path.with_name(PLANS).rename(self.folder(model) / PLANS)
         kept = {each.digest for each in (model, *keep)}
         entries = []
         for folder in self._root.iterdir():

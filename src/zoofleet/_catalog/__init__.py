@@ -19,7 +19,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
-from zoofleet._catalog.custom import CustomConfig
+from zoofleet._catalog.custom import CustomConfig, Ranges
 from zoofleet.errors import InvalidModelNameError, UnknownModelError, UnknownWeightsError
 
 _DATA: Final = Path(__file__).parent
@@ -144,6 +144,11 @@ class ModelName:
     def digest(self) -> str:
         """The digest of pinned custom weights. Empty for every other name."""
         return self.weights.removeprefix(_PINNED) if self.weights.startswith(_PINNED) else ""
+
+    @property
+    def activation_ranges(self) -> Mapping[str, Ranges]:
+        """The calibration of quantized custom weights, once their config has been looked up. Otherwise empty."""
+        return self.custom.activation_ranges if self.custom else {}
 
     @property
     def info(self) -> BuilderInfo:

@@ -9,16 +9,32 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 
-__all__ = ["FORMAT", "CustomConfig", "Preprocessing", "check_format"]
+__all__ = [
+    "FORMAT",
+    "MAX_CALIBRATION_IMAGES",
+    "MIN_CALIBRATION_IMAGES",
+    "CustomConfig",
+    "Preprocessing",
+    "Quantization",
+    "Ranges",
+    "check_format",
+]
 
-FORMAT: Final = 1
-"""The stored format of custom weights. Increase it for any change that an older version would misread."""
+FORMAT: Final = 2
+"""The newest stored format of custom weights. Increase it for any change that an older version would misread."""
+
+MIN_CALIBRATION_IMAGES: Final = 8
+MAX_CALIBRATION_IMAGES: Final = {"classification": 256, "segmentation": 64, "detection": 64}
+"""The tasks whose models can be quantized, each with its maximum number of images, held-out ones included."""
+
+Ranges: TypeAlias = Mapping[str, Sequence[float]]
+"""The minimum and maximum of each activation in one region of a model."""
 
 _MAX_SIDE: Final = 4096
 _MAX_ANCHOR_VALUES: Final = 16
@@ -108,6 +124,28 @@ class Preprocessing:
 
 
 @dataclass(frozen=True, slots=True)
+class Quantization:
+    """How an INT8 model compared with its float32 source on held-out images, on the worker that calibrated it.
+
+    Attributes:
+        source_model: the float32 model. Custom weights are named by digest.
+        calibration_images: the number of images that the activation ranges were measured on.
+        held_out_images: the number of other images, which the models were compared on.
+        float_milliseconds: the median CPU time per image in eager float32, on one thread.
+        int8_milliseconds: the same in INT8.
+        agreement: from 0 to 1, the share of top-1 classes, of pixels, or of detections with a score of at least 0.5
+            that both models agree on. None if neither detected anything.
+    """
+
+    source_model: str
+    calibration_images: int
+    held_out_images: int
+    float_milliseconds: float
+    int8_milliseconds: float
+    agreement: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class CustomConfig:
     """Everything but the tensors that is needed to serve custom weights.
 
@@ -118,6 +156,7 @@ class CustomConfig:
         keypoint_names: the keypoint names by index. Empty for models without keypoints.
         preprocessing: overrides for the preprocessing of `like`.
         arguments: the builder arguments that were inferred from the tensors.
+        activation_ranges: the calibration of a quantized model, by region. Empty for a float model.
     """
 
     tenant: str
@@ -126,10 +165,18 @@ class CustomConfig:
     keypoint_names: tuple[str, ...] = ()
     preprocessing: Preprocessing = Preprocessing()
     arguments: Mapping[str, Any] = field(default_factory=dict)
+    activation_ranges: Mapping[str, Ranges] = field(default_factory=dict)
+
+    @property
+    def format(self) -> int:
+        """The oldest format that can store this config."""
+        return 2 if self.activation_ranges else 1
 
     def to_json(self) -> str:
         """Return the config with its format number. Equal configs give equal text."""
-        fields = {**dataclasses.asdict(self), "preprocessing": self.preprocessing.given(), "format": FORMAT}
+        fields = {**dataclasses.asdict(self), "preprocessing": self.preprocessing.given(), "format": self.format}
+        if not self.activation_ranges:
+            del fields["activation_ranges"]
         return json.dumps(fields, sort_keys=True)
 
     @classmethod

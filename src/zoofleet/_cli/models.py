@@ -15,7 +15,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.options import Address, complete_model
-from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, remove
+from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, quantize, remove
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="List models, add your own weights, and load or unload models on workers.")
 app.command()(add)
+app.command()(quantize)
 app.command()(remove)
 
 _PULLS: Final = 4

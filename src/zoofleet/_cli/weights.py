@@ -1,4 +1,4 @@
-"""`zoofleet models add` and `remove`, and how custom weights are displayed."""
+"""`zoofleet models add`, `quantize` and `remove`, and how custom weights are displayed."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ _LIST_SECONDS: Final = 3.0
 """How long commands that also work offline wait for a scheduler."""
 
 _STAGES: Final = {"waiting": "Waiting for a worker", "converting": "Converting and test-running"}
+_AGREEMENTS: Final = {"classification": "top-1 classes", "segmentation": "pixels", "detection": "confident detections"}
 
 Tenant: TypeAlias = Annotated[
     str,
@@ -115,6 +116,37 @@ def add(
     print_weights(weights)
 
 
+def quantize(
+    model: Annotated[
+        str,
+        typer.Argument(metavar="MODEL", help="A classifier, segmentation model or detector: published, or your own."),
+    ],
+    new_name: Annotated[
+        str, typer.Argument(metavar="NEW_NAME", help="A lowercase name, such as int8 or resnet50@int8.")
+    ],
+    photos: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="PHOTOS...", help="Folders, files or globs with at least 8 images like those of your jobs."
+        ),
+    ],
+    tenant: Tenant = "",
+    address: Address = DEFAULT_ADDRESS,
+) -> None:
+    """Calibrate an INT8 version of a model for CPUs, and print its speed and agreement on held-out images."""
+    from zoofleet._media.discovery import FileKind, discover
+
+    found = discover(photos)
+    if not (images := found.take(FileKind.IMAGE)):
+        raise found.nothing_found(photos, "images")
+    for line in found.skipped():
+        stderr().print(escape(line), soft_wrap=True)
+    with connect(address) as client, download_bars() as bars:
+        stages = _Stages(bars, converting="Calibrating and comparing, which may take minutes")
+        weights = client.quantize_model(model, new_name, images, tenant=tenant, on_progress=stages.show)
+    print_weights(weights)
+
+
 def remove(name: _Name, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
     """Remove custom weights. Unfinished jobs keep using them."""
     with connect(address) as client:
@@ -146,12 +178,13 @@ def download_bars() -> Progress:
 class _Stages:
     """Shows a bar for each stage that transfers bytes, and a line for each other stage."""
 
-    def __init__(self, bars: Progress) -> None:
+    def __init__(self, bars: Progress, **titles: str) -> None:
+        self._titles = _STAGES | titles
         self._bars = bars
         self._tasks: dict[str, TaskID] = {}
 
     def show(self, stage: str, done: int, total: int | None) -> None:
-        title = _STAGES.get(stage, stage.capitalize())
+        title = self._titles.get(stage, stage.capitalize())
         if stage not in ("downloading", "uploading"):
             self._bars.console.print(f"{title} …")
             return
@@ -203,10 +236,29 @@ def print_weights(weights: CustomWeights) -> None:
         ("like", weights.like),
         ("input", ", ".join([preset, *(f"{name}={value}" for name, value in transforms.items())])),
         ("file", f"{gib(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
+        *_quantization_rows(weights),
         *(("note", note) for note in weights.notes),
     ):
         if value:
             stdout().print(f"  {what:<9} {escape(value)}", soft_wrap=True)
+
+
+def _quantization_rows(weights: CustomWeights) -> list[tuple[str, str]]:
+    from zoofleet._catalog import ModelName
+
+    if (measured := weights.quantization) is None:
+        return []
+    answers = _AGREEMENTS[ModelName.parse(weights.pinned_model).info.task]
+    share = "unknown: no" if measured.agreement is None else f"{measured.agreement:.1%} of"
+    before, after = measured.float_milliseconds, measured.int8_milliseconds
+    return [
+        ("int8", f"from {measured.source_model}, calibrated on {measured.calibration_images} images"),
+        (
+            "speed",
+            f"{before / after:.2f}x eager float32 ({after:.1f} ms vs {before:.1f} ms per image on one CPU thread)",
+        ),
+        ("agreement", f"{share} {answers} on {measured.held_out_images} held-out images"),
+    ]
 
 
 def _names(names: Sequence[str], count: int) -> str:

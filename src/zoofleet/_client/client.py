@@ -249,6 +249,7 @@ class Client:
     pin_model = _blocking(AsyncClient.pin_model)
 
     add_weights = _blocking(AsyncClient.add_weights)
+    quantize_model = _blocking(AsyncClient.quantize_model)
     get_weights = _blocking(AsyncClient.get_weights)
     list_weights = _blocking(AsyncClient.list_weights)
     remove_weights = _blocking(AsyncClient.remove_weights)

@@ -11,11 +11,20 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeAlias
 
+from zoofleet._catalog import ModelName
 from zoofleet._client.checkpoints import fetch_checkpoint
 from zoofleet._client.connection import Connection
+from zoofleet._client.items import MediaSource, item_to_proto
 from zoofleet._client.label_files import Categories, read_labels
 from zoofleet._client.retry import Backoff
-from zoofleet._values.weights import CustomWeights, Preprocessing, checked_spec, preprocessing_to_proto
+from zoofleet._media.discovery import FileKind, discover
+from zoofleet._values.weights import (
+    CustomWeights,
+    Preprocessing,
+    checked_spec,
+    max_calibration_images,
+    preprocessing_to_proto,
+)
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import InvalidArgumentError, UnavailableError, UnimplementedError, ZoofleetError
@@ -115,6 +124,51 @@ class WeightsCalls(Connection):
             except OSError as error:
                 raise InvalidArgumentError(f"cannot read {checkpoint.path}: {error.strerror}", "source") from None
 
+    async def quantize_model(
+        self,
+        model: str,
+        new_name: str,
+        images: str | os.PathLike[str] | Sequence[MediaSource],
+        *,
+        tenant: str = "",
+        on_progress: _Progress | None = None,
+    ) -> CustomWeights:
+        """Calibrate an INT8 version of a model on your images, and add it as custom weights. Takes minutes.
+
+        Every result under the new name comes from INT8, at either precision. An existing name is replaced.
+
+        Args:
+            model: a float image classifier, segmentation model or detector, with published or custom weights.
+            new_name: a lowercase name, with or without the builder: `int8` or `resnet50@int8`.
+            images: a folder, a glob, or a list of at least 8 images, but no `Uri`. Of more than 256 (64 for
+                segmentation and detection), an evenly spaced sample is used. At least half are held out.
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+            on_progress: as in `add_weights`. Calibration is the stage `converting`.
+
+        Returns:
+            The new weights. Their `quantization` has the speed and the agreement on the held-out images.
+
+        Raises:
+            InvalidArgumentError: the model or the name is not accepted, or too few images can be decoded.
+            NotFoundError: there is no such model, folder or file.
+            InvalidWeightsError: the model cannot be quantized within the worker's limits.
+            ResourceExhaustedError: the tenant's quota for weights is full.
+            FailedPreconditionError: the cluster has no blob store, or no worker joined in time.
+            UnavailableError: the server cannot be reached, or the published weights cannot be fetched.
+        """
+        source = ModelName.parse(model)
+        most = max_calibration_images(source)
+        spec = models_pb2.WeightsSpec(
+            model=new_name if "@" in new_name else f"{source.builder}@{new_name}", tenant=tenant
+        )
+        checked_spec(spec)
+        with tempfile.TemporaryFile() as file, _needs_scheduler():
+            spec.calibration.source_model = str(source)
+            spec.calibration.images.extend(await asyncio.to_thread(_write_images, images, most, file))
+            spec.size_bytes = file.tell()
+            checked_spec(spec)
+            return await self._add_weights(spec, file, on_progress or (lambda *_: None))
+
     async def _add_weights(self, spec: models_pb2.WeightsSpec, file: BinaryIO, report: _Progress) -> CustomWeights:
         backoff, restarts = Backoff(self._retry_timeout), _RESTARTS
         while True:
@@ -186,6 +240,23 @@ class WeightsCalls(Connection):
         """
         with _needs_scheduler():
             await self._call(self._weights.DeleteWeights, models_pb2.DeleteWeightsRequest(model=model, tenant=tenant))
+
+
+def _write_images(
+    images: str | os.PathLike[str] | Sequence[MediaSource], most: int, file: BinaryIO
+) -> list[models_pb2.Calibration.Image]:
+    """Write an evenly spaced sample of the images to a file, one after the other, and describe them."""
+    if isinstance(images, str | os.PathLike):
+        images = discover([os.fspath(images)]).take(FileKind.IMAGE)
+    count, written = min(len(images), most), []
+    for index in (step * len(images) // count for step in range(count)):
+        image = images[index]
+        media = item_to_proto(image, index).media[0]
+        if media.uri:
+            raise InvalidArgumentError(f"image {index} is a Uri; accepted: a path, bytes or pixels", "images")
+        name = os.fsencode(image).decode(errors="replace") if isinstance(image, str | os.PathLike) else f"image {index}"
+        written.append(models_pb2.Calibration.Image(name=name[-150:], size_bytes=file.write(media.data)))
+    return written
 
 
 async def _send(call: Any, file: BinaryIO, size: int, report: _Progress) -> None:

@@ -9,11 +9,25 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from zoofleet._catalog import RANDOM, ModelName
-from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet._catalog.custom import (
+    MAX_CALIBRATION_IMAGES,
+    MIN_CALIBRATION_IMAGES,
+    CustomConfig,
+    Preprocessing,
+    Quantization,
+)
 from zoofleet.errors import InvalidArgumentError, InvalidModelNameError, UnknownWeightsError
 from zoofleet.v1 import models_pb2
 
-__all__ = ["CustomWeights", "Preprocessing", "checked_spec", "described", "preprocessing_to_proto"]
+__all__ = [
+    "CustomWeights",
+    "Preprocessing",
+    "Quantization",
+    "checked_spec",
+    "described",
+    "max_calibration_images",
+    "preprocessing_to_proto",
+]
 
 MAX_CATEGORIES: Final = 50_000
 _MAX_NAME_CHARACTERS: Final = 256
@@ -35,7 +49,8 @@ class CustomWeights:
         categories: the class names by label. Empty in listings.
         keypoint_names: the keypoint names by index.
         preprocessing: how the preprocessing differs from that of `like`.
-        notes: what the conversion inferred, renamed or dropped. Only `add_weights` sets it.
+        notes: what the conversion inferred, renamed or skipped. Only `add_weights` and `quantize_model` set it.
+        quantization: the speed and agreement of an INT8 model. None for a float model.
     """
 
     model: str
@@ -49,6 +64,7 @@ class CustomWeights:
     keypoint_names: tuple[str, ...]
     preprocessing: Preprocessing
     notes: tuple[str, ...] = ()
+    quantization: Quantization | None = None
 
     @classmethod
     def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:
@@ -65,6 +81,7 @@ class CustomWeights:
             keypoint_names=tuple(proto.keypoint_names),
             preprocessing=_preprocessing(proto.preprocessing),
             notes=tuple(proto.notes),
+            quantization=_quantization(proto.quantization) if proto.HasField("quantization") else None,
         )
 
     @property
@@ -103,6 +120,8 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
             f"model is {spec.model[:80]!r}; accepted: '{builder}@NAME', where NAME has up to 63 of a-z, 0-9, '.', '_' "
             "and '-', and is not 'random', 'default' or the name of a published weight set"
         )
+    if spec.HasField("calibration"):
+        _check_calibration(model, spec)
     like = ModelName.parse(f"{builder}@{spec.like}") if spec.like else None
     if like is not None and like.is_custom:
         raise like.unknown()
@@ -114,6 +133,44 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
     preprocessing.check(task)
     names = tuple(spec.categories), tuple(spec.keypoint_names)
     return model, CustomConfig(spec.tenant, like.weights if like else "", *names, preprocessing)
+
+
+def max_calibration_images(source: ModelName) -> int:
+    """Return the most images that a model is quantized with, or raise InvalidArgumentError if it cannot be."""
+    if source.info.task not in MAX_CALIBRATION_IMAGES:
+        raise InvalidArgumentError(
+            f"{source.builder} cannot be quantized; accepted: a float image classifier, segmentation model or detector",
+            "model",
+        )
+    return MAX_CALIBRATION_IMAGES[source.info.task]
+
+
+def _check_calibration(model: ModelName, spec: models_pb2.WeightsSpec) -> None:
+    source, images = ModelName.parse(spec.calibration.source_model), spec.calibration.images
+    most = max_calibration_images(source)
+    if source.builder != model.builder or source == model:
+        raise InvalidModelNameError(f"the new name is {model}; accepted: '{source.builder}@NAME', other than {source}")
+    if not MIN_CALIBRATION_IMAGES <= len(images) <= most:
+        raise InvalidArgumentError(f"{len(images)} images; accepted: {MIN_CALIBRATION_IMAGES} to {most}", "images")
+    if (size := sum(image.size_bytes for image in images)) != spec.size_bytes:
+        raise InvalidArgumentError(
+            f"size_bytes is {spec.size_bytes}; accepted: the images' total, {size}", "size_bytes"
+        )
+    if spec.like or spec.categories or spec.keypoint_names or spec.preprocessing.ByteSize():
+        raise InvalidArgumentError(
+            "a quantized model keeps its source's like, names and preprocessing; leave them unset"
+        )
+
+
+def _quantization(proto: models_pb2.Quantization) -> Quantization:
+    return Quantization(
+        proto.source_model,
+        proto.calibration_images,
+        proto.held_out_images,
+        proto.float_milliseconds,
+        proto.int8_milliseconds,
+        proto.agreement if proto.HasField("agreement") else None,
+    )
 
 
 def _check_names(field: str, names: list[str]) -> None:

@@ -591,12 +591,13 @@ class WeightsSpec(message.Message):
     CATEGORY_IDS_FIELD_NUMBER: builtins.int
     KEYPOINT_NAMES_FIELD_NUMBER: builtins.int
     PREPROCESSING_FIELD_NUMBER: builtins.int
+    CALIBRATION_FIELD_NUMBER: builtins.int
     model: builtins.str
     """A float builder and a name of up to 63 of a-z, 0-9, `.`, `_` and `-`, such as `resnet18@parts`."""
     tenant: builtins.str
     """The owner. Empty for the caller's own tenant, or `default`."""
     size_bytes: builtins.int
-    """The size of the checkpoint: a safetensors file, or a file of `torch.save`."""
+    """The size of the checkpoint: a safetensors file, or a file of `torch.save`. With `calibration`, of all images."""
     like: builtins.str
     """The weight set that training began with, or `random`. Empty for the builder's default set."""
     @builtins.property
@@ -617,6 +618,10 @@ class WeightsSpec(message.Message):
     def preprocessing(self) -> Preprocessing:
         """Overrides for the preprocessing of `like`."""
 
+    @builtins.property
+    def calibration(self) -> Calibration:
+        """Set to quantize a model instead of adding a checkpoint. Fields 4 to 8 must then be unset."""
+
     def __init__(
         self,
         *,
@@ -628,12 +633,107 @@ class WeightsSpec(message.Message):
         category_ids: abc.Iterable[builtins.int] | None = ...,
         keypoint_names: abc.Iterable[builtins.str] | None = ...,
         preprocessing: Preprocessing | None = ...,
+        calibration: Calibration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["preprocessing", b"preprocessing"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "preprocessing", b"preprocessing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "category_ids", b"category_ids", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "preprocessing", b"preprocessing", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "preprocessing", b"preprocessing", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Calibration(message.Message):
+    """Describes a model to quantize to INT8, and the images to calibrate and check it on."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    @typing.final
+    class Image(message.Message):
+        """An encoded image in the upload."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: builtins.int
+        SIZE_BYTES_FIELD_NUMBER: builtins.int
+        name: builtins.str
+        """Identifies the image in notes and errors."""
+        size_bytes: builtins.int
+        """The size of its file."""
+        def __init__(
+            self,
+            *,
+            name: builtins.str = ...,
+            size_bytes: builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "size_bytes", b"size_bytes"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SOURCE_MODEL_FIELD_NUMBER: builtins.int
+    IMAGES_FIELD_NUMBER: builtins.int
+    source_model: builtins.str
+    """A float image classifier, segmentation model or detector, as in `Task.model`. It has the new name's builder."""
+    @builtins.property
+    def images(self) -> containers.RepeatedCompositeFieldContainer[Calibration.Image]:
+        """In upload order: 8 to 256 for a classifier, otherwise 8 to 64. At least half are held out."""
+
+    def __init__(
+        self,
+        *,
+        source_model: builtins.str = ...,
+        images: abc.Iterable[Calibration.Image] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["images", b"images", "source_model", b"source_model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Quantization(message.Message):
+    """How an INT8 model compared with its float32 source on held-out images, on the worker that calibrated it."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    SOURCE_MODEL_FIELD_NUMBER: builtins.int
+    CALIBRATION_IMAGES_FIELD_NUMBER: builtins.int
+    HELD_OUT_IMAGES_FIELD_NUMBER: builtins.int
+    FLOAT_MILLISECONDS_FIELD_NUMBER: builtins.int
+    INT8_MILLISECONDS_FIELD_NUMBER: builtins.int
+    AGREEMENT_FIELD_NUMBER: builtins.int
+    source_model: builtins.str
+    """The float32 model. Custom weights are named by digest."""
+    calibration_images: builtins.int
+    """The number of images that the activation ranges were measured on."""
+    held_out_images: builtins.int
+    """The number of other images, which the models were compared on."""
+    float_milliseconds: builtins.float
+    """The median CPU time per image in eager float32, on one thread."""
+    int8_milliseconds: builtins.float
+    """The same in INT8."""
+    agreement: builtins.float
+    """From 0 to 1: the share of top-1 classes, of pixels, or of detections with a score of at least 0.5 that both models
+    agree on. Unset if neither detected anything.
+    """
+    def __init__(
+        self,
+        *,
+        source_model: builtins.str = ...,
+        calibration_images: builtins.int = ...,
+        held_out_images: builtins.int = ...,
+        float_milliseconds: builtins.float = ...,
+        int8_milliseconds: builtins.float = ...,
+        agreement: builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["_agreement", b"_agreement", "agreement", b"agreement"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_agreement", b"_agreement", "agreement", b"agreement", "calibration_images", b"calibration_images", "float_milliseconds", b"float_milliseconds", "held_out_images", b"held_out_images", "int8_milliseconds", b"int8_milliseconds", "source_model", b"source_model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__agreement: _TypeAlias = typing.Literal["agreement"]  # noqa: Y015
+    _WhichOneofArgType__agreement: _TypeAlias = typing.Literal["_agreement", b"_agreement"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__agreement) -> _WhichOneofReturnType__agreement | None: ...
 
 @typing.final
 class CustomWeights(message.Message):
@@ -653,6 +753,7 @@ class CustomWeights(message.Message):
     PREPROCESSING_FIELD_NUMBER: builtins.int
     NOTES_FIELD_NUMBER: builtins.int
     FORMAT_FIELD_NUMBER: builtins.int
+    QUANTIZATION_FIELD_NUMBER: builtins.int
     model: builtins.str
     """Such as `resnet18@parts`. Empty if they were looked up by digest."""
     pinned_model: builtins.str
@@ -687,6 +788,10 @@ class CustomWeights(message.Message):
     def notes(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """What the conversion inferred, renamed or dropped. Only set by `AddWeights`."""
 
+    @builtins.property
+    def quantization(self) -> Quantization:
+        """Set for an INT8 model. All of its results come from INT8, at either precision."""
+
     def __init__(
         self,
         *,
@@ -702,10 +807,11 @@ class CustomWeights(message.Message):
         preprocessing: Preprocessing | None = ...,
         notes: abc.Iterable[builtins.str] | None = ...,
         format: builtins.int = ...,
+        quantization: Quantization | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "preprocessing", b"preprocessing"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "preprocessing", b"preprocessing", "quantization", b"quantization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "category_count", b"category_count", "create_time", b"create_time", "format", b"format", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "notes", b"notes", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "category_count", b"category_count", "create_time", b"create_time", "format", b"format", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "notes", b"notes", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -756,7 +862,7 @@ class AddWeightsResponse(message.Message):
         STAGE_UPLOADING: AddWeightsResponse._Stage.ValueType  # 2
         """The scheduler reads the checkpoint."""
         STAGE_CONVERTING: AddWeightsResponse._Stage.ValueType  # 3
-        """A worker converts the checkpoint and runs it once."""
+        """A worker converts the checkpoint and runs it once, or calibrates and compares an INT8 model."""
         STAGE_STORING: AddWeightsResponse._Stage.ValueType  # 4
         """The weights are written to the blob store."""
 
@@ -770,7 +876,7 @@ class AddWeightsResponse(message.Message):
     STAGE_UPLOADING: AddWeightsResponse.Stage.ValueType  # 2
     """The scheduler reads the checkpoint."""
     STAGE_CONVERTING: AddWeightsResponse.Stage.ValueType  # 3
-    """A worker converts the checkpoint and runs it once."""
+    """A worker converts the checkpoint and runs it once, or calibrates and compares an INT8 model."""
     STAGE_STORING: AddWeightsResponse.Stage.ValueType  # 4
     """The weights are written to the blob store."""
 

@@ -374,9 +374,12 @@ class WeightsServicer(object):
 
         Send the spec, then the file in messages of at most 2 MiB, then half-close. The last response has the weights.
 
+        To quantize a model to INT8 instead, set `WeightsSpec.calibration` and send its images in place of the file.
+
         Status codes:
-        INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint
-        NOT_FOUND            no such builder or `like` weight set
+        INVALID_ARGUMENT     a malformed name, or categories or preprocessing that do not fit the checkpoint; a model
+        that cannot be quantized, or too few usable images
+        NOT_FOUND            no such builder, `like` weight set or source model
         DATA_LOSS            the file is damaged, has NaN weights, is a pickled model, or does not fit the builder
         RESOURCE_EXHAUSTED   the tenant's quota is full
         FAILED_PRECONDITION  there is no blob store, or no worker joined within `upload_timeout`

@@ -382,6 +382,7 @@ async def test_a_tenant_neither_sees_nor_uses_the_weights_of_another(cluster: Cl
             for call in (
                 other.get_weights(model),
                 other.classify(picture, model=model),
+                other.quantize_model(model, "int8", [picture] * 8),
                 other.create_job([picture], [Classify(model)]),
                 direct.classify(picture, model=model),
             ):

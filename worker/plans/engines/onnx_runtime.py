@@ -14,8 +14,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
 from zoofleet.worker.plans.engines.base import Engine, Run, Source
+from zoofleet.worker.plans.regions import Region
 
-__all__ = ["MODEL_FILE", "OnnxEngine", "import_onnxruntime"]
+__all__ = ["MODEL_FILE", "OnnxEngine", "export", "feed", "import_onnxruntime", "open_session"]
 
 MODEL_FILE: Final = "model.onnx"
 """The graph in a package. Its weights are in a file beside it, since one ONNX file holds at most 2 GiB."""
@@ -40,18 +41,23 @@ class OnnxEngine(Engine):
 
     def build(self, source: Source, package: Path) -> None:
         """Export the region to ONNX."""
-        import_onnxruntime()
-        with _ContiguousAttention():
-            program = source.region.export(source.module, source.dtype)
-        exported = torch.onnx.export(program, dynamo=True, verbose=False)
-        assert exported is not None  # noqa: S101 - only the TorchScript exporter returns nothing
-        package.mkdir()
-        exported.save(package / MODEL_FILE, external_data=True)
-        (package / _OUTPUTS_FILE).write_text(pytree.treespec_dumps(program.call_spec.out_spec))
+        export(source.region, source.module, source.dtype, package)
 
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
         """Open a session."""
         return _Session(package, threads)
+
+
+def export(region: Region, module: nn.Module, dtype: torch.dtype, package: Path) -> None:
+    """Write the package of a region, whose submodule is `module`."""
+    import_onnxruntime()
+    with _ContiguousAttention():
+        program = region.export(module, dtype)
+    exported = torch.onnx.export(program, dynamo=True, verbose=False)
+    assert exported is not None  # noqa: S101 - only the TorchScript exporter returns nothing
+    package.mkdir()
+    exported.save(package / MODEL_FILE, external_data=True)
+    (package / _OUTPUTS_FILE).write_text(pytree.treespec_dumps(program.call_spec.out_spec))
 
 
 class _ContiguousAttention(TorchFunctionMode):
@@ -66,21 +72,31 @@ class _ContiguousAttention(TorchFunctionMode):
         return result.clone(memory_format=torch.contiguous_format) if is_attention else result
 
 
+def open_session(model: Path, threads: int) -> Any:
+    """Return an inference session of an ONNX file, on the CPU."""
+    runtime = import_onnxruntime()
+    options = runtime.SessionOptions()
+    options.intra_op_num_threads = threads
+    options.log_severity_level = _LOG_FATAL_ONLY  # errors are raised as well
+    # An arena would keep each model's peak for ever. malloc is as fast here, and shared by all models.
+    options.enable_cpu_mem_arena = options.enable_mem_pattern = False
+    # Threads that spin after a run would take their cores from the decoders.
+    options.add_session_config_entry("session.force_spinning_stop", "1")
+    return runtime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+
+
+def feed(session: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    """Return a region's arguments as the inputs of its session."""
+    arrays = (tensor.cpu().contiguous().numpy() for tensor in pytree.tree_leaves(arguments))
+    return dict(zip((value.name for value in session.get_inputs()), arrays, strict=True))
+
+
 class _Session:
     def __init__(self, package: Path, threads: int) -> None:
-        runtime = import_onnxruntime()
-        options = runtime.SessionOptions()
-        options.intra_op_num_threads = threads
-        options.log_severity_level = _LOG_FATAL_ONLY  # errors are raised as well
-        # An arena would keep each model's peak for ever. malloc is as fast here, and shared by all models.
-        options.enable_cpu_mem_arena = options.enable_mem_pattern = False
-        # Threads that spin after a run would take their cores from the decoders.
-        options.add_session_config_entry("session.force_spinning_stop", "1")
-        self._session = runtime.InferenceSession(package / MODEL_FILE, options, providers=["CPUExecutionProvider"])
-        self._inputs = [value.name for value in self._session.get_inputs()]
+        self._session = open_session(package / MODEL_FILE, threads)
         self._outputs = pytree.treespec_loads((package / _OUTPUTS_FILE).read_text())
 
     def __call__(self, *arguments: Any) -> Any:
-        arrays = (tensor.contiguous().numpy() for tensor in pytree.tree_leaves(arguments))
-        outputs = self._session.run(None, dict(zip(self._inputs, arrays, strict=True)))
-        return pytree.tree_unflatten([torch.from_numpy(output) for output in outputs], self._outputs)
+        outputs = self._session.run(None, feed(self._session, arguments))
+        device = pytree.tree_leaves(arguments)[0].device  # a GPU worker runs a quantized model's regions on its CPU
+        return pytree.tree_unflatten([torch.from_numpy(output).to(device) for output in outputs], self._outputs)

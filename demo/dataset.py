@@ -36,14 +36,14 @@ _VIDEO_SPEED: Final = 4.0
 _CLIP_FRAMES: Final = 24
 
 
-def write_images(folder: Path, seed: int, count: int) -> None:
-    """Scenes with their COCO annotations and label maps."""
+def write_images(folder: Path, seed: int, count: int, scale: int = 1) -> None:
+    """Scenes, drawn at `scale` times their usual size, with their COCO annotations and label maps."""
     images = _made(folder / "images")
     label_maps = _made(folder / "label_maps")
     coco: dict[str, Any] = {"info": {"description": f"Shapes, seed {seed}"}, "images": [], "annotations": []}
     coco["categories"] = [_category(name, number) for number, name in enumerate(CATEGORIES, start=1)]
     for i in range(count):
-        width, height = _SIZES[i % len(_SIZES)]
+        width, height = (scale * side for side in _SIZES[i % len(_SIZES)])
         frame = scene(HELD_OUT, seed, i, width=width, height=height).frame()
         name = f"{i:06}.png"
         Image.fromarray(frame.image).save(images / name)

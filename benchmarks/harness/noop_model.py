@@ -79,6 +79,14 @@ def worker(settings: dict[str, Any]) -> None:
     def make_null(name: Any, device: Any, config: Any) -> Any:
         return NullRunner(name, torch.nn.Identity(), torch.nn.Identity(), device, config)
 
+    name_threads()
+    vars(residency)["make_runner"] = make_null
+    settings["schedulers"] = tuple(settings["schedulers"])
+    asyncio.run(serve(WorkerConfig(device="cpu", threads=1, **settings)))
+
+
+def name_threads() -> None:
+    """Give the threads that start from now on their names in /proc."""
     run = threading.Thread.run
 
     def named(thread: threading.Thread) -> None:
@@ -86,9 +94,6 @@ def worker(settings: dict[str, Any]) -> None:
         run(thread)
 
     threading.Thread.run = named  # type: ignore[method-assign,assignment]
-    vars(residency)["make_runner"] = make_null
-    settings["schedulers"] = tuple(settings["schedulers"])
-    asyncio.run(serve(WorkerConfig(device="cpu", threads=1, **settings)))
 
 
 def thread_seconds(process: psutil.Process) -> dict[str, float]:

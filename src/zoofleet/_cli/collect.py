@@ -45,6 +45,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
             if is_written:
                 writer.write(result)
             bar.show(count, total=max(count, monitor.job.result_count), errors=len(failures))
+    writer.flush()
     seconds = time.monotonic() - started
     counts = (
         f"{counted(count, 'result')} in {seconds:.1f} s ({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed"

@@ -7,7 +7,9 @@ import json
 import os
 import re
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
@@ -21,6 +23,11 @@ from zoofleet.errors import FailedPreconditionError, ZoofleetError
 
 _MAX_PICTURE_SIDE: Final = 1600
 """Annotated pictures have no longer side, in pixels: they are for looking at."""
+
+_MIN_PICTURE_SIDE: Final = 720
+"""Large JPEGs are decoded at a reduced scale for drawing, down to this shorter side in pixels."""
+
+_DRAWING_THREADS: Final = min(os.cpu_count() or 1, 4)
 
 _RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Characters that `json` leaves unescaped although they control terminals, end lines, or are not valid UTF-8."""
@@ -138,6 +145,9 @@ def _naming(path: Path) -> Iterator[None]:
 class ResultWriter:
     """Writes results under a folder: `results.jsonl`, `label_maps/`, `flows/`, `annotated/`.
 
+    Images are drawn in the background, at a low CPU priority, so that they do not slow workers on the same machine.
+    Records keep their order, and each is written once its image is.
+
     Args:
         folder: the folder, which is created if it is missing. `results.jsonl` in it is a `ResultFile`.
         picture_of: returns the path of an item's image, or None if there is none to annotate. None to annotate nothing.
@@ -160,6 +170,8 @@ class ResultWriter:
         self._names = FileNames()
         self.file = ResultFile(folder / "results.jsonl")
         self.picture_count = 0
+        self._drawing = ThreadPoolExecutor(_DRAWING_THREADS, "draw", _lower_priority)
+        self._waiting: deque[tuple[dict[str, Any], Future[dict[str, str]] | None]] = deque()
 
     def write(self, result: Result) -> None:
         """Write one result, with the files and the annotated image that belong to it."""
@@ -167,7 +179,7 @@ class ResultWriter:
         record = record_of(result)
         if len(files := self._files.get(result.item_id, ())) > 1:
             record["files"] = files
-        outcome = result.outcome
+        outcome, drawn = result.outcome, None
         if not isinstance(outcome, ZoofleetError):
             attachment = attachment_of(outcome)
             picture = self._picture_of(result.item_id) if self._picture_of is not None else None
@@ -176,17 +188,32 @@ class ResultWriter:
                 key, path, data = attachment
                 record[key] = self._write(path.replace("NAME", name), data)
             if picture is not None:
-                record |= self._annotated(picture, outcome, f"annotated/{name}.jpg")
-        self.file.write(record)
+                drawn = self._drawing.submit(self._annotated, picture, outcome, f"annotated/{name}.jpg")
+        self._waiting.append((record, drawn))
+        self.flush(keep=2 * _DRAWING_THREADS)
+
+    def flush(self, keep: int = 0) -> None:
+        """Write the records that are ready, and wait for images until at most `keep` records remain."""
+        while self._waiting:
+            record, drawn = self._waiting[0]
+            if drawn is not None and not drawn.done() and len(self._waiting) <= keep:
+                return
+            fields = {} if drawn is None else drawn.result()
+            self._waiting.popleft()
+            self.picture_count += "annotated" in fields
+            self.file.write(record | fields)
 
     def close(self) -> None:
-        """Close `results.jsonl`."""
-        self.file.close()
+        """Write the remaining records, and close `results.jsonl`."""
+        with self.file, self._drawing:
+            self.flush()
 
     def _annotated(self, path: Path, outcome: Outcome, name: str) -> dict[str, str]:
         try:
             # No pixel limit: a worker has accepted the image.
-            image = decode_image(path.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2)
+            image = decode_image(
+                path.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2, min_side=_MIN_PICTURE_SIDE
+            )
             picture = annotate(outcome, image)
         except (OSError, ValueError, ZoofleetError) as error:
             return {"annotation_error": str(error)}
@@ -195,7 +222,6 @@ class ResultWriter:
         target.parent.mkdir(exist_ok=True)
         with _naming(target):
             picture.save(target, quality=90)
-        self.picture_count += 1
         return {"annotated": name}
 
     def _write(self, name: str, data: bytes) -> str:
@@ -204,6 +230,12 @@ class ResultWriter:
         with _naming(target):
             target.write_bytes(data)
         return name
+
+
+def _lower_priority() -> None:
+    if sys.platform == "linux":  # elsewhere this would apply to the whole process, not to the thread
+        with suppress(OSError):
+            os.nice(10)
 
 
 class FileNames:

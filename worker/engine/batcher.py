@@ -33,6 +33,9 @@ __all__ = ["Batch", "Batcher"]
 _BULK_ROOM: Final = 0.75
 """Share of the waiting inputs' bytes from which on no more bulk items are prepared: interactive ones find room."""
 
+_FILL_SECONDS: Final = 0.05
+"""Maximum time that an idle device waits for a bulk batch to fill."""
+
 _OVERTAKES: Final = 2.0
 """An item overtakes batches that take that many times as long as it does on one thread, or longer."""
 
@@ -99,7 +102,8 @@ def _unmeasured(*_: object) -> AbstractContextManager[None]:
 class Batcher:
     """Runs prepared items in batches.
 
-    Work-conserving: as soon as the device is idle it takes what is there, up to a full batch, and never waits for more.
+    As soon as the device is idle it takes what is there, up to a full batch. It waits briefly only for bulk items that
+    are being decoded: an idle device means that the host is the bottleneck, and each batch costs the host GIL time.
     Items of one model, plan and key share a batch whichever streams they come from; `Turns` says who goes next, and
     `BatchSizes` how many of them. Where the device can, the next batch is given to it before the last one is waited
     for. A batch that fails is run again in halves, so that only the item at fault ends in an error.
@@ -197,9 +201,11 @@ class Batcher:
             if self._closed:
                 raise UnavailableError("the worker is shutting down")
             entry.queued = self._clock()
+            is_first = not self._turns
             self._turns.add(entry)
             self._bytes += entry.prepared.nbytes
-            self._wake()
+            if is_first or not self._is_filling():
+                self._wake()
 
     def close(self) -> None:
         """Drop what waits. Blocks until the device is done with what it runs, unless it has been abandoned."""
@@ -228,7 +234,7 @@ class Batcher:
                 if not lane.flights:
                     self._pass_time()
                     lane.threads, lane.count, lane.bulk_seconds = 0, 0, 0.0
-                    lane.work.wait_for(lambda: self._closed or (self._turns and self._may_begin(lane)))
+                    self._wait_for_batch(lane)
                 if self._closed:
                     left = self._turns.clear() if lane is self._lanes[0] else []
                     break
@@ -248,6 +254,19 @@ class Batcher:
             self._land(lane)
         for entry in left:
             entry.done(UnavailableError("the worker is shutting down"))
+
+    def _wait_for_batch(self, lane: _Lane) -> None:
+        """Wait, under the lock, until the lane should take a batch or the batcher is closed."""
+
+        def has_work() -> bool:
+            return self._closed or (bool(self._turns) and self._may_begin(lane))
+
+        lane.work.wait_for(has_work)
+        lane.work.wait_for(lambda: self._closed or not self._is_filling(), _FILL_SECONDS)
+        lane.work.wait_for(has_work)  # another lane may have taken the items
+
+    def _is_filling(self) -> bool:
+        return self._turns.is_partial_bulk and self._expects_more() and self.has_bulk_room
 
     def _may_begin(self, lane: _Lane) -> bool:
         """Whether a lane that waits may take a batch: the first one always, another one beside that."""

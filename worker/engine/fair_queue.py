@@ -194,6 +194,14 @@ class Turns:
     def __bool__(self) -> bool:
         return bool(self._traffic)
 
+    @property
+    def is_partial_bulk(self) -> bool:
+        """Whether all that waits is one batch of bulk items that is not full."""
+        if len(self._queues) != 1:
+            return False
+        (((bulk, group), queue),) = self._queues.items()
+        return bulk and len(queue) < min(queue[0].prepared.max_batch, self._most(group))
+
     def add(self, entry: Entry) -> None:
         """Let an item wait."""
         bulk, group = entry.bulk, entry.group

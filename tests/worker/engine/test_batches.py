@@ -380,3 +380,21 @@ def test_nothing_else_overtakes(lanes: Lanes, seconds: float | None, runs_bulk: 
     lanes.add(0, bulk=comes_bulk)
     with pytest.raises(queue.Empty):
         lanes.began.get(timeout=0.1)
+
+
+@pytest.mark.parametrize(
+    ("end", "batches"),
+    [("full", [[0, 1, 2]]), ("interactive item", [[1, 0]]), ("timeout", [[0]])],
+)
+def test_an_idle_device_waits_for_bulk_items_that_are_being_decoded(end, batches, monkeypatch):
+    monkeypatch.setattr(BatchSizes, "most", lambda self, group: 3)
+    monkeypatch.setattr("zoofleet.worker.engine.batcher._FILL_SECONDS", 0.01 if end == "timeout" else 600)
+    runner, answers = FakeRunner("alexnet@random", Clock(), lambda count: 1.0), queue.SimpleQueue()
+    batcher = Batcher(1, 1 << 20, HostTransfer(), never, expects_more=lambda: True)
+    for number in range(len(batches[0])):
+        bulk = not (number == 1 and end == "interactive item")
+        batcher.add(Entry(runner.as_runner, EXACT, numbered(number), answers.put, bulk=bulk))
+    for _ in batches[0]:
+        answers.get(timeout=60)
+    batcher.close()
+    assert runner.batches == batches

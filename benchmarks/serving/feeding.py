@@ -1,6 +1,6 @@
 """Measures how fast a worker can feed a device: GIL time and CPU time per image, with a model that takes no time.
 
-Run `scripts/bench feeding PHOTOS`. A job takes the JPEGs in that folder through a real scheduler, Redis and worker, with
+Run `scripts/bench feeding PHOTOS`. A job takes the JPEGs in PHOTOS through a real scheduler, Redis and worker, with
 ResNet-50's preprocessing. GIL time is the CPU time of the worker's threads while they hold the GIL, so it holds on a
 busy machine; it includes the cost of measuring. For comparison, a plain script prepares the same files with Pillow.
 Needs a C compiler.
@@ -71,7 +71,7 @@ def script_milliseconds(files: Sequence[Path]) -> float:
 
 
 def run_job(client: Client, files: Sequence[Path], count: int, precision: Precision) -> None:
-    items = {str(index): files[index % len(files)] for index in range(count)}
+    items = (files[index % len(files)].read_bytes() for index in range(count))
     job = client.create_job(items, [Classify(MODEL, precision=precision)])
     noop_model.check([result.error for result in client.read_results(job.name)], count)
     client.delete_job(job.name)

@@ -30,7 +30,7 @@ from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import InvalidArgumentError, UnavailableError, UnimplementedError, ZoofleetError
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
-_Progress: TypeAlias = Callable[[str, int, int | None], object]
+_Progress: TypeAlias = Callable[[str, int, int | None], None]
 _Response = models_pb2.AddWeightsResponse
 
 _RESTARTS: Final = 3

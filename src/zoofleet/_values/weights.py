@@ -200,7 +200,7 @@ def preprocessing_to_proto(preprocessing: Preprocessing) -> models_pb2.Preproces
 
 
 def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
-    sizes = {name: getattr(proto, name) for name in ("input_size", "resize_size", "max_size") if proto.HasField(name)}  # type: ignore[arg-type]
+    sizes = {name: getattr(proto, name) for name in ("input_size", "resize_size", "max_size") if proto.HasField(name)}
     return Preprocessing(
         **sizes,
         mean=tuple(proto.mean),

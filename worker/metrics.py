@@ -58,10 +58,10 @@ class WorkerMetrics:
     def _items(self) -> Iterator[Metric]:
         pipeline = self._pipeline
         yield build_info("worker", device=str(self._device), kernels=self._kernels, torch=torch.__version__)
-        yield counter("zoofleet_worker_items_total", "Items answered, errors among them.", pipeline.item_count)
+        yield counter("zoofleet_worker_items_total", "Items processed, including errors.", pipeline.item_count)
         yield counter(
             "zoofleet_worker_item_errors_total",
-            "Items answered with an error, by its class and by the stage: decode, or run for all that follows.",
+            "Failed items, by error class and stage: decode, or run for all later stages.",
             pipeline.batcher.measurements.errors,
             "stage",
             "error",
@@ -71,11 +71,11 @@ class WorkerMetrics:
             "Frames of streamed videos that were analyzed.",
             pipeline.batcher.measurements.video_frames,
         )
-        yield gauge("zoofleet_worker_inflight_items", "Items that are worked on.", pipeline.inflight_count)
+        yield gauge("zoofleet_worker_inflight_items", "Items in flight.", pipeline.inflight_count)
         yield gauge("zoofleet_worker_streams", "Open streams, of items and of videos.", self._vision.stream_count)
         yield counter(
             "zoofleet_worker_live_dropped_frames_total",
-            "Frames of live sources that were dropped, since the models could not follow.",
+            "Frames of live sources dropped because the models fell behind.",
             pipeline.batcher.measurements.dropped_frames,
         )
 
@@ -83,7 +83,7 @@ class WorkerMetrics:
         models = dict(self._pipeline.batcher.measurements.models)
         yield histogram(
             "zoofleet_worker_stage_seconds",
-            "How long the stages took: for each item decode, wait (for the device) and encode, for each batch forward.",
+            "Stage duration: decode, wait (for the device) and encode per item; forward per batch.",
             {
                 (model, stage): getattr(measured, stage)
                 for model, measured in models.items()
@@ -94,19 +94,19 @@ class WorkerMetrics:
         )
         yield histogram(
             "zoofleet_worker_batch_items",
-            "Items of a batch.",
+            "Items per batch.",
             {(model,): measured.batch for model, measured in models.items()},
             "model",
         )
         yield counter(
             "zoofleet_worker_batch_slots_total",
-            "Items that the batches might have had. Those that they had, by this, is how full they were.",
+            "Total capacity of the batches run. Divide batched items by this to get batch utilization.",
             {model: measured.most for model, measured in models.items()},
             "model",
         )
         yield counter(
             "zoofleet_worker_device_busy_seconds_total",
-            "Time that the device spent on a model. Its rate over all models is the share of time that it was busy.",
+            "Device time per model. Its rate summed over all models is the device utilization.",
             {model: measured.busy for model, measured in models.items()},
             "model",
         )
@@ -115,22 +115,22 @@ class WorkerMetrics:
         residents = self._residency.residents
         memory = device_memory(self._device)
         for name, text, count in (
-            ("used", "in use, by whatever process; of a CPU, the machine's", memory.used),
-            ("total", "there", memory.total),
-            ("reserved", "taken by this process", memory.reserved),
+            ("used", "in use by all processes (for a CPU, on the whole machine)", memory.used),
+            ("total", "in total", memory.total),
+            ("reserved", "used by this process", memory.reserved),
         ):
-            yield gauge(f"zoofleet_worker_device_memory_{name}_bytes", f"Memory of the device that is {text}.", count)
+            yield gauge(f"zoofleet_worker_device_memory_{name}_bytes", f"Device memory {text}.", count)
         sizes: Counter[str] = Counter()
         for resident in residents:
             sizes[metric_label(str(resident.name))] += resident.memory_bytes
         yield gauge(
             "zoofleet_worker_model_bytes",
-            f"Memory of the loaded models and their plans, of the {_MAX_RESIDENTS} largest.",
+            f"Memory of loaded models and their plans, for the {_MAX_RESIDENTS} largest.",
             with_most(sizes, _MAX_RESIDENTS),
             "model",
         )
         yield gauge("zoofleet_worker_models", "Loaded models.", len(residents))
-        yield gauge("zoofleet_worker_model_budget_bytes", "Memory that loaded models may take.", self._residency.budget)
+        yield gauge("zoofleet_worker_model_budget_bytes", "Memory budget for loaded models.", self._residency.budget)
         yield counter(
             "zoofleet_worker_quantizations_total",
             "Models that this worker was asked to quantize, by outcome: succeeded or failed.",
@@ -140,8 +140,8 @@ class WorkerMetrics:
         plans = Counter((status.plan.name, status.state.value) for each in residents for status in each.plans)
         yield gauge(
             "zoofleet_worker_plans",
-            "Plans by which loaded models serve FAST, by name and by how far the search for the fastest one is: "
-            "building, ready or failed. A model has one for each class of input shapes.",
+            "Plans that loaded models use for FAST, by name and search state: building, ready or failed. A model has "
+            "one per class of input shapes.",
             plans,
             "plan",
             "state",

@@ -92,7 +92,7 @@ class Worker:
         host = config.address.rpartition(":")[0]
         if config.schedulers and config.advertise_address is None and host in _WILDCARDS:
             raise InvalidArgumentError(
-                f"address is {config.address!r}, which schedulers cannot dial; set advertise_address too"
+                f"address is {config.address!r}, which schedulers cannot connect to; set advertise_address too"
             )
         self._device = find_device(config.device)
         self._kernels = verify_kernels(self._device)
@@ -155,8 +155,8 @@ class Worker:
             except UnavailableError:
                 await self._server.stop(None)
                 raise
-        self._parts.start("return of free memory", keep_returning(self._pipeline.idle_seconds))
-        self._parts.start("watch over the device", self._watch_device())
+        self._parts.start("release of free memory", keep_returning(self._pipeline.idle_seconds))
+        self._parts.start("device watchdog", self._watch_device())
         credentials = own_credentials(self._config)
         for scheduler in dict.fromkeys(self._config.schedulers):
             registration = Registration(
@@ -262,17 +262,17 @@ class Worker:
             batch, waited = (batch, waited + pause) if batcher.running is batch else (batcher.running, 0.0)
             if batch is not None and waited >= limit:
                 return DeviceHungError(
-                    f"{self._device} has been in one batch of {batch.model} for {waited:.1f} s; the limit is "
+                    f"{self._device} has been running one batch of {batch.model} for {waited:.1f} s; the limit is "
                     f"{limit:g} s (hang_timeout)"
                 )
-        return InternalError("the device's thread has ended")
+        return InternalError("the device thread has exited")
 
     def _end_poisoned(self, error: BaseException) -> NoReturn:
         """End the process at once, before anything is answered: what is in flight runs on another worker.
 
         Everything that the device computes from now on would be an error, and errors are final.
         """
-        _log.critical("%s fails whatever it is given, after: %s; ending the process", self._device, error)
+        _log.critical("%s fails on every input after: %s; exiting", self._device, error)
         logging.shutdown()
         os._exit(POISONED_EXIT_CODE)
 

@@ -139,7 +139,7 @@ class WeightsRegistry:
         if outcome == b"EXPIRED":
             raise AbortedError("storing the weights took longer than upload_timeout; try again")
         raise ResourceExhaustedError(
-            f"tenant {tenant!r} has its limit of {_MAX_NAMES} named weights; remove some"
+            f"tenant {tenant!r} has reached its limit of {_MAX_NAMES} named weights; remove some"
             if outcome == b"NAMES"
             else f"weights of {weights.size_bytes} bytes would put tenant {tenant!r} over its limit of {limit} bytes "
             f"(max_tenant_weights_bytes); remove some, which frees their space {config.lease:g} s or more after their "

@@ -74,7 +74,7 @@ async def test_a_device_that_hangs_ends_its_streams_with_a_reason_and_then_the_p
                     await call.read()
         log = await log_of(worker)
         assert worker.returncode == HUNG_EXIT_CODE == 70
-        assert f"in one batch of {TASK.model}" in log and "draining" in log
+        assert f"running one batch of {TASK.model}" in log and "draining" in log
         hung = [beat.status for beat in fleet.beats if beat.status.HasField("batch_start_time")]
         assert hung[-1].batch_start_time.ToNanoseconds() == begun
         assert [each.instance_id for each in fleet.left] == [fleet.registered[0].instance_id]
@@ -90,7 +90,7 @@ async def test_a_part_that_fails_ends_the_process_with_an_error(fault: str) -> N
                 call = stub.Classify()
                 await call.write(vision_pb2.ClassifyRequest(task=TASK))
                 await call.write(vision_pb2.ClassifyRequest(item=item(GOOD)))
-                with pytest.raises(InternalError, match="device's thread"), typed_errors(Ending(call)):
+                with pytest.raises(InternalError, match="device thread"), typed_errors(Ending(call)):
                     await call.read()
         log = await log_of(worker)
         assert worker.returncode == 1
@@ -170,4 +170,4 @@ async def test_a_poisoned_device_ends_the_process_and_no_item_of_its_job_as_an_e
     assert not [result.error for result in results if result.error]
     ((code, log),) = ended
     assert code == POISONED_EXIT_CODE == 71
-    assert "illegal memory access" in log and "ending the process" in log
+    assert "illegal memory access" in log and "; exiting" in log

@@ -340,7 +340,7 @@ class Pipeline:
         except ZoofleetError as error:
             self._fail(work, error)
         except MemoryError:
-            self._fail(work, ResourceExhaustedError("the worker has no memory for this item", retry_after=1.0))
+            self._fail(work, ResourceExhaustedError("the worker ran out of memory for this item", retry_after=1.0))
         except Exception:  # noqa: BLE001 - one item must not end the others
             self._fail(work, fault("preprocessing"))
 

@@ -52,16 +52,20 @@ class Recovery:
         count, name = len(taken.batch), taken.batch[0].runner.name
         if _is_out_of_memory(error):
             most = self._shrink(taken)
-            _log.warning("no memory for %d items of %s at once; from now on at most %d", count, name, most)
+            _log.warning(
+                "out of memory for a batch of %d items of %s; limiting the batch size to %d", count, name, most
+            )
             self._transfer.release()
             if count == 1:
-                return ResourceExhaustedError(f"the worker has no memory to run {name} on this item", retry_after=1.0)
+                return ResourceExhaustedError(
+                    f"the worker ran out of memory running {name} on this item", retry_after=1.0
+                )
         elif taken.batch[0].plan is not EXACT and not name.activation_ranges:  # INT8 never falls back to float32
             taken.batch[0].runner.drop(taken.batch[0].plan, error)
             for entry in taken.batch:
                 entry.fall_back()
         elif count > 1:
-            _log.warning("a batch of %d for %s failed (%s); running it again in halves", count, name, error)
+            _log.warning("a batch of %d for %s failed (%s); retrying in halves", count, name, error)
         else:
             return error if isinstance(error, ZoofleetError) else fault(f"a forward pass of {name}")
         return None

@@ -271,11 +271,11 @@ class Planner:
             with self._child_of(request, folder, log) as child:
                 try:
                     written = _output_of(child, self._config.plan_timeout)
-                    failure = "" if child.returncode == 0 else f"the process ended with exit code {child.returncode}"
+                    failure = "" if child.returncode == 0 else f"the process exited with code {child.returncode}"
                 except subprocess.TimeoutExpired:
                     _kill(child)
                     written, _ = child.communicate()
-                    failure = f"not done after {self._config.plan_timeout:g} s (plan_timeout)"
+                    failure = f"timed out after {self._config.plan_timeout:g} s (plan_timeout)"
             log.seek(0)
             said = log.read().decode(errors="replace")[-_LAST_WORDS:].strip()
         trials, rung = [], "the start"

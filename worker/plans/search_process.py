@@ -158,7 +158,7 @@ class _Builder:
             failures=tuple(failures),
         )
         if not deviation.is_accepted:
-            return dataclasses.replace(trial, message=f"strays from EXACT: {deviation}")
+            return dataclasses.replace(trial, message=f"outside the tolerance of EXACT: {deviation}")
         return self._measured(dataclasses.replace(trial, graph_bytes=graph_bytes), form)
 
     def _capture(self, form: torch.nn.Module) -> int:

@@ -238,7 +238,7 @@ class Residency:
     def _loaded(self, name: ModelName) -> Resident:
         resident = self._residents.get(name)
         if resident is None or resident.is_retiring:
-            raise NotFoundError(f"{name} is not loaded here")
+            raise NotFoundError(f"{name} is not loaded on this worker")
         return resident
 
     async def _resident(self, name: ModelName) -> Resident:
@@ -303,7 +303,7 @@ class Residency:
                 loading = [task for other, task in self._loading.items() if other in self._reserved]
             if size > self.budget - pinned or not loading:
                 raise ResourceExhaustedError(
-                    f"{name} takes {size} bytes; the budget is {self.budget} bytes, {pinned} of them pinned"
+                    f"{name} needs {size} bytes; the budget is {self.budget} bytes, {pinned} of them pinned"
                 )
             await asyncio.wait(loading, return_when=asyncio.FIRST_COMPLETED)
 

@@ -109,7 +109,7 @@ class ModelName:
         builder, at, member = text.partition("@")
         if not builder or (at and not member) or "@" in member or len(text) > 256:
             raise InvalidModelNameError(
-                f"model name {text[:80]!r} is not written 'builder', 'builder@MEMBER', 'builder@DEFAULT' or "
+                f"model name {text[:80]!r} is invalid; accepted: 'builder', 'builder@MEMBER', 'builder@DEFAULT' or "
                 "'builder@random'"
             )
         if builder not in builders():

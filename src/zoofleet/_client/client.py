@@ -80,7 +80,7 @@ class _LoopThread:
                 started.wait()
                 atexit.register(self._end, thread)
             if self._loop is None or self._loop.is_closed():
-                raise FailedPreconditionError("the interpreter is about to exit")
+                raise FailedPreconditionError("the interpreter is shutting down")
             return self._loop
 
     async def _serve(self, started: threading.Event) -> None:

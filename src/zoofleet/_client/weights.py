@@ -194,7 +194,7 @@ class WeightsCalls(Connection):
                         await _send(call, file, spec.size_bytes, report)
                     elif response.stage in _Response.Stage.values():
                         report(_Response.Stage.Name(response.stage).removeprefix("STAGE_").lower(), 0, None)
-            raise UnavailableError("the server ended the call without an answer")
+            raise UnavailableError("the server ended the call without a response")
         finally:
             call.cancel()
 

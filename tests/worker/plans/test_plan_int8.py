@@ -50,7 +50,7 @@ def test_int8_that_strays_is_refused(tmp_path: Path) -> None:
     # With random weights its logits are next to nothing beside their bias: rounding leaves none of them.
     trial = builder_of("mobilenet_v2@random", tmp_path)[0].trial(INT8)
     assert not trial.is_valid
-    assert trial.message.startswith("strays from EXACT")
+    assert trial.message.startswith("outside the tolerance of EXACT")
 
 
 @pytest.mark.parametrize("allowed", [False, True])

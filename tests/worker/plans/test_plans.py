@@ -141,7 +141,7 @@ def test_what_was_found_before_the_process_crashed_serves(
 ) -> None:
     faulty(monkeypatch, "crashes")
     status = search(runner)
-    assert f"at bad, the process ended with exit code {-signal.SIGABRT}" in status.message
+    assert f"at bad, the process exited with code {-signal.SIGABRT}" in status.message
     content = json.loads(entry_file(tmp_path).read_text())
     assert [trial["name"] for trial in content["trials"]] == ["float32"]
     assert (status.plan.name == "folded float32") == (content["chosen"] is not None)
@@ -153,12 +153,12 @@ def test_a_compiler_that_hangs_is_ended_and_the_failure_is_remembered(
     faulty(monkeypatch, "hangs")
     status = search(runner, plan_timeout=5.0)
     assert status.state is PlanState.FAILED and status.plan is EXACT
-    assert "at compiled float32, not done after 5 s (plan_timeout)" in status.message
+    assert "at compiled float32, timed out after 5 s (plan_timeout)" in status.message
     gone(int((tmp_path / "cache" / "compiler").read_text()))
 
     never(monkeypatch)
     again = make_runner(ModelName.parse(NAME), torch.device("cpu"), WorkerConfig())
-    assert "not done after 5 s" in search(again).message
+    assert "timed out after 5 s" in search(again).message
 
 
 def test_time_in_which_a_search_waits_for_the_cpu_does_not_count() -> None:
@@ -437,7 +437,7 @@ def test_exact_serves_in_place_of_a_plan_that_fails_in_a_forward_pass(
     assert all("scores" in raw for raw in raws) and all(entry.plan is EXACT for entry in entries)
     status = runner.plans[()]
     assert status.state is PlanState.FAILED and "was not compiled" in status.message and status.plan is EXACT
-    assert sum("serves from now on" in record.message for record in caplog.records) == 1
+    assert sum("falling back to" in record.message for record in caplog.records) == 1
 
 
 def settled(runner: Runner[Any]) -> PlanStatus:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -21,6 +22,9 @@ from zoofleet.models.detection.image_list import ImageList
 from zoofleet.models.transforms._presets import IMAGENET_MEAN, IMAGENET_STD
 
 __all__ = ["Detection", "GeneralizedRCNNTransform", "Target"]
+
+_LARGE_PIXELS: Final = 2_000_000
+"""Larger images are normalized after they shrink, which costs far less and differs only by rounding."""
 
 Detection = dict[str, Tensor]
 """What was found in one image: `boxes`, `labels`, `scores` and so on, as `Detector.predict` documents them."""
@@ -135,7 +139,10 @@ class GeneralizedRCNNTransform(nn.Module):
         sizes = [self._resized(*_size(image), m) for image, m in zip(images, min_sizes, strict=True)]
         tensor = images[0].new_zeros((len(images), len(self.image_mean), *self._padded(sizes)))
         for i, (image, (h, w)) in enumerate(zip(images, sizes, strict=True)):
-            resized = F.interpolate(((image - mean) / std)[None], (h, w), mode="bilinear", align_corners=False)
+            if math.prod(_size(image)) > max(_LARGE_PIXELS, h * w):
+                resized = (F.interpolate(image[None], (h, w), mode="bilinear", align_corners=False) - mean) / std
+            else:
+                resized = F.interpolate(((image - mean) / std)[None], (h, w), mode="bilinear", align_corners=False)
             tensor[i, :, :h, :w] = resized[0]  # by index: autograd refuses to write into what iterating gives
         return ImageList(tensor, sizes)
 

@@ -8,15 +8,20 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 from tests.support.worker.calls import item, run
 
 from zoofleet import AsyncClient, Classify, Detect, Precision
+from zoofleet._catalog import ModelName
 from zoofleet._media.videos import Frame
 from zoofleet._wire.kinds import TaskKind
+from zoofleet.models import transforms
+from zoofleet.models.detection.transform import GeneralizedRCNNTransform
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.runtime.task_runners import runner_type
 
 SCENE = Path(__file__).parents[2] / "data" / "inputs" / "scene.jpg"
 DETECTOR = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
@@ -115,3 +120,22 @@ def test_a_scaled_frame_has_the_colors_and_the_orientation_of_the_full_one(pixel
     scaled = frame.pixels(60)
     assert scaled.shape == (80, 60, 3) and frame.size() == (320, 240)
     assert np.abs(scaled.astype(int) - np.asarray(frame.image().reduce(4))).mean() < 4
+
+
+def test_the_needed_side_follows_the_models_own_sizes():
+    def min_side(builder, module, preset):
+        name = ModelName.parse(f"{builder}@random")
+        return runner_type(name)(name, module, preset, torch.device("cpu"), WorkerConfig()).min_side
+
+    module = torch.nn.Module()
+    assert min_side("resnet18", module, transforms.ImageClassification(crop_size=384, resize_size=400)) == 400
+    assert min_side("raft_small", module, transforms.OpticalFlow()) is None
+    module.transform = GeneralizedRCNNTransform(1200, 2000, None, None)
+    assert min_side("retinanet_resnet50_fpn", module, transforms.ObjectDetection()) == 1200
+
+
+def test_a_detectors_input_from_a_large_image_equals_the_reference_within_rounding():
+    transform = GeneralizedRCNNTransform(320, 320, (0.4,) * 3, (0.2,) * 3, fixed_size=(320, 320))
+    image = torch.rand(3, 1400, 1500)
+    expected = torch.nn.functional.interpolate((image[None] - 0.4) / 0.2, (320, 320), mode="bilinear")
+    torch.testing.assert_close(transform([image])[0].tensors, expected)

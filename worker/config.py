@@ -31,7 +31,7 @@ _MIB: Final = 1024 * 1024
 
 _DEVICE: Final = "Device, threads and memory"
 _LIMITS: Final = "Limits"
-_ENDING: Final = "Ending"
+_ENDING: Final = "Timeouts and shutdown"
 
 _BATCH_SIZES: Final = MappingProxyType(
     {"classify": 16, "segment": 4, "detect": 4, "classify_clip": 2, "estimate_flow": 2}

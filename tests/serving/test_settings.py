@@ -46,7 +46,7 @@ TEXTS = {
     "NAME": "w-7",
     "DEVICE": "cpu",
     "TARGET": "a:1 b:2",
-    "PREFIX": "file:///a/ https://b/",
+    "PREFIX": "s3://a/ gs://b/",
     "NETWORK": "10.0.0.0/8 fd00::/8",
     "KIND=ITEMS": "detect=9 classify=33",
     "PRECISION": "fast",
@@ -55,6 +55,7 @@ TEXTS = {
     "FILE": "/run/secrets/redis",
     "PASSWORD": "secret",
     "YES|NO": "yes",
+    "AUTO|EAGER": "eager",
     "WHOSE": "own",
     "WHO": "own-user",
     "HOST": "scheduler.internal",
@@ -64,7 +65,7 @@ TEXTS = {
 }
 VALUES = {
     "TARGET": ("a:1", "b:2"),
-    "PREFIX": ("file:///a/", "https://b/"),
+    "PREFIX": ("s3://a/", "gs://b/"),
     "NETWORK": ("10.0.0.0/8", "fd00::/8"),
     "KIND=ITEMS": {"detect": 9, "classify": 33},
     "FLAG": True,
@@ -145,6 +146,7 @@ def test_names_are_shared_by_nothing_but_the_same_setting() -> None:
     scheduler, worker = ({each.variable: each.name for each in settings_of(config)} for config in CONFIGS.values())
     assert {name for name in scheduler if name in worker} == {
         "ZOOFLEET_MAX_ITEM_BYTES",
+        "ZOOFLEET_ANONYMOUS_PREFIXES",
         "ZOOFLEET_CALLERS",
         "ZOOFLEET_LOG_FORMAT",
         *(each.variable for each in settings_of(LimitSettings)),
@@ -172,8 +174,10 @@ def test_help_shows_every_setting_and_the_common_ones_first(program: str) -> Non
     settings = settings_of(CONFIGS[program])
     places = [output.index(f" {each.option} ") for each in settings]
     assert places == sorted(places)
+    unwrapped = re.sub(r"[\s│]+", " ", output)
     assert all(
-        f"[env var: {each.variable}]" in output and f"[default: {each.default_text()}]" in output for each in settings
+        f"[env var: {each.variable}]" in unwrapped and f"[default: {each.default_text()}]" in unwrapped
+        for each in settings
     )
     panels = [panel for panel in dict.fromkeys(each.panel for each in settings) if panel]
     headings = re.findall(r"╭─ (.+?) ─", output)

@@ -408,7 +408,7 @@ async def test_a_tenant_reads_no_file_of_another(cluster: Cluster, media: Path) 
         async with AsyncClient(server.address, credentials=cluster.credentials(token_of("acme"))) as client:
             assert (await client.classify(own, model=MODEL)).categories
             for uri in (link, others):
-                with pytest.raises(PermissionDeniedError, match="outside the prefixes"):
+                with pytest.raises(PermissionDeniedError, match="outside the allowed prefixes"):
                     await client.classify(uri, model=MODEL)
     async with AsyncClient(cluster.scheduler.address, credentials=cluster.credentials(token_of("acme"))) as client:
         job = await client.create_job([own, link, others], [Classify(MODEL)])

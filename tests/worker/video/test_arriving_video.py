@@ -229,8 +229,8 @@ async def test_an_analysis_goes_on_after_the_last_frame_that_came(worker: Worker
         ([vision_pb2.VideoTaskOptions(frame_step=0)], "frame_step of a task is 0"),
         ([vision_pb2.VideoTaskOptions(frames_per_second=-1)], "frames_per_second is -1"),
         ([vision_pb2.VideoTaskOptions(frames_per_second=float("nan"))], "frames_per_second is nan"),
-        ([vision_pb2.VideoTaskOptions(clip_stride=2)], "takes no clips"),
-        ([vision_pb2.VideoTaskOptions(track=True)], "detects nothing"),
+        ([vision_pb2.VideoTaskOptions(clip_stride=2)], "is not a video model"),
+        ([vision_pb2.VideoTaskOptions(track=True)], "is not a detector"),
     ],
     ids=["two", "no step", "negative rate", "no number", "stride of images", "tracks of none"],
 )

@@ -134,7 +134,7 @@ async def test_what_a_slow_model_cannot_follow_is_dropped_and_counted(worker: Wo
     [
         ("", vision_pb2.LiveOptions(max_delay=Duration(nanos=1)), InvalidArgumentError, "accepted: 0.05 to 60 s"),
         ("rtsp://127.0.0.2/a", vision_pb2.LiveOptions(), PermissionDeniedError, "no public address"),
-        ("rtsp://camera.test/../a", vision_pb2.LiveOptions(), PermissionDeniedError, "outside the prefixes"),
+        ("rtsp://camera.test/../a", vision_pb2.LiveOptions(), PermissionDeniedError, "outside the allowed prefixes"),
         ("rtsp://camera.test/a", None, InvalidArgumentError, "a live source; set live"),
         ("file:///a.mp4", vision_pb2.LiveOptions(), InvalidArgumentError, "accepted for live: rtsp, rtsps"),
     ],

@@ -3,7 +3,8 @@
 //
 // Tiles are taken in blocks. Each block is transformed into 36 planes of (tiles, channels), each plane is
 // multiplied by its plane of the transformed weights, and the products are transformed back. A dilated
-// convolution is an ordinary one on each of dilation^2 interleaved grids.
+// convolution is an ordinary one on each of dilation^2 interleaved grids. A 1x1 convolution is the same
+// with tiles of one pixel, one plane, and transforms that only copy.
 //
 // The code is written once over W, the floats in a vector. The compiler splits vectors that are wider than
 // the CPU's, so every W runs on every CPU.
@@ -11,6 +12,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <cstring>
+#include <limits>
 #include <memory>
 #include <new>
 
@@ -37,10 +39,13 @@ struct Lanes {
     typedef float Vector __attribute__((vector_size(4 * W), aligned(4), may_alias));
 };
 
-// Where tiles lie. Along an axis, tile i covers first(i), first(i) + dilation, and so on.
+// Where tiles lie. Along an axis, tile i of a 3x3 convolution covers first(i), first(i) + step, and so on.
 struct Tiling {
-    explicit Tiling(const Params& p) : step(p.dilation), rows(along(p.height)), columns(along(p.width)) {}
-    int64_t along(int64_t side) const { return side / (4 * step) * step + std::min(side % (4 * step), step); }
+    explicit Tiling(const Params& p) : step(p.step), rows(along(p, p.height)), columns(along(p, p.width)) {}
+    static int64_t along(const Params& p, int64_t side) {
+        if (p.kernel_size == 1) return ceil_div(side, p.step);
+        return side / (4 * p.step) * p.step + std::min(side % (4 * p.step), p.step);
+    }
     int64_t first(int64_t i) const { return i / step * 4 * step + i % step; }
     int64_t image(int64_t tile) const { return tile / (rows * columns); }
     int64_t top(int64_t tile) const { return first(tile / columns % rows); }
@@ -81,7 +86,7 @@ ZOOFLEET_INLINE void transform_input(const Params& p, const Tiling& tiling, int6
     const float* pixels[kPlanes];
     const int64_t image = tiling.image(tile), top = tiling.top(tile), left = tiling.left(tile);
     for (int i = 0; i < kPlanes; ++i) {
-        const int64_t y = top + (i / 6 - 1) * p.dilation, x = left + (i % 6 - 1) * p.dilation;
+        const int64_t y = top + (i / 6 - 1) * p.step, x = left + (i % 6 - 1) * p.step;
         const bool inside = y >= 0 && y < p.height && x >= 0 && x < p.width;
         pixels[i] = inside ? input + ((image * p.height + y) * p.width + x) * p.in_channels : nullptr;
     }
@@ -137,8 +142,8 @@ ZOOFLEET_INLINE void transform_output(const Params& p, const Tiling& tiling, int
                                       int64_t plane, const float* bias, float* output) {
     using V = typename Lanes<W>::Vector;
     const int64_t image = tiling.image(tile), top = tiling.top(tile), left = tiling.left(tile);
-    const int64_t rows = std::min<int64_t>(4, ceil_div(p.height - top, p.dilation));
-    const int64_t columns = std::min<int64_t>(4, ceil_div(p.width - left, p.dilation));
+    const int64_t rows = std::min<int64_t>(4, ceil_div(p.height - top, p.step));
+    const int64_t columns = std::min<int64_t>(4, ceil_div(p.width - left, p.step));
     for (int64_t k = 0; k < p.out_channels; k += W) {
         const bool whole = k + W <= p.out_channels;
         const V offset = *reinterpret_cast<const V*>(bias + k);
@@ -147,12 +152,11 @@ ZOOFLEET_INLINE void transform_output(const Params& p, const Tiling& tiling, int
         for (int x = 0; x < 6; ++x) transform_output_line(m + x, 6);
         for (int64_t y = 0; y < rows; ++y) {
             transform_output_line(m + 6 * y, 1);
-            float* line =
-                output + ((image * p.height + top + y * p.dilation) * p.width + left) * p.out_channels;
+            float* line = output + ((image * p.height + top + y * p.step) * p.width + left) * p.out_channels;
             for (int64_t x = 0; x < columns; ++x) {
                 V value = m[6 * y + x] + offset;
                 if (p.relu) value = value < V{} ? V{} : value;  // NaN stays, as in torch
-                float* pixel = line + x * p.dilation * p.out_channels + k;
+                float* pixel = line + x * p.step * p.out_channels + k;
                 if (whole) {
                     *reinterpret_cast<V*>(pixel) = value;
                 } else {
@@ -163,14 +167,32 @@ ZOOFLEET_INLINE void transform_output(const Params& p, const Tiling& tiling, int
     }
 }
 
-// The packed weights: 36 planes of panels (depth, 2 W), then the bias. Channels are padded with zeros.
+// `transform_input` of a 1x1 convolution.
+ZOOFLEET_INLINE void copy_input(const Params& p, const Tiling& tiling, int64_t tile, const float* input,
+                                float* row) {
+    const int64_t y = tile / tiling.columns % tiling.rows * p.step, x = tile % tiling.columns * p.step;
+    const float* pixel = input + ((tiling.image(tile) * p.height + y) * p.width + x) * p.in_channels;
+    std::fill(std::copy_n(pixel, p.in_channels, row), row + round_up(p.in_channels, 4), 0.0f);
+}
+
+// `transform_output` of a 1x1 convolution.
+ZOOFLEET_INLINE void copy_output(const Params& p, const float* __restrict row, const float* __restrict bias,
+                                 float* __restrict pixel) {
+    const float least = p.relu ? 0.0f : -std::numeric_limits<float>::infinity();
+    for (int64_t k = 0; k < p.out_channels; ++k) pixel[k] = std::max(row[k] + bias[k], least);  // NaN stays
+}
+
+// The packed weights: planes of panels (depth, 2 W), then the bias. Channels are padded with zeros.
 struct Packing {
     explicit Packing(const Params& p)
-        : panel(2 * p.lanes), depth(round_up(p.in_channels, 4)), outputs(round_up(p.out_channels, panel)) {}
-    int64_t bias() const { return kPlanes * outputs * depth; }
+        : planes(p.kernel_size == 1 ? 1 : kPlanes),
+          panel(2 * p.lanes),
+          depth(round_up(p.in_channels, 4)),
+          outputs(round_up(p.out_channels, panel)) {}
+    int64_t bias() const { return planes * outputs * depth; }
     // With one more panel, which is only prefetched.
     int64_t size() const { return bias() + outputs + panel * depth; }
-    int64_t panel, depth, outputs;
+    int64_t planes, panel, depth, outputs;
 };
 
 struct Share {
@@ -195,17 +217,22 @@ ZOOFLEET_INLINE void convolve(const Share& share) {
     const int64_t in_row = round_up(p.in_channels, kLine) + kLine, in_plane = block * in_row + kLine;
     const int64_t out_row = round_up(packing.outputs, kLine) + kLine, out_plane = block * out_row + kLine;
     const std::unique_ptr<float[], AlignedDelete> scratch(
-        new (std::align_val_t{4 * kLine}) float[kPlanes * (in_plane + out_plane)]);
-    float *const ins = scratch.get(), *const outs = ins + kPlanes * in_plane;
+        new (std::align_val_t{4 * kLine}) float[packing.planes * (in_plane + out_plane)]);
+    float *const ins = scratch.get(), *const outs = ins + packing.planes * in_plane;
+    const float* bias = share.packed + packing.bias();
     const int64_t panel_size = packing.panel * packing.depth, prefetched = packing.depth / 4 * kLine;
 
     for (int64_t first = share.begin; first < share.end; first += block) {
         const int64_t tiles = std::min(block, share.end - first);
         for (int64_t t = 0; t < tiles; ++t) {
-            transform_input<W>(p, tiling, first + t, share.input, in_plane, ins + t * in_row);
+            if (p.kernel_size == 1) {
+                copy_input(p, tiling, first + t, share.input, ins + t * in_row);
+            } else {
+                transform_input<W>(p, tiling, first + t, share.input, in_plane, ins + t * in_row);
+            }
         }
         const float* panel = share.packed;
-        for (int64_t i = 0; i < kPlanes; ++i) {
+        for (int64_t i = 0; i < packing.planes; ++i) {
             for (int64_t k = 0; k < packing.outputs; k += packing.panel, panel += panel_size) {
                 for (int64_t t = 0; t < tiles; t += kRows) {
                     const float* in = ins + i * in_plane + t * in_row;
@@ -236,8 +263,11 @@ ZOOFLEET_INLINE void convolve(const Share& share) {
             }
         }
         for (int64_t t = 0; t < tiles; ++t) {
-            transform_output<W>(p, tiling, first + t, outs + t * out_row, out_plane,
-                                share.packed + packing.bias(), share.output);
+            if (p.kernel_size == 1) {
+                copy_output(p, outs + t * out_row, bias, share.output + (first + t) * p.out_channels);
+            } else {
+                transform_output<W>(p, tiling, first + t, outs + t * out_row, out_plane, bias, share.output);
+            }
         }
     }
 }
@@ -275,11 +305,15 @@ void pack(const Params& p, const float* weight, const float* bias, float* packed
     for (int64_t first = 0; first < p.out_channels; first += packing.panel) {
         for (int64_t c = 0; c < p.in_channels; ++c) {
             for (int64_t k = first; k < std::min(first + packing.panel, p.out_channels); ++k) {
+                float* place = packed + first * packing.depth + c * packing.panel + k - first;
+                if (p.kernel_size == 1) {
+                    *place = weight[k * p.in_channels + c];
+                    continue;
+                }
                 double g[9], half[18], whole[kPlanes];  // (3, 3), (6, 3), (6, 6)
                 std::copy_n(weight + (k * p.in_channels + c) * 9, 9, g);
                 for (int x = 0; x < 3; ++x) transform_weight_line(g + x, 3, half + x);
                 for (int y = 0; y < 6; ++y) transform_weight_line(half + 3 * y, 1, whole + 6 * y);
-                float* place = packed + first * packing.depth + c * packing.panel + k - first;
                 for (int i = 0; i < kPlanes; ++i)
                     place[i * packing.outputs * packing.depth] = float(whole[i]);
             }
@@ -289,7 +323,8 @@ void pack(const Params& p, const float* weight, const float* bias, float* packed
 }
 
 bool has_valid_weights(const Params& p) {
-    return p.in_channels > 0 && p.out_channels > 0 && (p.lanes == 4 || p.lanes == 8 || p.lanes == 16);
+    return p.in_channels > 0 && p.out_channels > 0 && (p.kernel_size == 1 || p.kernel_size == 3) &&
+           (p.lanes == 4 || p.lanes == 8 || p.lanes == 16);
 }
 
 }  // namespace
@@ -318,7 +353,7 @@ int32_t zoofleet_winograd_pack(const zoofleet_winograd_params* params, const flo
 int32_t zoofleet_winograd(const zoofleet_winograd_params* params, const float* input, const float* packed,
                           int32_t threads, float* output) {
     const zoofleet_winograd_params& p = *params;
-    if (!zoofleet::has_valid_weights(p) || p.batch < 0 || p.height < 0 || p.width < 0 || p.dilation < 1) {
+    if (!zoofleet::has_valid_weights(p) || p.batch < 0 || p.height < 0 || p.width < 0 || p.step < 1) {
         return ZOOFLEET_INVALID_ARGUMENT;
     }
     return zoofleet::guarded([&]() -> int32_t {

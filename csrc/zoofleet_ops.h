@@ -16,7 +16,7 @@
 
 // Raised with every change below, so that a stale library is refused instead of called with the wrong
 // arguments.
-#define ZOOFLEET_OPS_ABI 9
+#define ZOOFLEET_OPS_ABI 10
 
 #ifdef __CUDACC_RTC__
 #define ZOOFLEET_API
@@ -102,12 +102,13 @@ typedef struct {
     double threshold;
 } zoofleet_paste_params;
 
-// One 3x3 convolution in float32 with stride 1, whose padding equals its dilation.
+// One convolution in float32: 3x3 with stride 1 and a padding equal to its dilation, or 1x1 without padding.
 typedef struct {
-    int64_t in_channels, out_channels;
-    int64_t batch, height, width, dilation;  // not read where weights are packed
-    int32_t lanes;                           // floats in a vector: 4, 8 or 16
-    int32_t relu;                            // 1: negative outputs become 0
+    int64_t in_channels, out_channels, kernel_size;
+    int64_t batch, height, width;  // of the input; not read where weights are packed
+    int64_t step;                  // the dilation of a 3x3 convolution, the stride of a 1x1 one
+    int32_t lanes;                 // floats in a vector: 4, 8 or 16
+    int32_t relu;                  // 1: negative outputs become 0
 } zoofleet_winograd_params;
 
 // Returns the ZOOFLEET_OPS_ABI that the library was built with. The CUDA kernels have a symbol that ends in
@@ -140,14 +141,15 @@ ZOOFLEET_API int32_t zoofleet_roi_align_backward(const zoofleet_roi_align_params
 // Returns the fastest `lanes` on this CPU. The others work too.
 ZOOFLEET_API int32_t zoofleet_winograd_lanes(void);
 
-// Returns the number of floats in packed weights, or -1 if the channels or lanes are invalid.
+// Returns the number of floats in packed weights, or -1 if the channels, kernel size or lanes are invalid.
 ZOOFLEET_API int64_t zoofleet_winograd_packed_size(const zoofleet_winograd_params* params);
 
-// Transforms weight (out_channels, in_channels, 3, 3) and bias (out_channels), which may be NULL.
+// Transforms weight (out_channels, in_channels, kernel_size, kernel_size) and bias (out_channels), which may
+// be NULL.
 ZOOFLEET_API int32_t zoofleet_winograd_pack(const zoofleet_winograd_params* params, const float* weight,
                                             const float* bias, float* packed);
 
-// Convolves input (batch, height, width, in_channels) into output (batch, height, width, out_channels). The
+// Convolves input (batch, height, width, in_channels) into output (batch, rows, columns, out_channels). The
 // result does not depend on the number of threads or on the other images of the batch.
 ZOOFLEET_API int32_t zoofleet_winograd(const zoofleet_winograd_params* params, const float* input,
                                        const float* packed, int32_t threads, float* output);

@@ -15,7 +15,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # scripts/check compares the contract with the last release
+          fetch-depth: 0 # scripts/compatibility compares the tree with each released commit
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}

@@ -32,7 +32,7 @@ __all__ = [
     "source_folders",
 ]
 
-ABI: Final = 9
+ABI: Final = 10
 """The interface that this package needs, of the library and of the kernels for CUDA."""
 
 _OK, _INVALID_BATCH_INDEX, _OUT_OF_MEMORY, _CUDA_ERROR = 0, 2, 3, 1000
@@ -151,10 +151,11 @@ class WinogradParams(ctypes.Structure):
     _fields_ = (
         ("in_channels", c_int64),
         ("out_channels", c_int64),
+        ("kernel_size", c_int64),
         ("batch", c_int64),
         ("height", c_int64),
         ("width", c_int64),
-        ("dilation", c_int64),
+        ("step", c_int64),
         ("lanes", c_int32),
         ("relu", c_int32),
     )

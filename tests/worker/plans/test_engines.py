@@ -58,6 +58,7 @@ def test_winograd_replaces_what_it_supports_and_leaves_the_model_unchanged(tmp_p
         *(nn.Conv2d(3, 16, 3, padding=1), relu),
         *(nn.Conv2d(16, 16, 3, padding=2, dilation=2), nn.BatchNorm2d(16), relu),
         Skip(),
+        *(nn.Conv2d(16, 16, 1, 2), relu),
         *(nn.Conv2d(16, 16, 3, padding=1), nn.Sigmoid(), relu),
         *(nn.Conv2d(16, 16, 3, 2, 1), nn.Conv2d(16, 16, 3), nn.Conv2d(16, 16, 3, padding=1, groups=2)),
         nn.Conv2d(16, 16, 3, padding=1, padding_mode="reflect"),

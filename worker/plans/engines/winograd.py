@@ -1,4 +1,4 @@
-"""Eager torch, with dense 3x3 convolutions replaced by the Winograd kernel of `csrc/winograd.cpp`."""
+"""Eager torch, with dense 3x3 and 1x1 convolutions replaced by the kernel of `csrc/winograd.cpp`."""
 
 from __future__ import annotations
 
@@ -47,20 +47,21 @@ class _Convolution(nn.Module):
     def __init__(self, conv: nn.Conv2d, *, relu: bool) -> None:
         super().__init__()
         self.register_buffer("packed", pack_weights(conv.weight, conv.bias))
-        self._arguments = (conv.out_channels, conv.dilation[0], relu)
+        self._arguments = (conv.out_channels, conv.kernel_size[0], max(*conv.dilation, *conv.stride), relu)
 
     def forward(self, images: Tensor) -> Tensor:
         return winograd_conv2d(images, self.packed, *self._arguments)
 
 
 def _is_supported(module: nn.Module) -> TypeGuard[nn.Conv2d]:
-    return (
-        type(module) is nn.Conv2d
-        and (module.kernel_size, module.stride, module.groups, module.padding_mode) == ((3, 3), (1, 1), 1, "zeros")
-        and module.padding == module.dilation
-        and module.dilation[0] == module.dilation[1] <= _MAX_DILATION
-        and min(module.in_channels, module.out_channels) >= _MIN_CHANNELS
-    )
+    if type(module) is not nn.Conv2d or module.groups != 1 or module.padding_mode != "zeros":
+        return False
+    if min(module.in_channels, module.out_channels) < _MIN_CHANNELS:
+        return False
+    if module.kernel_size == (1, 1):
+        return (module.padding, module.dilation) == ((0, 0), (1, 1)) and module.stride[0] == module.stride[1]
+    is_same = (module.kernel_size, module.stride, module.padding) == ((3, 3), (1, 1), module.dilation)
+    return is_same and module.dilation[0] == module.dilation[1] <= _MAX_DILATION
 
 
 def _take_relu(parent: nn.Module, following: list[str]) -> bool:

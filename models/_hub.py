@@ -147,7 +147,7 @@ def load_state_dict(url: str, *, progress: bool, check_hash: bool) -> dict[str, 
         except Exception as error:  # reading untrusted bytes can fail in any way
             raise InvalidWeightsError(f"{path} contains objects other than tensors: {str(error)[:500]}") from error
         if not isinstance(state, dict) or not all(isinstance(key, str) for key in state):
-            raise InvalidWeightsError(f"{path} holds a {type(state).__name__}, not a state dict")
+            raise InvalidWeightsError(f"{path} holds a {type(state).__name__}, not a dict of named tensors")
     return state
 
 

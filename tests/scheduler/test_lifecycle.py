@@ -27,7 +27,7 @@ asyncio.run(serve(SchedulerConfig(address="127.0.0.1:0", redis_url=sys.argv[1], 
 
 
 @pytest.mark.parametrize(
-    ("fault", "said"), [("raise ValueError('injected')", "ValueError: injected"), ("return", "the dispatcher ended")]
+    ("fault", "said"), [("raise ValueError('injected')", "ValueError: injected"), ("return", "the dispatcher stopped")]
 )
 def test_a_part_that_fails_ends_the_process_with_an_error(redis_server: RedisServer, fault: str, said: str) -> None:
     command = [PYTHON, "-c", _PROGRAM.format(fault=fault), redis_server.url]

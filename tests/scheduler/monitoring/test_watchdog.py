@@ -40,7 +40,7 @@ async def test_a_job_is_stuck_that_nobody_takes_though_workers_are_free(
     for now in (1061, 1071):
         await watchdog.look(now)
         (stall,) = watchdog.stalls
-        assert (stall.kind, stall.tenant) == ("job", "a") and f"jobs/{job}: 3 items of {MODEL} wait" in stall.text
+        assert (stall.kind, stall.tenant) == ("job", "a") and f"jobs/{job}: 3 items of {MODEL} are queued" in stall.text
     assert queue.counts.stalls == {"job": 1} and caplog.text.count("stuck: ") == 1
     # While somebody works on it, and once it is done, it is not.
     lease = await claim(queue)

@@ -317,7 +317,7 @@ async def test_folders_are_refused_before_anything_is_sent(cluster: Cluster, tmp
     assert isinstance(await failure(client, Output(uri=f"{allowed.as_uri()}/../x")), errors.ZoofleetError)
     uri = f"{allowed.as_uri()}/a"
     assert "JSONL" in str(await failure(client, Output(uri=uri, format=9)))  # type: ignore[arg-type]
-    assert "detects" in str(await failure(client, Output(uri=uri, format=Output.FORMAT_COCO)))
+    assert "detection task" in str(await failure(client, Output(uri=uri, format=Output.FORMAT_COCO)))
     (allowed / "b").mkdir(parents=True)
     (allowed / "b" / "part-00000.parquet").touch()
     error = await failure(client, Output(uri=f"{allowed.as_uri()}/b/part-00000.parquet/out"))

@@ -76,9 +76,9 @@ async def test_what_replicas_do_not_have_is_not_acknowledged(cluster: Cluster, s
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await cluster.client.create([b"x"], request_id=request_id)
         assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-        assert "1 replicas" in str(caught.value.details())
+        assert "1 Redis replicas" in str(caught.value.details())
     (job,) = (await cluster.client.jobs.ListJobs(jobs_pb2.ListJobsRequest())).jobs
-    assert "1 replicas" in job.wait_reason.message
+    assert "1 Redis replicas" in job.wait_reason.message
     replicas[0].send(signal.SIGCONT)
     name = await create(cluster, [b"x"], request_id)
     await cluster.start_worker("w")

@@ -1,6 +1,6 @@
-"""Measures what narrow types do to weights trained on ImageNet. Run it with `scripts/bench rounding`.
+"""Measures what engines and narrow types do to weights trained on ImageNet.
 
-Each type runs eagerly on the CPU, however slow it is there, and whether or not the search would take it. The weights
+Each of them runs on the CPU, however slow it is there, and whether or not the search would take it. The weights
 are those of "ResNet strikes back" (Wightman et al., 2021), and are downloaded. The pictures are crops of a few
 photographs, without labels: an answer that changes is not thereby wrong.
 """
@@ -28,10 +28,14 @@ from zoofleet.worker.runtime.loading import runner_of
 
 WEIGHTS: Final = "https://huggingface.co/timm/{}.a1_in1k/resolve/main/model.safetensors"
 BUILDERS: Final = ("resnet18", "resnet50")
+RUNGS: Final = {
+    **{engine: Rung(f"{engine} float32", "float32", (engine,)) for engine in ("onnx", "winograd")},
+    **{dtype: Rung(dtype, dtype, ("int8" if dtype == "int8" else "eager",)) for dtype in DTYPES},
+}
 
 
 @torch.no_grad()
-def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
+def measure(builder: str, files: Sequence[Path], folder: Path, rungs: Sequence[Rung]) -> None:
     """Print a row for each type."""
     torch.hub.set_dir(folder / builder)  # all of these files have one name
     model = get_model(builder, weights=None)
@@ -44,7 +48,7 @@ def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
     exact = torch.cat([model(picture[None]) for picture in pictures]).softmax(dim=1)  # (pictures, categories)
     request = Request(builder, (), "cpu", torch.get_num_threads(), str(folder))
     search = _Builder(runner, request)
-    for rung in (Rung(dtype, dtype, ("int8" if dtype == "int8" else "eager",)) for dtype in DTYPES):
+    for rung in rungs:
         trial = search.trial(rung)
         if not trial.parts:
             raise SystemExit(trial.message)
@@ -61,13 +65,15 @@ def measure(builder: str, files: Sequence[Path], folder: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pictures", type=int, default=200)
-    count = parser.parse_args().pictures
+    parser.add_argument("--photos", type=Path, help="a folder of JPEGs to use instead of the crops")
+    parser.add_argument("--only", nargs="+", choices=RUNGS, default=list(RUNGS))
+    given = parser.parse_args()
     print(f"On: {Machine.here()}\n")
     print("| model | type | the search | deviation | equal top-1 | largest change of a score |\n" + "| --- " * 6 + "|")
     with tempfile.TemporaryDirectory(prefix="zoofleet-rounding-") as name:
-        files = make_images(Path(name), count)
+        files = sorted(given.photos.glob("*.jpg")) if given.photos else make_images(Path(name), given.pictures)
         for builder in BUILDERS:
-            measure(builder, files, Path(name))
+            measure(builder, files, Path(name), [RUNGS[key] for key in given.only])
 
 
 if __name__ == "__main__":

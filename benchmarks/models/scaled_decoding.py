@@ -2,8 +2,9 @@
 
 A worker's own code runs each image from a full-size and from a scaled decode, both in eager float32. ResNet-50, with
 timm's weights, which are downloaded, classifies the photos; those that are too small to be scaled are enlarged first.
-The demo detector runs on held-out scenes at four times their size. Fails if top-1 agrees on less than 97 %, or an AP
-changes by more than 0.01.
+The demo detector runs on held-out scenes that are enlarged four times, and on scenes that are drawn at that size. The
+latter have fine textures, which alias in a detector's own resizing of a full-size decode. Fails if top-1 agrees on less
+than 97 %, or an AP falls by more than 0.01.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import argparse
 import io
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +35,7 @@ from zoofleet.worker.runtime.runner import Runner
 CPU: Final = torch.device("cpu")
 DETECTOR: Final = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
 SEED: Final = 7
+SCALE: Final = 4
 
 
 def outcomes(runner: Runner[Any], data: bytes, **given: Any) -> list[Any]:
@@ -71,20 +74,22 @@ def top_1_agreement(files: Sequence[Path]) -> float:
     return sum(agree["all"]) / len(files)
 
 
-def ap_change(count: int, folder: Path) -> float:
-    """Print the detector's APs, and return the largest change."""
-    shapes.write_images(folder, SEED, count, scale=4)
+def ap_loss(count: int, folder: Path, *, enlarge: int) -> float:
+    """Print the detector's APs on scenes of `SCALE` times the size after `enlarge`, and return the largest loss."""
+    shapes.write_images(folder, SEED, count, scale=SCALE // enlarge)
     dataset = open_dataset(DETECTOR, folder / "images", folder / "annotations.json")
     runner = make_runner(ModelName.parse(DETECTOR), CPU, WorkerConfig(device="cpu"))
     metrics = dataset.new_metric(), dataset.new_metric()
     for sample in dataset.samples:
         with Image.open(str(sample.media)) as image:
-            for metric, outcome in zip(metrics, outcomes(runner, jpeg(image), score_threshold=0.0), strict=True):
-                metric.add(sample, outcome)
+            data = jpeg(image.resize((enlarge * image.width, enlarge * image.height)))
+        for metric, found in zip(metrics, outcomes(runner, data, score_threshold=0.0), strict=True):
+            metric.add(sample, replace(found, boxes=found.boxes / enlarge, image_size=(image.height, image.width)))
     full, scaled = (metric.result().metrics for metric in metrics)
+    scenes = f"{count} {'enlarged' if enlarge > 1 else 'large'} scenes"
     for name in ("box_AP", "box_AP50"):
-        print(f"Demo detector, {count} scenes, {name}: {full[name]:.4f} at full size, {scaled[name]:.4f} scaled")
-    return max(abs(full[name] - scaled[name]) for name in ("box_AP", "box_AP50"))
+        print(f"Demo detector, {scenes}, {name}: {full[name]:.4f} at full size, {scaled[name]:.4f} scaled")
+    return max(full[name] - scaled[name] for name in ("box_AP", "box_AP50"))
 
 
 def main() -> None:
@@ -97,9 +102,9 @@ def main() -> None:
         parser.error(f"{arguments.photos} contains no JPEG files")
     with tempfile.TemporaryDirectory(prefix="zoofleet-scaled-") as name:
         torch.hub.set_dir(name)  # all of timm's files have one name
-        change = ap_change(arguments.scenes, Path(name))
+        loss = max(ap_loss(arguments.scenes, Path(name, str(each)), enlarge=each) for each in (SCALE, 1))
         agreement = top_1_agreement(files)
-    if agreement < 0.97 or change > 0.01:
+    if agreement < 0.97 or loss > 0.01:
         raise SystemExit("scaled decoding changes answers more than it may")
 
 

@@ -214,7 +214,7 @@ def _plain_jpeg(data: bytes, max_pixels: int, min_side: int | None) -> Image.Ima
                 orientation = orientation_of(image)
         factor = reduction_factor(height, width, min_side)
         size = {"min_height": -(-height // factor), "min_width": -(-width // factor)} if factor > 1 else {}
-        pixels = simplejpeg.decode_jpeg(data, **size)  # type: ignore[arg-type]
+        pixels = simplejpeg.decode_jpeg(data, **size)
     except (ValueError, KeyError, OSError):  # also what libjpeg-turbo only warns of, much of which Pillow reads
         return None
     return _as_reduced(ArrayImage(pixels, orientation), height, width, orientation)

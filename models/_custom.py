@@ -162,7 +162,7 @@ def _renamed(given: Mapping[str, Tensor], probe: Mapping[str, Tensor]) -> tuple[
         state = {key: tensor for key, tensor in state.items() if not key.startswith(_AUXILIARY)}
         notes.append(f"dropped auxiliary heads, which only training uses: {', '.join(heads)}")
     # A head that was replaced by Sequential(Dropout, Linear) has the same tensors one level down.
-    head = next(reversed(probe)).rpartition(".")[0]
+    head = list(probe)[-1].rpartition(".")[0]
     inner = {key.rpartition(".")[0] for key in state if re.fullmatch(rf"{re.escape(head)}\.\d+\.\w+", key)}
     if len(inner) == 1:
         (layer,) = inner

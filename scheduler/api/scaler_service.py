@@ -154,7 +154,7 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
             count * min(each.get(model) or each[model.partition("@")[0]] for each in expected)
             for model, count in (await self._results(trigger)).items()
         )
-        seconds += await self._store.call("EXISTS", keys.CONVERTING)  # any work at all asks for one worker
+        seconds += int(await self._store.call("EXISTS", keys.CONVERTING))  # any work at all asks for one worker
         # Where nobody has run anything yet, one worker finds out what it costs.
         return seconds if known else min(seconds, trigger.seconds)
 

@@ -24,7 +24,7 @@ _log: Final = logging.getLogger(__name__)
 _AFFINITY: Final = 4
 """Number of items by which a worker must be less loaded before a model is loaded on it, or a stream spreads to it.
 
-docs/architecture.md, *Choices*, says why four.
+docs/design.md says why four.
 """
 
 _MAX_STREAMS: Final = 64

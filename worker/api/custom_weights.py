@@ -181,5 +181,5 @@ def _message(model: ModelName, size: int, notes: list[str], measured: Quantizati
         preprocessing=preprocessing_to_proto(config.preprocessing),
         notes=notes,
         format=config.format,
-        quantization=dataclasses.asdict(measured) if measured else None,
+        quantization=models_pb2.Quantization(**dataclasses.asdict(measured)) if measured else None,
     )

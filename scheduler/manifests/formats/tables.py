@@ -87,7 +87,7 @@ def _find_header(lines: Sequence[_Line], *, prefer_tabs: bool) -> _Header | None
             # The first item is no better a header than one above it.
             return min([each for each in candidates if each.line < number] or candidates, default=None)
         if not line.startswith("#"):
-            title_cells = max(title_cells, sum(map(bool, max(splits, key=len))))
+            title_cells = max(title_cells, sum(bool(cell) for cell in max(splits, key=len)))
     return min(candidates, default=None)
 
 

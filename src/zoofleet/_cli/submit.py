@@ -324,9 +324,7 @@ def _upload(client: Client, found: Selection, tasks: list[Task], options: dict[s
         try:
             return _Run(client.create_job(upload, tasks, **options), upload.failures)
         except ResourceExhaustedError:
-            stderr().print(
-                "If the cluster can read the files, pass their folder or bucket with --manifest instead."
-            )
+            stderr().print("If the cluster can read the files, pass their folder or bucket with --manifest instead.")
             raise
         except ZoofleetError:
             print_failures(upload.failures)  # they explain a job without items

@@ -43,7 +43,6 @@ def _classes(root: type[ZoofleetError]) -> Iterator[type[ZoofleetError]]:
 
 
 _BY_NAME: Final = {cls.__name__: cls for cls in _classes(ZoofleetError)}
-_GENERAL: Final[list[type[ZoofleetError]]] = [ZoofleetError, *ZoofleetError.__subclasses__()]
 # The most general class of each code stands for statuses that other programs made.
 _GENERAL: Final[list[type[ZoofleetError]]] = [ZoofleetError, *ZoofleetError.__subclasses__()]
 _BY_CODE: Final = {cls.code: cls for cls in reversed(_GENERAL)} | {errors.InternalError.code: errors.InternalError}

@@ -78,7 +78,7 @@ REFUSED: list[tuple[list[jobs_pb2.CreateJobRequest], type[ZoofleetError], str]] 
     (
         [spec(), jobs_pb2.CreateJobRequest(part=vision_pb2.Part(item_id="a", data=b"\xff", last=True))],
         errors.InvalidArgumentError,
-        "join",
+        "do not form",
     ),
     (
         [spec(), jobs_pb2.CreateJobRequest(part=vision_pb2.Part(item_id="a", data=b"x")), item()],

@@ -37,7 +37,8 @@ class _PrecisionEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[_Precision.Va
     """float32 throughout; equal to the reference within float32 rounding."""
     PRECISION_FAST: _Precision.ValueType  # 2
     """Whatever was found to be fast on the device and to give nearly the same, such as bfloat16 with folded batch
-    normalisation. Results say EXACT while nothing faster has been found yet, or where nothing is.
+    normalisation. Large JPEGs and video frames are decoded at a reduced size. Other results say EXACT while nothing
+    faster has been found yet, or where nothing is.
     """
 
 class Precision(_Precision, metaclass=_PrecisionEnumTypeWrapper):
@@ -49,7 +50,8 @@ PRECISION_EXACT: Precision.ValueType  # 1
 """float32 throughout; equal to the reference within float32 rounding."""
 PRECISION_FAST: Precision.ValueType  # 2
 """Whatever was found to be fast on the device and to give nearly the same, such as bfloat16 with folded batch
-normalisation. Results say EXACT while nothing faster has been found yet, or where nothing is.
+normalisation. Large JPEGs and video frames are decoded at a reduced size. Other results say EXACT while nothing
+faster has been found yet, or where nothing is.
 """
 
 class _MaskEncoding:

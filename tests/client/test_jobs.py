@@ -140,7 +140,7 @@ def test_lists_turn_their_pages(client: Client) -> None:
 
 def test_a_state_of_a_later_version_is_said(client: Client, server: Server) -> None:
     server.flaky.job = jobs_pb2.Job(name="jobs/1")
-    with pytest.raises(DataLossError, match="0 is no JobState"):
+    with pytest.raises(DataLossError, match="0 is not a JobState"):
         client.get_job("jobs/1")
 
 

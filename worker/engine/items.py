@@ -81,7 +81,9 @@ class PixelsItem(Item):
 
     def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Preprocess the images."""
-        return runner.prepare((ArrayImage(np.require(image, requirements="CW")) for image in self.pixels), options)
+        return runner.prepare(
+            (ArrayImage(np.require(image, requirements=["C", "W"])) for image in self.pixels), options
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -170,7 +170,7 @@ async def test_redirects_are_not_followed() -> None:
         uri = f"rtsp://127.0.0.1:{port}/"
         worker = Worker(WorkerConfig(schedulers=(), device="cpu", uri_prefixes=(uri,)))
         await worker.start()
-        with pytest.raises(PermissionDeniedError, match="leads elsewhere"):
+        with pytest.raises(PermissionDeniedError, match="redirects are not followed"):
             await analyze(
                 worker.address, vision_pb2.VideoHeader(tasks=[TASK], uri=uri, live=vision_pb2.LiveOptions()), b""
             )

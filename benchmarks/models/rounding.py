@@ -37,7 +37,8 @@ RUNGS: Final = {
 @torch.no_grad()
 def measure(builder: str, files: Sequence[Path], folder: Path, rungs: Sequence[Rung]) -> None:
     """Print a row for each type."""
-    torch.hub.set_dir(folder / builder)  # all of these files have one name
+    folder.mkdir()
+    torch.hub.set_dir(folder)  # the weight files of all builders have one name
     model = get_model(builder, weights=None)
     model.load_state_dict(_hub.load_state_dict(WEIGHTS.format(builder), progress=False, check_hash=False))
     runner = runner_of(ModelName.parse(f"{builder}@random"), model, torch.device("cpu"), WorkerConfig(device="cpu"))
@@ -73,7 +74,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="zoofleet-rounding-") as name:
         files = sorted(given.photos.glob("*.jpg")) if given.photos else make_images(Path(name), given.pictures)
         for builder in BUILDERS:
-            measure(builder, files, Path(name), [RUNGS[key] for key in given.only])
+            measure(builder, files, Path(name, builder), [RUNGS[key] for key in given.only])
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.fusion import fuse_conv_bn_eval
+from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -55,27 +56,35 @@ class Part:
         return cls(**{**fields, "folds": folds, "shapes": shapes})
 
 
-class Folds:
-    """Finds the batch norms whose input is a convolution's output, while a model runs once within its scope.
-
-    A convolution that something else reads too is found as well: the plan then strays, and is not taken.
-    """
+class Folds(TorchFunctionMode):
+    """Finds the batch norms that are the only readers of a convolution's output, while a model runs in its scope."""
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
         self._hooks = ExitStack()
         self._makers = WeakTensorKeyDictionary()  # the convolution that made a tensor
         self._calls: Counter[str] = Counter()
+        self._reads: Counter[str] = Counter()
         self._pairs: Counter[tuple[str, str]] = Counter()
 
     def __enter__(self) -> Self:
         for name, child in self._module.named_modules():
             if isinstance(child, (*_CONVOLUTIONS, *_NORMS)):
                 self._hooks.enter_context(child.register_forward_hook(partial(self._ran, name)))
+        super().__enter__()  # type: ignore[no-untyped-call]
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *details: object) -> None:
+        super().__exit__(*details)  # type: ignore[no-untyped-call]
         self._hooks.close()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Count the operators that read each convolution's output. Asking for its shape is no read."""
+        result = func(*args, **(kwargs or {}))
+        if any(isinstance(leaf, Tensor) for leaf in pytree.tree_leaves(result)):
+            tensors = (leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor))
+            self._reads.update(self._makers[tensor] for tensor in tensors if tensor in self._makers)
+        return result
 
     def within(self, path: str) -> tuple[tuple[str, str], ...]:
         """Return the pairs of a convolution and its batch norm in a region, by their names there."""
@@ -85,6 +94,7 @@ class Folds:
             (conv.removeprefix(prefix), norm.removeprefix(prefix))
             for (conv, norm), count in self._pairs.items()
             if all(name.startswith(prefix) and self._calls[name] == count for name in (conv, norm))
+            and self._reads[conv] == count
         )
 
     def _ran(self, name: str, child: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> None:

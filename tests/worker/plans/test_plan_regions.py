@@ -119,6 +119,14 @@ def test_a_convolution_that_runs_twice_is_folded_only_where_its_norm_is_the_same
         assert folds.within("") == expected
 
 
+def test_a_convolution_that_a_shortcut_reads_too_is_not_folded():
+    model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4)).eval()
+    with Folds(model) as folds:
+        features = model[0](torch.randn(2, 3, 8, 8))
+        torch.cat([model[1](features), features])
+    assert folds.within("") == ()
+
+
 def test_a_slow_model_runs_few_items_in_its_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     name = "mobilenet_v3_small@random"
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))

@@ -51,7 +51,7 @@ class OnnxEngine(Engine):
 def export(region: Region, module: nn.Module, dtype: torch.dtype, package: Path) -> None:
     """Write the package of a region, whose submodule is `module`."""
     import_onnxruntime()
-    with _ContiguousAttention():
+    with _ExportRewrites():
         program = region.export(module, dtype)
     exported = torch.onnx.export(program, dynamo=True, verbose=False)
     assert exported is not None  # noqa: S101 - only the TorchScript exporter returns nothing
@@ -60,16 +60,26 @@ def export(region: Region, module: nn.Module, dtype: torch.dtype, package: Path)
     (package / _OUTPUTS_FILE).write_text(pytree.treespec_dumps(program.call_spec.out_spec))
 
 
-class _ContiguousAttention(TorchFunctionMode):
-    """Fixes the layout of attention's output during export; in ONNX the copy is free.
-
-    The fused kernel and its decomposition use different strides, so a reshape traced as a view would fail.
-    """
+class _ExportRewrites(TorchFunctionMode):
+    """Replaces the operators that export badly."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        is_attention = func is nn.functional.scaled_dot_product_attention
-        return result.clone(memory_format=torch.contiguous_format) if is_attention else result
+        kwargs = kwargs or {}
+        if func is nn.functional.instance_norm and kwargs["use_input_stats"] and kwargs["weight"] is None:
+            # ONNX Runtime's own sums a whole feature map in one run, which rounds too much for EXACT.
+            centered = args[0] - _spatial_mean(args[0])
+            return centered * torch.rsqrt(_spatial_mean(centered * centered) + kwargs["eps"])
+        result = func(*args, **kwargs)
+        if func is nn.functional.scaled_dot_product_attention:
+            # The fused kernel and its decomposition use different strides, so a reshape traced as a view would fail.
+            return result.clone(memory_format=torch.contiguous_format)
+        return result
+
+
+def _spatial_mean(maps: torch.Tensor) -> torch.Tensor:
+    for axis in reversed(range(2, maps.ndim)):
+        maps = maps.mean(axis, keepdim=True)
+    return maps
 
 
 def open_session(model: Path, threads: int) -> Any:

@@ -366,7 +366,7 @@ class LoadedModel:
         worker: `workers/{worker}`.
         memory_bytes: memory that the model takes, as measured.
         pinned: whether the model stays in memory until it is unpinned.
-        plans: what serves `Precision.FAST`, for each class of inputs that it was asked for.
+        plans: the plan of each class of inputs: those for FAST first, then those of a busy model for EXACT.
     """
 
     model: str

@@ -28,7 +28,7 @@ if _version_not_supported:
 class DeadLettersStub(object):
     """Hands out and takes back items that were given up. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -68,7 +68,7 @@ class DeadLettersStub(object):
 class DeadLettersServicer(object):
     """Hands out and takes back items that were given up. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -169,7 +169,7 @@ def add_DeadLettersServicer_to_server(servicer, server):
 class DeadLetters(object):
     """Hands out and takes back items that were given up. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 

@@ -29,7 +29,7 @@ GRPC_VERSION: str
 class DeadLettersStub:
     """Hands out and takes back items that were given up. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -80,7 +80,7 @@ class DeadLettersStub:
 class DeadLettersAsyncStub(DeadLettersStub):
     """Hands out and takes back items that were given up. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -127,7 +127,7 @@ class DeadLettersAsyncStub(DeadLettersStub):
 class DeadLettersServicer(metaclass=_abc_1.ABCMeta):
     """Hands out and takes back items that were given up. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 

@@ -129,7 +129,7 @@ class Job(message.Message):
     max_error_share: builtins.float
     """The share of its results, 0 to 1, that may be errors. With more the job ends as FAILED. All may where unset."""
     max_item_retries: builtins.int
-    """How often an item runs again whose error may pass, such as a server that does not answer. The server's default where
+    """Maximum retries per item after a transient error, such as an unavailable server. The server's default where
     unset.
     """
     paused: builtins.bool

@@ -32,7 +32,7 @@ class JobsStub(object):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -110,7 +110,7 @@ class JobsServicer(object):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -349,7 +349,7 @@ class Jobs(object):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 

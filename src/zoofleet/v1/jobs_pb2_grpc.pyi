@@ -33,7 +33,7 @@ class JobsStub:
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -159,7 +159,7 @@ class JobsAsyncStub(JobsStub):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -281,7 +281,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the queue's store cannot be reached; INTERNAL, a fault of
+    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 

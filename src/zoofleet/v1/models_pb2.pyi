@@ -166,7 +166,7 @@ class LoadedModel(message.Message):
     """The owner of custom weights; empty for the catalog's. Other tenants do not see this message."""
     @builtins.property
     def plans(self) -> containers.RepeatedCompositeFieldContainer[Plan]:
-        """What serves `PRECISION_FAST`, for each class of inputs that it was asked for."""
+        """The plan of each class of inputs: those for `PRECISION_FAST` first, then those of a busy model for `PRECISION_EXACT`."""
 
     def __init__(
         self,
@@ -237,7 +237,7 @@ class Plan(message.Message):
     exact_milliseconds: builtins.float
     """Time of an item by `PRECISION_EXACT`, measured in the same run."""
     deviation: builtins.float
-    """1 minus the cosine of its raw outputs and those of `PRECISION_EXACT`, the largest of the fixed pictures."""
+    """1 minus the cosine of its raw outputs and those of `PRECISION_EXACT`, the largest of the test images."""
     message: builtins.str
     """What an operator should know: which plans failed, and why."""
     @builtins.property

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 import torch
-from tests.compatibility.releases import extract
+from tests.compatibility.releases import build_kernels, extract
 from tests.support.cluster import jpegs
 from tests.support.ports import free_port
 from tests.support.waiting import block_until
@@ -120,7 +120,7 @@ def test_one_set_of_weights_makes_all_results(fleet):
 
 def test_servers_of_the_previous_release_fail_no_item_and_delete_no_weights(fleet, redis_server, tmp_path):
     with ExitStack() as stack, fleet.client("a") as client, fleet.client("b") as old_client:
-        old = Programs(stack, tmp_path, extract(RELEASE, tmp_path / "old"))
+        old = Programs(stack, tmp_path, build_kernels(extract(RELEASE, tmp_path / "old")))
         fleet.scheduler("b", "--upload-timeout", "2", programs=old)  # which is also how often it sweeps
         fleet.scheduler("a")
         fleet.worker("old", old)

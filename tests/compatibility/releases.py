@@ -3,8 +3,6 @@
 import subprocess
 from pathlib import Path
 
-from zoofleet.models.ops import _library
-
 ROOT = Path(__file__).parents[2]
 
 
@@ -19,7 +17,7 @@ RELEASES = listed("releases.txt")
 
 def extract(revision, folder):
     """Write the sources of a commit to a new folder, and return the folder."""
-    paths = ("src", "models", "scheduler", "worker", "protos")
+    paths = ("src", "models", "scheduler", "worker", "protos", "csrc")
     archive = subprocess.run(["git", "archive", revision, *paths], cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise SystemExit(f"cannot read {revision}; a clone with full history is required: {archive.stderr.decode()}")
@@ -29,7 +27,14 @@ def extract(revision, folder):
 
 
 def variables(tree):
-    """Return the arguments of `env` that make Python import a tree's Zoofleet, with the kernels built here."""
-    kernels = next(path for path in _library.built("libzoofleet_ops.so") if path.is_file())
-    paths = f"{Path(__file__).with_name('site')}:{tree / 'src'}"
-    return [f"PYTHONPATH={paths}", f"{_library.OVERRIDE}={kernels}"]
+    """Return the arguments of `env` that make Python import a tree's Zoofleet."""
+    return [f"PYTHONPATH={Path(__file__).with_name('site')}:{tree / 'src'}"]
+
+
+def build_kernels(tree):
+    """Build the kernels that a tree's worker needs, where it finds them. Their interface differs between commits."""
+    sources = sorted(tree.glob("csrc/*.cpp"))
+    library = tree / "models" / "ops" / "libzoofleet_ops.so"
+    options = ["-std=c++17", "-O1", "-ffp-contract=off", "-fPIC", "-shared", "-pthread"]
+    subprocess.run(["g++", *options, "-o", library, *sources], check=True)
+    return tree

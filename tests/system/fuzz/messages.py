@@ -14,7 +14,9 @@ from grpc_health.v1 import health_pb2
 
 import zoofleet.v1
 from zoofleet.inference import open_inference_pb2
-from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.v1 import jobs_pb2, models_pb2, vision_pb2
+
+_WEIGHTS: Final = models_pb2.WeightsSpec(model="squeezenet1_1@fuzzed", size_bytes=100_000)
 
 FIRST: Final[dict[str, Message]] = {
     "Classify": vision_pb2.ClassifyRequest(task=vision_pb2.Task(model="squeezenet1_1@random")),
@@ -28,6 +30,8 @@ FIRST: Final[dict[str, Message]] = {
     "CreateJob": jobs_pb2.CreateJobRequest(
         spec=jobs_pb2.JobSpec(job=jobs_pb2.Job(tasks=[vision_pb2.Task(model="squeezenet1_1@random")]))
     ),
+    "AddWeights": models_pb2.AddWeightsRequest(spec=_WEIGHTS),
+    "ConvertWeights": models_pb2.ConvertWeightsRequest(spec=_WEIGHTS),
     "RunJobs": jobs_pb2.RunJobsRequest(id=1),
     "ModelStreamInfer": open_inference_pb2.ModelInferRequest(model_name="squeezenet1_1@random"),
 }
@@ -52,8 +56,9 @@ def fill(message: Message, rng: random.Random, depth: int = 0) -> None:
                 value = getattr(message, field.name)
                 if field.message_type is not None and field.message_type.GetOptions().map_entry:
                     key = rng.choice(["top_k", "precision", "device", "é"])
-                    if field.message_type.fields_by_name["value"].type == FieldDescriptor.TYPE_STRING:
-                        value[key] = rng.choice(strings)
+                    kind = field.message_type.fields_by_name["value"].type
+                    if kind != FieldDescriptor.TYPE_MESSAGE:
+                        value[key] = rng.choice(strings) if kind == FieldDescriptor.TYPE_STRING else 7
                         continue
                     value = value[key]
                 elif field.is_repeated:

@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from tests.compatibility.releases import extract, variables
+from tests.compatibility.releases import build_kernels, extract, variables
 from tests.support.ports import free_port
 
 from zoofleet import Client, WorkerState
@@ -188,7 +188,7 @@ def main() -> int:
     if revision is None:
         right = restart(folder)
     else:
-        right = pair(folder, {"here": None, "there": extract(revision, folder / "tree")})
+        right = pair(folder, {"here": None, "there": build_kernels(extract(revision, folder / "tree"))})
     print(f"logs are in {folder}")
     return 0 if right else 1
 

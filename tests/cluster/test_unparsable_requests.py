@@ -89,7 +89,7 @@ def fuzz(channel: grpc.Channel, method: MethodDescriptor, rng: random.Random) ->
 
 
 def test_what_does_not_parse_is_refused_and_hardly_logged(cluster: Cluster, tmp_path: Path) -> None:
-    cluster.start_scheduler()
+    cluster.start_scheduler("--blob-uri", str(tmp_path / "blobs"))
     cluster.start_worker()
     rng = random.Random(0)
     with Client(cluster.address) as client:

@@ -133,7 +133,7 @@ def test_a_plan_that_strays_or_is_slower_is_not_taken(
     faulty(monkeypatch, fault)
     status = search(runner)
     assert status.state is PlanState.READY and status.plan is EXACT
-    assert ("float32: strays from EXACT" in status.message) == (fault == "strays")
+    assert ("float32: outside the tolerance" in status.message) == (fault == "strays")
 
 
 def test_what_was_found_before_the_process_crashed_serves(

@@ -265,7 +265,7 @@ async def run(requests: int, seed: int, directory: Path) -> list[str]:
         try:
             worker = f"127.0.0.1:{free_port()}"
             processes = {
-                "scheduler": await asyncio.to_thread(cluster.start_scheduler, "--blob-uri", str(folder / "blobs")),
+                "scheduler": await asyncio.to_thread(cluster.start_scheduler, "--blob-uri", str(directory / "blobs")),
                 "worker": cluster.start_worker("--address", worker, "--max-pixels", "1000000"),
             }
             async with AsyncClient(worker) as client:

@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz"})
 
-_UPLOAD_BYTES: Final = 256 << 20
-"""Above this size, a cluster that can read the files in place does so. An upload delays the first result."""
+_UPLOAD_BYTES: Final = 8 << 20
+"""Above this size, a cluster that can read the files in place does so. An upload can cost more than the model."""
 
 _DETACHED_UPLOAD_BYTES: Final = 1 << 30
 """The same with --detach, where a copy lets users remove their files: half of a tenant's default quota."""

@@ -104,6 +104,37 @@ FLOW_ENCODING_FLO: FlowEncoding.ValueType  # 2
 FLOW_ENCODING_KITTI_PNG: FlowEncoding.ValueType  # 3
 """KITTI's 16-bit RGB PNG: 64 steps a pixel, offset 2^15."""
 
+class _CountEventType:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CountEventTypeEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[_CountEventType.ValueType], builtins.type):
+    DESCRIPTOR: descriptor.EnumDescriptor
+    COUNT_EVENT_TYPE_UNSPECIFIED: _CountEventType.ValueType  # 0
+    """Never sent."""
+    COUNT_EVENT_TYPE_IN: _CountEventType.ValueType  # 1
+    """It crossed a line inwards."""
+    COUNT_EVENT_TYPE_OUT: _CountEventType.ValueType  # 2
+    """It crossed a line outwards."""
+    COUNT_EVENT_TYPE_ENTER: _CountEventType.ValueType  # 3
+    """It entered a zone, or appeared in it."""
+    COUNT_EVENT_TYPE_EXIT: _CountEventType.ValueType  # 4
+    """It left a zone, or disappeared in it."""
+
+class CountEventType(_CountEventType, metaclass=_CountEventTypeEnumTypeWrapper):
+    """What an object did at a line or zone."""
+
+COUNT_EVENT_TYPE_UNSPECIFIED: CountEventType.ValueType  # 0
+"""Never sent."""
+COUNT_EVENT_TYPE_IN: CountEventType.ValueType  # 1
+"""It crossed a line inwards."""
+COUNT_EVENT_TYPE_OUT: CountEventType.ValueType  # 2
+"""It crossed a line outwards."""
+COUNT_EVENT_TYPE_ENTER: CountEventType.ValueType  # 3
+"""It entered a zone, or appeared in it."""
+COUNT_EVENT_TYPE_EXIT: CountEventType.ValueType  # 4
+"""It left a zone, or disappeared in it."""
+
 @typing.final
 class Task(message.Message):
     """A model with its options."""
@@ -842,6 +873,7 @@ class Detections(message.Message):
     KEYPOINT_SCORES_FIELD_NUMBER: builtins.int
     KEYPOINT_NAMES_FIELD_NUMBER: builtins.int
     TRACK_IDS_FIELD_NUMBER: builtins.int
+    COUNTS_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width of the original image in pixels."""
     height: builtins.int
@@ -882,6 +914,10 @@ class Detections(message.Message):
     def track_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
         """The track of each object in its video, from 1; 0 where it has none yet. Empty where nothing is tracked."""
 
+    @builtins.property
+    def counts(self) -> Counts:
+        """What the task's lines and zones have counted up to this frame. Unset if it has none."""
+
     def __init__(
         self,
         *,
@@ -896,10 +932,11 @@ class Detections(message.Message):
         keypoint_scores: abc.Iterable[builtins.float] | None = ...,
         keypoint_names: abc.Iterable[builtins.str] | None = ...,
         track_ids: abc.Iterable[builtins.int] | None = ...,
+        counts: Counts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["counts", b"counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["boxes", b"boxes", "categories", b"categories", "height", b"height", "keypoint_names", b"keypoint_names", "keypoint_scores", b"keypoint_scores", "keypoints", b"keypoints", "labels", b"labels", "masks", b"masks", "scores", b"scores", "track_ids", b"track_ids", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["boxes", b"boxes", "categories", b"categories", "counts", b"counts", "height", b"height", "keypoint_names", b"keypoint_names", "keypoint_scores", b"keypoint_scores", "keypoints", b"keypoints", "labels", b"labels", "masks", b"masks", "scores", b"scores", "track_ids", b"track_ids", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1541,20 +1578,60 @@ class LiveOptions(message.Message):
     DESCRIPTOR: descriptor.Descriptor
 
     MAX_DELAY_FIELD_NUMBER: builtins.int
+    RESUME_FROM_FIELD_NUMBER: builtins.int
+    PREVIEW_INTERVAL_FIELD_NUMBER: builtins.int
     @builtins.property
     def max_delay(self) -> duration_pb2.Duration:
         """How long after a frame's arrival its results may come. Where the models cannot follow, the oldest frames are dropped;
         where one frame alone takes them longer, they get one at a time. 0.05 to 60 s; 1 s where unset.
         """
 
+    @builtins.property
+    def resume_from(self) -> Checkpoint:
+        """Continues an earlier call: the `FrameResults.checkpoint` of the last frame that the caller kept. Track ids and totals
+        continue from it, and objects that are already in a zone do not enter it again.
+        """
+
+    @builtins.property
+    def preview_interval(self) -> duration_pb2.Duration:
+        """Requests a `FrameResults.preview` with the first frame, and then at this interval. 1 to 3600 s; none if unset."""
+
     def __init__(
         self,
         *,
         max_delay: duration_pb2.Duration | None = ...,
+        resume_from: Checkpoint | None = ...,
+        preview_interval: duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Checkpoint(message.Message):
+    """What a later call needs to continue a live source without reusing a track id or counting an object twice."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NEXT_TRACK_ID_FIELD_NUMBER: builtins.int
+    COUNTS_FIELD_NUMBER: builtins.int
+    next_track_id: builtins.int
+    """Greater than every track id that any task has used."""
+    @builtins.property
+    def counts(self) -> containers.RepeatedCompositeFieldContainer[Counts]:
+        """The totals of each task, in the header's order, without events. A later call matches lines and zones by name."""
+
+    def __init__(
+        self,
+        *,
+        next_track_id: builtins.int = ...,
+        counts: abc.Iterable[Counts] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "next_track_id", b"next_track_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1569,6 +1646,8 @@ class VideoTaskOptions(message.Message):
     KEY_FRAMES_FIELD_NUMBER: builtins.int
     CLIP_STRIDE_FIELD_NUMBER: builtins.int
     TRACK_FIELD_NUMBER: builtins.int
+    LINES_FIELD_NUMBER: builtins.int
+    ZONES_FIELD_NUMBER: builtins.int
     frame_step: builtins.int
     """Every `frame_step`-th frame, the first one always. 1 or more."""
     frames_per_second: builtins.float
@@ -1583,6 +1662,14 @@ class VideoTaskOptions(message.Message):
     """For detection: follows objects from frame to frame, and gives them `Detections.track_ids`. Detections below the
     task's `score_threshold` come along where they continue a track.
     """
+    @builtins.property
+    def lines(self) -> containers.RepeatedCompositeFieldContainer[Line]:
+        """Counts the objects that cross these lines. Requires `track`. At most 32 lines and zones in all, with distinct names."""
+
+    @builtins.property
+    def zones(self) -> containers.RepeatedCompositeFieldContainer[Zone]:
+        """Counts the objects in these zones. Requires `track`."""
+
     def __init__(
         self,
         *,
@@ -1591,14 +1678,247 @@ class VideoTaskOptions(message.Message):
         key_frames: builtins.bool = ...,
         clip_stride: builtins.int = ...,
         track: builtins.bool = ...,
+        lines: abc.Iterable[Line] | None = ...,
+        zones: abc.Iterable[Zone] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "rule", b"rule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["clip_stride", b"clip_stride", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "rule", b"rule", "track", b"track"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["clip_stride", b"clip_stride", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "lines", b"lines", "rule", b"rule", "track", b"track", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_rule: _TypeAlias = typing.Literal["frame_step", "frames_per_second", "key_frames"]  # noqa: Y015
     _WhichOneofArgType_rule: _TypeAlias = typing.Literal["rule", b"rule"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_rule) -> _WhichOneofReturnType_rule | None: ...
+
+@typing.final
+class Point(message.Message):
+    """A position in the upright frame, in fractions of its size."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    X_FIELD_NUMBER: builtins.int
+    Y_FIELD_NUMBER: builtins.int
+    x: builtins.float
+    """0 at the left edge, 1 at the right edge."""
+    y: builtins.float
+    """0 at the top edge, 1 at the bottom edge."""
+    def __init__(
+        self,
+        *,
+        x: builtins.float = ...,
+        y: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["x", b"x", "y", b"y"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Line(message.Message):
+    """A line segment that counts the objects that cross it. An object's position is the bottom center of its box.
+
+    Looking from `start` to `end`, objects go in from left to right: down across a line that is drawn from left to right.
+    """
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    START_FIELD_NUMBER: builtins.int
+    END_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """1 to 64 printable characters."""
+    @builtins.property
+    def start(self) -> Point:
+        """One end."""
+
+    @builtins.property
+    def end(self) -> Point:
+        """The other end."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        start: Point | None = ...,
+        end: Point | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end", b"end", "name", b"name", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Zone(message.Message):
+    """A polygon that counts the objects in it. An object's position is the bottom center of its box."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    POINTS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """1 to 64 printable characters."""
+    @builtins.property
+    def points(self) -> containers.RepeatedCompositeFieldContainer[Point]:
+        """3 to 64 corners, in order."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        points: abc.Iterable[Point] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "points", b"points"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Counts(message.Message):
+    """The events of one frame, and the totals since the start of the video."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    EVENTS_FIELD_NUMBER: builtins.int
+    LINES_FIELD_NUMBER: builtins.int
+    ZONES_FIELD_NUMBER: builtins.int
+    @builtins.property
+    def events(self) -> containers.RepeatedCompositeFieldContainer[CountEvent]:
+        """What happened in this frame."""
+
+    @builtins.property
+    def lines(self) -> containers.RepeatedCompositeFieldContainer[LineCount]:
+        """One for each line and category with a crossing."""
+
+    @builtins.property
+    def zones(self) -> containers.RepeatedCompositeFieldContainer[ZoneCount]:
+        """One for each zone and category that has been in it."""
+
+    def __init__(
+        self,
+        *,
+        events: abc.Iterable[CountEvent] | None = ...,
+        lines: abc.Iterable[LineCount] | None = ...,
+        zones: abc.Iterable[ZoneCount] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["events", b"events", "lines", b"lines", "zones", b"zones"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class CountEvent(message.Message):
+    """An object crossed a line, or entered or left a zone."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    TYPE_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    CATEGORY_FIELD_NUMBER: builtins.int
+    TRACK_ID_FIELD_NUMBER: builtins.int
+    DWELL_SECONDS_FIELD_NUMBER: builtins.int
+    type: CountEventType.ValueType
+    """What it did."""
+    name: builtins.str
+    """The name of the line or zone."""
+    category: builtins.str
+    """The object's category."""
+    track_id: builtins.int
+    """The object's track."""
+    dwell_seconds: builtins.float
+    """For EXIT: how long it was in the zone."""
+    def __init__(
+        self,
+        *,
+        type: CountEventType.ValueType = ...,
+        name: builtins.str = ...,
+        category: builtins.str = ...,
+        track_id: builtins.int = ...,
+        dwell_seconds: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category", b"category", "dwell_seconds", b"dwell_seconds", "name", b"name", "track_id", b"track_id", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class LineCount(message.Message):
+    """The crossings of one line by one category."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    CATEGORY_FIELD_NUMBER: builtins.int
+    IN_COUNT_FIELD_NUMBER: builtins.int
+    OUT_COUNT_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The line's name."""
+    category: builtins.str
+    """The category's name."""
+    in_count: builtins.int
+    """Number of IN events."""
+    out_count: builtins.int
+    """Number of OUT events."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        category: builtins.str = ...,
+        in_count: builtins.int = ...,
+        out_count: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category", b"category", "in_count", b"in_count", "name", b"name", "out_count", b"out_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ZoneCount(message.Message):
+    """The objects of one category in one zone."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    CATEGORY_FIELD_NUMBER: builtins.int
+    OCCUPANCY_FIELD_NUMBER: builtins.int
+    ENTER_COUNT_FIELD_NUMBER: builtins.int
+    EXIT_COUNT_FIELD_NUMBER: builtins.int
+    TOTAL_DWELL_SECONDS_FIELD_NUMBER: builtins.int
+    CURRENT_DWELL_SECONDS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The zone's name."""
+    category: builtins.str
+    """The category's name."""
+    occupancy: builtins.int
+    """Objects in the zone now."""
+    enter_count: builtins.int
+    """Number of ENTER events."""
+    exit_count: builtins.int
+    """Number of EXIT events."""
+    total_dwell_seconds: builtins.float
+    """Sum of the `dwell_seconds` of the EXIT events."""
+    current_dwell_seconds: builtins.float
+    """The longest time that any of the current objects has been in the zone."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        category: builtins.str = ...,
+        occupancy: builtins.int = ...,
+        enter_count: builtins.int = ...,
+        exit_count: builtins.int = ...,
+        total_dwell_seconds: builtins.float = ...,
+        current_dwell_seconds: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category", b"category", "current_dwell_seconds", b"current_dwell_seconds", "enter_count", b"enter_count", "exit_count", b"exit_count", "name", b"name", "occupancy", b"occupancy", "total_dwell_seconds", b"total_dwell_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class AnalyzeVideoRequest(message.Message):
@@ -1724,6 +2044,8 @@ class FrameResults(message.Message):
     LATENCY_FIELD_NUMBER: builtins.int
     DROPPED_FRAME_COUNT_FIELD_NUMBER: builtins.int
     RECONNECTION_COUNT_FIELD_NUMBER: builtins.int
+    CHECKPOINT_FIELD_NUMBER: builtins.int
+    PREVIEW_FIELD_NUMBER: builtins.int
     frame_index: builtins.int
     """Position in the video, from 0, in display order; counts frames that were not analysed too."""
     ticks: builtins.int
@@ -1734,6 +2056,8 @@ class FrameResults(message.Message):
     """Of a live source: frames dropped between the results before these and this frame."""
     reconnection_count: builtins.int
     """Of a live source: how often it was lost and found again before this frame. `frame_index` and `pts` go on."""
+    preview: builtins.bytes
+    """Of a live source, as `LiveOptions.preview_interval` requests: the annotated frame as a JPEG of up to 640 x 640 pixels."""
     @builtins.property
     def pts(self) -> duration_pb2.Duration:
         """Presentation time from the start of the video."""
@@ -1746,6 +2070,10 @@ class FrameResults(message.Message):
     def latency(self) -> duration_pb2.Duration:
         """Of a live source: the time from the frame's arrival at the worker until all of its results were there."""
 
+    @builtins.property
+    def checkpoint(self) -> Checkpoint:
+        """Of a live source with a task that tracks: the state after this frame, for `LiveOptions.resume_from`."""
+
     def __init__(
         self,
         *,
@@ -1757,10 +2085,12 @@ class FrameResults(message.Message):
         latency: duration_pb2.Duration | None = ...,
         dropped_frame_count: builtins.int = ...,
         reconnection_count: builtins.int = ...,
+        checkpoint: Checkpoint | None = ...,
+        preview: builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "latency", b"latency", "pts", b"pts", "ticks", b"ticks"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "latency", b"latency", "pts", b"pts", "ticks", b"ticks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "dropped_frame_count", b"dropped_frame_count", "frame_index", b"frame_index", "key_frame", b"key_frame", "latency", b"latency", "pts", b"pts", "reconnection_count", b"reconnection_count", "results", b"results", "ticks", b"ticks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "dropped_frame_count", b"dropped_frame_count", "frame_index", b"frame_index", "key_frame", b"key_frame", "latency", b"latency", "preview", b"preview", "pts", b"pts", "reconnection_count", b"reconnection_count", "results", b"results", "ticks", b"ticks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ticks: _TypeAlias = typing.Literal["ticks"]  # noqa: Y015
     _WhichOneofArgType__ticks: _TypeAlias = typing.Literal["_ticks", b"_ticks"]  # noqa: Y015

@@ -46,7 +46,7 @@ def measure(builder: str, files: Sequence[Path], folder: Path, rungs: Sequence[R
     pictures = [
         runner.collate([runner.prepare(runner.decode([file.read_bytes()], options), options)])[0] for file in files
     ]
-    exact = torch.cat([model(picture[None]) for picture in pictures]).softmax(dim=1)  # (pictures, categories)
+    exact = torch.cat([model(picture[None])[0] for picture in pictures]).softmax(dim=1)  # (pictures, categories)
     request = Request(builder, (), "cpu", torch.get_num_threads(), str(folder))
     search = _Builder(runner, request)
     for rung in rungs:
@@ -54,7 +54,7 @@ def measure(builder: str, files: Sequence[Path], folder: Path, rungs: Sequence[R
         if not trial.parts:
             raise SystemExit(trial.message)
         form = assemble(model, rung, trial.parts, folder)
-        scores = torch.cat([form(picture[None]) for picture in pictures]).softmax(dim=1)
+        scores = torch.cat([form(picture[None])[0] for picture in pictures]).softmax(dim=1)
         equal = int((scores.argmax(dim=1) == exact.argmax(dim=1)).sum())
         print(
             f"| {builder} | {rung.name} | {'valid' if trial.is_valid else 'refused'} | {trial.deviation:.0e} "

@@ -10,7 +10,7 @@ from zoofleet import _catalog, errors
 from zoofleet._catalog import ModelName
 from zoofleet._wire import names, pages
 from zoofleet._wire.backoff import backoff
-from zoofleet._wire.kinds import NumberOption, TaskKind, kind_of
+from zoofleet._wire.kinds import EnumOption, TaskKind, kind_of
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet.v1 import models_pb2, vision_pb2
@@ -80,10 +80,8 @@ def test_a_kind_fits_the_contract() -> None:
         options = task.fields_by_name[kind.field].message_type
         assert options is not None and {option.name for option in kind.options} == {*options.fields_by_name}
         for option in kind.options:
-            if isinstance(option, NumberOption):
-                option.check(option.default)
-            else:
-                option.check(option.default)
+            option.check(option.default)
+            if isinstance(option, EnumOption):
                 assert option.enum.DESCRIPTOR is options.fields_by_name[option.name].enum_type
     assert {option.name for option in task.oneofs_by_name["options"].fields} == {kind.field for kind in TaskKind}
 

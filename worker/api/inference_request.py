@@ -17,7 +17,7 @@ import numpy.typing as npt
 from zoofleet._catalog import ModelName
 from zoofleet._serving.model_api.inference_tensors import Tensor, inputs_of, outputs_of
 from zoofleet._wire import kinds
-from zoofleet._wire.kinds import EnumOption, TaskKind, kind_of
+from zoofleet._wire.kinds import EnumOption, NumberOption, TaskKind, kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, item_too_large
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.inference import open_inference_pb2 as pb
@@ -145,7 +145,7 @@ def _task(model: ModelName, given: dict[str, Any]) -> vision_pb2.Task:
     enums = {option.name: option.enum for option in kind.options if isinstance(option, EnumOption)}
     enums["precision"] = vision_pb2.Precision
     enums.pop("flow_encoding", None)  # a flow is a tensor here
-    accepted = {"precision", "timeout", *enums, *(o.name for o in kind.options if not isinstance(o, EnumOption))}
+    accepted = {"precision", "timeout", *enums, *(o.name for o in kind.options if isinstance(o, NumberOption))}
     for name, value in given.items():
         if name not in accepted:
             listed = ", ".join(sorted(accepted))

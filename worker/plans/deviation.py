@@ -9,7 +9,8 @@ Each output is therefore held against a yardstick: the error of the same region,
 coarsest arithmetic that the plan may use.
 
 Logits are measured from their mean over the categories, which softmax ignores. Those of a model that was trained with
-binary cross-entropy all lie near -8, and measured from 0 any plan would seem close.
+binary cross-entropy all lie near -8, and measured from 0 any plan would seem close. A classifier's second output,
+its embedding, is measured from 0, as a similarity search does.
 
 Letters in shapes: N items of a batch, C categories, H and W pixels.
 """
@@ -167,7 +168,7 @@ class Reference:
                 wanted, given = _leaves(call.output), _leaves(instead(*call.arguments))
                 roughly = _roughly(merely, call.arguments, wanted)
                 for output, one, other, rough in zip(own, wanted, given, roughly, strict=True):
-                    origin = one.mean(dim=1, keepdim=True) if gives_logits else 0.0  # (N, 1, ...)
+                    origin = one.mean(dim=1, keepdim=True) if gives_logits and one is wanted[0] else 0.0  # (N, 1, ...)
                     output.plan.add(one, other, origin)
                     output.yardstick.add(one, rough, origin)
                 if gives_logits:

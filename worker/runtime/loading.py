@@ -13,11 +13,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
+from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import ResourceExhaustedError, UnimplementedError
 from zoofleet.models import get_model, get_model_weights, transforms
 from zoofleet.models._custom import load_custom
 from zoofleet.models._loading import load_model
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.embedding import expose_embedding
 from zoofleet.worker.runtime.plan import EXACT
 from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.task_runners import published, runner_type
@@ -63,6 +65,8 @@ def runner_of(name: ModelName, module: nn.Module, device: torch.device, config: 
     """
     name = _described(name, config)
     preset = transforms.preset(published(name).transforms)()
+    if kind_of(name) in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP):
+        expose_embedding(module)
     try:
         with _own_stream(device):
             module = module.eval().requires_grad_(False).to(device, non_blocking=True)

@@ -1,7 +1,7 @@
 """The runners of the five kinds of task.
 
-Shapes: N items in a batch, C categories, T frames of a clip, H x W pixels of the original picture, h x w of what a
-model takes or gives.
+Shapes: N items in a batch, C categories, D numbers in an embedding, T frames of a clip, H x W pixels of the original
+picture, h x w of what a model takes or gives.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ _FLOW_BATCH_PIXELS: Final = 500_000
 @dataclass(frozen=True, slots=True)
 class _ClassifyOptions:
     top_k: int
+    embed: bool
+    normalize: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,23 +78,28 @@ _Ranking = TypeVar("_Ranking", bound=_ClassifyOptions)
 
 
 class _RankingRunner(Runner[_Ranking]):
-    """What classifiers of images and of clips have in common."""
+    """What classifiers of images and of clips have in common. The module is one of `expose_embedding`."""
 
     finishes_at_once = True
 
-    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Tensor:
-        logits: Tensor = self.form(plan)(self.collate(batch))  # (N, C)
-        return logits
+    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> tuple[Tensor, Tensor]:
+        logits, embeddings = self.form(plan)(self.collate(batch))  # (N, C), (N, D)
+        return logits, embeddings
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
-        scores = self.outputs(batch, plan).softmax(dim=1)  # (N, C)
-        return [{"scores": row} for row in scores]
+        logits, embeddings = self.outputs(batch, plan)
+        rows = zip(logits.softmax(dim=1), embeddings, strict=True)
+        return [{"scores": scores, "embedding": embedding} for scores, embedding in rows]
 
     def finish(self, prepared: Prepared, raw: Raw, options: _Ranking) -> Outcome:
         scores = raw["scores"]
         best = scores.topk(min(options.top_k, len(scores)))
         labels = best.indices.numpy()
-        return Classification(labels, best.values.numpy(), categories_of(labels, self.categories))
+        embedding = raw["embedding"].numpy() if options.embed else None
+        if embedding is not None and options.normalize:
+            # In float64: the squares of a random model's activations can underflow or overflow in float32.
+            embedding = (embedding / (np.linalg.norm(embedding.astype(np.float64)) or 1.0)).astype(np.float32)
+        return Classification(labels, best.values.numpy(), categories_of(labels, self.categories), embedding)
 
 
 class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):

@@ -34,6 +34,7 @@ class Classification:
         labels: int64 (top_k,), category indices, best first.
         scores: float32 (top_k,), their softmax probabilities.
         categories: their top_k names.
+        embedding: float32 (D,), the input of the model's last layer. None unless the task has `embed`.
     """
 
     field: ClassVar = "classification"  # of the message Result
@@ -41,18 +42,25 @@ class Classification:
     labels: Int64
     scores: Float32
     categories: tuple[str, ...]
+    embedding: Float32 | None = None
 
     def to_proto(self) -> vision_pb2.Classification:
         """Return the message of the same name."""
         return vision_pb2.Classification(
-            labels=self.labels.tolist(), scores=self.scores.tolist(), categories=self.categories
+            labels=self.labels.tolist(),
+            scores=self.scores.tolist(),
+            categories=self.categories,
+            embedding=None if self.embedding is None else self.embedding.tolist(),
         )
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.Classification) -> Classification:
         """Make one from the message of the same name."""
         return cls(
-            np.array(proto.labels, dtype=np.int64), np.array(proto.scores, dtype=np.float32), tuple(proto.categories)
+            np.array(proto.labels, dtype=np.int64),
+            np.array(proto.scores, dtype=np.float32),
+            tuple(proto.categories),
+            np.array(proto.embedding, dtype=np.float32) if proto.embedding else None,
         )
 
 

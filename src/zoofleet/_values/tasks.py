@@ -127,11 +127,15 @@ class Classify(Task):
     Attributes:
         model: `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`.
         top_k: number of categories to return, best first, 1 to 1000. None for the server's default, 5.
+        embed: whether to return `Classification.embedding` too. None for the server's default, False.
+        normalize: whether to scale the embedding to a Euclidean length of 1. Requires `embed`.
     """
 
     kind: ClassVar = TaskKind.CLASSIFY
 
     top_k: int | None = None
+    embed: bool | None = None
+    normalize: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,12 +177,16 @@ class ClassifyClip(Task):
         top_k: number of categories to return, best first, 1 to 1000. None for the server's default, 5.
         num_frames: number of frames that are sampled, spread evenly over the clip, 1 to 64. None for the server's
             default, 16.
+        embed: whether to return `Classification.embedding` too. None for the server's default, False.
+        normalize: whether to scale the embedding to a Euclidean length of 1. Requires `embed`.
     """
 
     kind: ClassVar = TaskKind.CLASSIFY_CLIP
 
     top_k: int | None = None
     num_frames: int | None = None
+    embed: bool | None = None
+    normalize: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,23 @@ class EnumOption:
             raise InvalidArgumentError(f"{self.name} is {value}; accepted: {', '.join(self.enum.keys())}", self.name)
 
 
+@dataclass(frozen=True, slots=True)
+class FlagOption:
+    """An option that is off unless a client sets it.
+
+    Attributes:
+        name: its field in the kind's options.
+    """
+
+    name: str
+    default: bool = False
+
+    def check(self, value: bool) -> None:
+        """Accept either value."""
+
+
 _TOP_K: Final = NumberOption("top_k", 5, 1, 1000)
+_EMBEDDING: Final = (FlagOption("embed"), FlagOption("normalize"))
 _PRECISION: Final = EnumOption("precision", vision_pb2.PRECISION_EXACT, vision_pb2.Precision)
 
 
@@ -78,7 +94,7 @@ class TaskKind(Enum):
         models_pb2.TASK_KIND_CLASSIFY,
         "Classify",
         ("classification", "quantization"),
-        (_TOP_K,),
+        (_TOP_K, *_EMBEDDING),
     )
     SEGMENT = (
         models_pb2.TASK_KIND_SEGMENT,
@@ -99,7 +115,7 @@ class TaskKind(Enum):
         models_pb2.TASK_KIND_CLASSIFY_CLIP,
         "ClassifyClip",
         ("video",),
-        (_TOP_K, NumberOption("num_frames", 16, 1, 64)),
+        (_TOP_K, NumberOption("num_frames", 16, 1, 64), *_EMBEDDING),
     )
     ESTIMATE_FLOW = (
         models_pb2.TASK_KIND_ESTIMATE_FLOW,
@@ -114,7 +130,7 @@ class TaskKind(Enum):
 
     method: str
     catalog_tasks: tuple[str, ...]
-    options: tuple[NumberOption | EnumOption, ...]
+    options: tuple[NumberOption | EnumOption | FlagOption, ...]
     media_count: int
 
     def __new__(
@@ -122,7 +138,7 @@ class TaskKind(Enum):
         value: int,
         method: str,
         catalog_tasks: tuple[str, ...],
-        options: tuple[NumberOption | EnumOption, ...] = (),
+        options: tuple[NumberOption | EnumOption | FlagOption, ...] = (),
         media_count: int = 1,
     ) -> Self:
         kind = object.__new__(cls)
@@ -200,6 +216,8 @@ def resolve(
         if option.name not in set_names:
             setattr(options, option.name, option.default)
         option.check(getattr(options, option.name))
+    if "normalize" in set_names and "embed" not in set_names:
+        raise InvalidArgumentError("normalize is set without embed; accepted: both, or embed alone", "normalize")
     if task.HasField("video"):
         check_video(task.video, model, kind)
         resolved.video.CopyFrom(task.video)

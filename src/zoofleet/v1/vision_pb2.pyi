@@ -204,16 +204,24 @@ class ClassifyOptions(message.Message):
     DESCRIPTOR: descriptor.Descriptor
 
     TOP_K_FIELD_NUMBER: builtins.int
+    EMBED_FIELD_NUMBER: builtins.int
+    NORMALIZE_FIELD_NUMBER: builtins.int
     top_k: builtins.int
     """Number of categories to return, best first. 1 to 1000; 5 where 0."""
+    embed: builtins.bool
+    """Also returns `Classification.embedding`."""
+    normalize: builtins.bool
+    """Scales the embedding to a Euclidean length of 1. Requires `embed`."""
     def __init__(
         self,
         *,
         top_k: builtins.int = ...,
+        embed: builtins.bool = ...,
+        normalize: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["top_k", b"top_k"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["embed", b"embed", "normalize", b"normalize", "top_k", b"top_k"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -270,19 +278,27 @@ class ClassifyClipOptions(message.Message):
 
     TOP_K_FIELD_NUMBER: builtins.int
     NUM_FRAMES_FIELD_NUMBER: builtins.int
+    EMBED_FIELD_NUMBER: builtins.int
+    NORMALIZE_FIELD_NUMBER: builtins.int
     top_k: builtins.int
     """Number of categories to return, best first. 1 to 1000; 5 where 0."""
     num_frames: builtins.int
     """Frames sampled from the clip, spread evenly over its whole length. 1 to 64; 16 where 0."""
+    embed: builtins.bool
+    """Also returns `Classification.embedding`."""
+    normalize: builtins.bool
+    """Scales the embedding to a Euclidean length of 1. Requires `embed`."""
     def __init__(
         self,
         *,
         top_k: builtins.int = ...,
         num_frames: builtins.int = ...,
+        embed: builtins.bool = ...,
+        normalize: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["num_frames", b"num_frames", "top_k", b"top_k"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["embed", b"embed", "normalize", b"normalize", "num_frames", b"num_frames", "top_k", b"top_k"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -797,6 +813,7 @@ class Classification(message.Message):
     LABELS_FIELD_NUMBER: builtins.int
     SCORES_FIELD_NUMBER: builtins.int
     CATEGORIES_FIELD_NUMBER: builtins.int
+    EMBEDDING_FIELD_NUMBER: builtins.int
     @builtins.property
     def labels(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
         """Category indices, best first."""
@@ -809,16 +826,21 @@ class Classification(message.Message):
     def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Their names, parallel to `labels`."""
 
+    @builtins.property
+    def embedding(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The input of the model's last layer, averaged over positions if that is a convolution. Empty without `embed`."""
+
     def __init__(
         self,
         *,
         labels: abc.Iterable[builtins.int] | None = ...,
         scores: abc.Iterable[builtins.float] | None = ...,
         categories: abc.Iterable[builtins.str] | None = ...,
+        embedding: abc.Iterable[builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "labels", b"labels", "scores", b"scores"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "embedding", b"embedding", "labels", b"labels", "scores", b"scores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

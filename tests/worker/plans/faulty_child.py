@@ -25,7 +25,7 @@ def wrong(form: Any) -> Any:
         def forward(self, *arguments: Any) -> Any:
             outputs = self.form(*arguments)
             if FAULT == "strays":
-                return outputs.flip(1)
+                return tuple(output.flip(1) for output in outputs)
             end = time.thread_time() + 0.1
             while time.thread_time() < end:
                 pass

@@ -187,20 +187,22 @@ def test_wrong_folds_are_refused(runner: Runner[Any], dtype: torch.dtype, fault:
 
 
 class _NotFinite(nn.Module):
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, output: int) -> None:
         super().__init__()
         self.module = module
+        self.output = output
 
-    def forward(self, x: Tensor) -> Tensor:
-        logits: Tensor = self.module(x)
-        logits[0, 0] = torch.nan
-        return logits
+    def forward(self, x: Tensor) -> Any:
+        outputs = self.module(x)
+        outputs[self.output][0, 0] = torch.nan
+        return outputs
 
 
-def test_what_is_not_a_number_is_refused() -> None:
+@pytest.mark.parametrize("output", [0, 1], ids=["logits", "embedding"])
+def test_what_is_not_a_number_is_refused(output: int) -> None:
     name = ModelName.parse(f"mobilenet_v3_small@{SHAPES}")
     runner = make_runner(name, torch.device("cpu"), WorkerConfig(device="cpu"))
-    deviation = _compare(runner, _NotFinite(runner.module), torch.bfloat16)
+    deviation = _compare(runner, _NotFinite(runner.module, output), torch.bfloat16)
     assert not deviation.is_accepted
     assert deviation.error == float("inf")
 

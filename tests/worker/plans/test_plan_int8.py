@@ -42,8 +42,9 @@ def test_int8_follows_exact_and_comes_back_from_its_file(tmp_path: Path) -> None
     assert torch.equal(torch.random.get_rng_state(), state)
     pictures = builder._runner.collate(items)
     with torch.inference_mode():
-        assert torch.equal(form(pictures), again(pictures))
-        assert not torch.equal(form(pictures), module(pictures))
+        for first, second, exact in zip(form(pictures), again(pictures), module(pictures), strict=True):
+            assert torch.equal(first, second)
+            assert first.shape == exact.shape and not torch.equal(first, exact)
 
 
 def test_int8_that_strays_is_refused(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ def prepared(runner: Runner[Any], count: int) -> list[Prepared]:
 
 def logits(runner: Runner[Any], items: list[Prepared], precision: Precision) -> Tensor:
     with torch.inference_mode():
-        outputs: Tensor = runner.outputs(items, runner.plan(precision, items[0]))
+        outputs: Tensor = runner.outputs(items, runner.plan(precision, items[0]))[0]
     return outputs
 
 
@@ -350,8 +350,8 @@ def test_a_compiled_model_is_loaded_without_the_compiler(
         for count in (1, 2, 3, 16):
             batch = runner.collate(prepared(runner, count)).contiguous()
             exact = runner.module(batch.contiguous(memory_format=torch.channels_last))
-            spread = float(exact.abs().max())
-            torch.testing.assert_close(form(batch) / spread, exact / spread, rtol=0, atol=1e-4)
+            for actual, expected in zip(form(batch), exact, strict=True):
+                torch.testing.assert_close(actual, expected, rtol=0, atol=1e-4 * float(expected.abs().max()))
     never(monkeypatch)
     again = make_runner(name, torch.device("cpu"), WorkerConfig())
     start = time.monotonic()

@@ -18,6 +18,7 @@ from zoofleet._catalog import ModelName
 from zoofleet.models import get_model, quantization
 from zoofleet.models.quantization._quantizable import without_expected_warnings
 from zoofleet.worker.plans.engines.base import Engine, Run, Source
+from zoofleet.worker.runtime.embedding import expose_embedding
 
 __all__ = ["Int8Engine", "int8_builder"]
 
@@ -43,7 +44,7 @@ class Int8Engine(Engine):
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
         """Return the INT8 form."""
         (file,) = package.iterdir()
-        return load_int8(file.stem, file)
+        return expose_embedding(load_int8(file.stem, file))
 
 
 def save_int8(module: nn.Module, builder: str, batches: Sequence[Tensor], path: Path) -> None:

@@ -218,15 +218,18 @@ async def test_a_retry_whose_answer_was_lost_counts_once(queue: Queue) -> None:
     assert [item.index for item in again.items] == [0]
 
 
-async def test_an_item_that_waits_is_not_in_a_chunk_that_comes_back(queue: Queue) -> None:
+async def test_an_item_that_waits_is_not_in_a_chunk_that_comes_back(queue: Queue, clock: TimedStore) -> None:
     await put(queue, 4, max_item_retries=1)
     lease = await claim(queue)
     await answer(queue, lease, errors.ResourceExhaustedError("no memory just now", retry_after=0.3), 2)
     await queue.release(lease, Cause.INNOCENT)
     assert [item.index for item in (await claim(queue)).items] == [2, 3]
-    began = time.monotonic()
-    assert [item.index for item in (await sweep_until_claimed(queue)).items] == [0, 1]
-    assert time.monotonic() - began > 0.2  # an error's own time holds where it is longer
+    await clock.advance(290)  # past the backoff, but not the error's own delay
+    await queue.reap()
+    assert await try_claim(queue) is None
+    await clock.advance(20)
+    await queue.reap()
+    assert [item.index for item in (await claim(queue)).items] == [0, 1]
 
 
 async def test_an_item_that_runs_again_elsewhere_is_not_the_first_chunks_any_more(queue: Queue) -> None:

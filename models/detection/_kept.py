@@ -13,6 +13,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from zoofleet.models.ops._cuda import upload
+
 __all__ = ["Kept", "constant"]
 
 
@@ -70,4 +72,4 @@ _constants: Final = Kept(1024)
 def constant(values: Sequence[float] | Sequence[Sequence[float]], like: Tensor) -> Tensor:
     """Return numbers as a tensor of the dtype and on the device of `like`; nobody may write to it."""
     key = (tuple(tuple(v) if isinstance(v, Sequence) else v for v in values), like.dtype)
-    return _constants.get(key, like, lambda: torch.tensor(values, dtype=like.dtype, device=like.device))
+    return _constants.get(key, like, lambda: upload(torch.tensor(values, dtype=like.dtype), like.device))

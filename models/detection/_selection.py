@@ -16,7 +16,7 @@ from torch import Tensor
 from zoofleet.models.detection._boxes import at_least_float32
 from zoofleet.models.detection._kept import constant
 from zoofleet.models.detection.transform import Detection
-from zoofleet.models.ops import batched_nms, remove_small_boxes
+from zoofleet.models.ops._kernels import padded_nms
 
 __all__ = ["Candidates", "Limits", "best_of_classes", "best_of_maps", "choose", "within"]
 
@@ -50,10 +50,6 @@ class Candidates:
     labels: Tensor
     images: Tensor
 
-    def take(self, index: Tensor) -> Candidates:
-        """Return the candidates at `index`, which holds positions, int64 (M,), or says which to keep, bool (K,)."""
-        return Candidates(self.boxes[index], self.scores[index], self.labels[index], self.images[index])
-
 
 def choose(
     candidates: Candidates,
@@ -62,6 +58,7 @@ def choose(
     iou_threshold: float,
     limit: int,
     min_side: float | None = None,
+    min_score: float | None = None,
 ) -> list[Detection]:
     """Clip boxes to their images, suppress those that better ones of their label overlap, and keep the best.
 
@@ -71,25 +68,28 @@ def choose(
         iou_threshold: overlap (IoU) above which the weaker of two boxes of one label and image goes.
         limit: greatest number of detections of an image.
         min_side: least length in pixels of both sides of a clipped box; None for any length.
+        min_score: minimum score; None for any score.
 
     Returns:
         `boxes`, `labels` and `scores` of each image, by descending score.
     """
     borders = constant([(w, h, w, h) for h, w in sizes], candidates.boxes)  # (N, 4)
     clipped = torch.minimum(candidates.boxes.clamp(min=0), borders[candidates.images])  # (K, 4)
-    found = Candidates(clipped, candidates.scores, candidates.labels, candidates.images)
+    scores, images = candidates.scores, candidates.images
+    # Unwanted candidates are masked rather than removed, since each removal is a host synchronization.
+    wanted = torch.ones_like(images, dtype=torch.bool) if min_score is None else scores >= min_score
     if min_side is not None:
-        found = found.take(remove_small_boxes(clipped, min_side))
-    # A group for each label and image, so that one pass serves them all.
-    groups = found.labels * len(sizes) + found.images
-    found = found.take(batched_nms(found.boxes, found.scores, groups, iou_threshold))
-    found = found.take(found.images.argsort(stable=True))  # by image, and still by falling score within each
-    counts = found.images.bincount(minlength=len(sizes)).tolist()
-    parts = [torch.split(x, counts) for x in (found.boxes, found.labels, found.scores)]
-    return [
-        {"boxes": boxes[:limit], "labels": labels[:limit], "scores": scores[:limit]}
-        for boxes, labels, scores in zip(*parts, strict=True)
-    ]
+        wanted = wanted & (clipped[:, 2:] - clipped[:, :2] >= min_side).all(dim=1)
+    # A group for each label and image, so that one pass serves them all. An unwanted box is alone in its group.
+    alone = -1 - torch.arange(images.shape[0], device=images.device)
+    kept = padded_nms(
+        clipped, scores, torch.where(wanted, candidates.labels * len(sizes) + images, alone), iou_threshold
+    )
+    owners = torch.where((kept >= 0) & wanted[kept], images[kept], len(sizes))  # the rest is sorted to the end
+    counts = owners.new_zeros(len(sizes) + 1).index_add(0, owners, torch.ones_like(owners)).tolist()
+    order = kept[owners.argsort(stable=True)]  # by image, and still by falling score within each
+    best = [part[:limit] for part in torch.split(order, counts)[:-1]]
+    return [{"boxes": clipped[index], "labels": candidates.labels[index], "scores": scores[index]} for index in best]
 
 
 def within(detections: Sequence[Detection], limits: Sequence[Limits]) -> list[Detection]:
@@ -120,10 +120,10 @@ def best_of_classes(scores: Tensor, *, count: int, threshold: float) -> tuple[Te
         scores: float (K,).
     """
     images, anchors, classes = scores.shape
-    above = scores > threshold
     # Sorting each class is what takes long, and where objects are few none has too many. If all together have more
-    # than would fill each, one certainly has, and they need not even be listed.
-    if int(above.count_nonzero()) <= images * classes * count:
+    # than would fill each, one certainly has, and they need not even be listed. On a GPU, sorting is cheaper
+    # than the host synchronizations of these checks.
+    if not scores.is_cuda and int((above := scores > threshold).count_nonzero()) <= images * classes * count:
         image, anchor, label = torch.where(above)
         if int((image * classes + label).bincount(minlength=1).max()) <= count:
             return image, anchor, label, scores[image, anchor, label]

@@ -169,13 +169,14 @@ class RegionProposalNetwork(nn.Module):
         self, boxes: Tensor, scores: Tensor, levels: Tensor, sizes: Sequence[tuple[int, int]], *, training: bool
     ) -> list[Tensor]:
         """Return the best of the boxes (N, T, 4) by scores (N, T) and maps `levels` (T,): (P, 4) for each image."""
-        image, rank = torch.where(scores >= self.score_thresh)
+        images = torch.arange(len(sizes), device=scores.device)[:, None].expand_as(scores)
         found = choose(
-            Candidates(boxes[image, rank], scores[image, rank], levels[rank], image),
+            Candidates(boxes.flatten(0, 1), scores.flatten(), levels.repeat(len(sizes)), images.flatten()),
             sizes,
             iou_threshold=self.nms_thresh,
             limit=self.post_nms_top_n["training" if training else "testing"],
             min_side=_MIN_SIDE,
+            min_score=self.score_thresh,
         )
         return [detection["boxes"] for detection in found]
 

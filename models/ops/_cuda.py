@@ -23,7 +23,17 @@ from torch import Tensor
 from zoofleet.errors import InternalError, KernelLibraryError
 from zoofleet.models.ops import _library, _nvrtc
 
-__all__ = ["Kernels", "built_ahead", "compiled_here", "describe", "kernels", "lacks_kernels", "on_host", "verify"]
+__all__ = [
+    "Kernels",
+    "built_ahead",
+    "compiled_here",
+    "describe",
+    "kernels",
+    "lacks_kernels",
+    "on_host",
+    "upload",
+    "verify",
+]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -238,6 +248,14 @@ def _compare(device: torch.device) -> None:
         there = [each.to(device) if isinstance(each, Tensor) else each for each in arguments]
         if not torch.allclose(operator(*there).cpu(), operator(*arguments)):
             raise InternalError(f"{operator} on {device} does not match the CPU result")
+
+
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a small CPU tensor to a device without a host synchronization."""
+    # A CUDA graph would replay the copy from pinned memory that has been reused.
+    if device.type != "cuda" or torch.compiler.is_compiling() or torch.cuda.is_current_stream_capturing():
+        return tensor.to(device)
+    return tensor.pin_memory().to(device, non_blocking=True)
 
 
 def on_host(operator: Callable[..., Any], *arguments: object) -> Any:

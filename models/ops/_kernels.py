@@ -16,9 +16,12 @@ from torch import Tensor
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import _cuda, _library
 
-__all__ = ["batched_nms", "nms", "roi_align"]
+__all__ = ["batched_nms", "nms", "padded_nms", "roi_align"]
 
 torch.library.define("zoofleet::nms", "(Tensor boxes, Tensor scores, float iou_threshold, Tensor? idxs=None) -> Tensor")
+torch.library.define(
+    "zoofleet::padded_nms", "(Tensor boxes, Tensor scores, float iou_threshold, Tensor? idxs) -> Tensor"
+)
 torch.library.define(
     "zoofleet::roi_align",
     "(Tensor input, Tensor boxes, float spatial_scale, int pooled_height, int pooled_width, int sampling_ratio, "
@@ -69,6 +72,12 @@ def batched_nms(boxes: Tensor, scores: Tensor, idxs: Tensor, iou_threshold: floa
         InvalidArgumentError: shapes, dtypes, devices or threshold are not as above.
     """
     kept: Tensor = torch.ops.zoofleet.nms(boxes, scores, iou_threshold, idxs)
+    return kept
+
+
+def padded_nms(boxes: Tensor, scores: Tensor, idxs: Tensor, iou_threshold: float) -> Tensor:
+    """Return the result of `batched_nms`, padded with -1 to (N,). A fixed shape needs no host synchronization."""
+    kept: Tensor = torch.ops.zoofleet.padded_nms(boxes, scores, iou_threshold, idxs)
     return kept
 
 
@@ -157,15 +166,21 @@ def _dtype_code(tensor: Tensor) -> int:
 
 @torch.library.impl("zoofleet::nms", ("cpu", "cuda"))
 def _nms(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | None = None) -> Tensor:
+    keep: Tensor = torch.ops.zoofleet.padded_nms(boxes, scores, iou_threshold, idxs)
+    return keep[keep >= 0]
+
+
+@torch.library.impl("zoofleet::padded_nms", ("cpu", "cuda"))
+def _padded_nms(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | None) -> Tensor:
     _check_nms(boxes, scores, iou_threshold, idxs)
     if _cuda.lacks_kernels(boxes):
-        kept_there: Tensor = _cuda.on_host(torch.ops.zoofleet.nms, boxes, scores, iou_threshold, idxs)
+        kept_there: Tensor = _cuda.on_host(torch.ops.zoofleet.padded_nms, boxes, scores, iou_threshold, idxs)
         return kept_there
     count = len(boxes)
     boxes = _computable(boxes).contiguous()
     order = scores.sort(descending=True, stable=True).indices
     labels = None if idxs is None else idxs.long().contiguous()
-    keep = torch.empty_like(order)
+    keep = torch.full_like(order, -1)
     kept = order.new_zeros(())
     pointers = (boxes.data_ptr(), order.data_ptr(), None if labels is None else labels.data_ptr())
     dtype = _dtype_code(boxes)
@@ -177,7 +192,12 @@ def _nms(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | Non
         threads = torch.get_num_threads()
         outputs = (keep.data_ptr(), kept.data_ptr())
         _library.check(_library.cpu.zoofleet_nms(*pointers, count, iou_threshold, dtype, threads, *outputs))
-    return keep[: int(kept)].clone()
+    return keep
+
+
+def _padded_nms_fake(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | None) -> Tensor:
+    _check_nms(boxes, scores, iou_threshold, idxs)
+    return boxes.new_empty(boxes.shape[0], dtype=torch.int64)
 
 
 def _nms_fake(boxes: Tensor, scores: Tensor, iou_threshold: float, idxs: Tensor | None = None) -> Tensor:
@@ -304,6 +324,7 @@ def _roi_align_double_gradient(ctx: Any, grad: Tensor) -> tuple[Tensor | None, .
 
 
 torch.library.register_fake("zoofleet::nms", _nms_fake)
+torch.library.register_fake("zoofleet::padded_nms", _padded_nms_fake)
 torch.library.register_fake("zoofleet::roi_align", _roi_align_fake)
 torch.library.register_fake("zoofleet::roi_align_backward", _roi_align_backward_fake)
 torch.library.register_autograd("zoofleet::roi_align", _roi_align_gradient, setup_context=_save_for_backward)

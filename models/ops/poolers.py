@@ -119,12 +119,12 @@ class MultiScaleRoIAlign(nn.Module):
         levels = self._levels(torch.cat(list(boxes)), -exponents[0], -exponents[-1])  # (K,)
         images = torch.cat([b.new_full((len(b), 1), i, dtype=torch.float32) for i, b in enumerate(boxes)])  # (K, 1)
         rois = torch.cat([images, torch.cat(list(boxes))], dim=1)  # (K, 5)
-        pooled = features[0].new_zeros(len(rois), features[0].shape[1], *self.output_size)
-        for level, (feature, exponent) in enumerate(zip(features, exponents, strict=True)):
-            chosen = (levels == level).nonzero().squeeze(1)
-            pooled = pooled.index_put(
-                (chosen,), roi_align(feature, rois[chosen], self.output_size, 2.0**exponent, self.sampling_ratio)
-            )
+        order = levels.argsort(stable=True)
+        # The only host synchronization; `bincount` would add two.
+        counts = (levels == torch.arange(len(features), device=levels.device)[:, None]).sum(dim=1).tolist()
+        pooled = features[0].new_empty(len(rois), features[0].shape[1], *self.output_size)
+        for feature, exponent, chosen in zip(features, exponents, torch.split(order, counts), strict=True):
+            pooled[chosen] = roi_align(feature, rois[chosen], self.output_size, 2.0**exponent, self.sampling_ratio)
         return pooled
 
     def _levels(self, boxes: Tensor, finest: int, coarsest: int) -> Tensor:

@@ -21,6 +21,7 @@ from zoofleet.models._layers import Conv2dNormActivation
 from zoofleet.models._registry import register_model
 from zoofleet.models._weight_sets import Raft_Large_Weights, Raft_Small_Weights
 from zoofleet.models.ops import correlation_lookup
+from zoofleet.models.ops._cuda import upload
 
 __all__ = [
     "RAFT",
@@ -347,9 +348,8 @@ class CorrBlock:
         levels = [level]
         for _ in range(self.num_levels - 1):
             levels.append(F.avg_pool2d(levels[-1], kernel_size=2, stride=2))
-        # Copied to the device once a call: a copy for every lookup would have each of them wait for the host.
-        largest = torch.tensor([[level.shape[3] - 1, level.shape[2] - 1] for level in levels], device=corr.device)
-        return Pyramid(tuple(levels), largest)
+        largest = torch.tensor([[level.shape[3] - 1, level.shape[2] - 1] for level in levels])
+        return Pyramid(tuple(levels), upload(largest, corr.device))
 
     def look_up(self, pyramid: Pyramid, coords: Tensor) -> Tensor:
         """Read the correlations around where each pixel has moved to, bilinearly, zero outside the map.

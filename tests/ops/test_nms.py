@@ -11,6 +11,7 @@ from torch import Tensor
 
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import _reference, batched_nms, nms
+from zoofleet.models.ops._kernels import padded_nms
 
 INF, NAN = math.inf, math.nan
 
@@ -162,6 +163,15 @@ BAD: list[tuple[str, Callable[[], Tensor]]] = [
 def test_bad_arguments(message: str, call: Callable[[], Tensor]) -> None:
     with pytest.raises(InvalidArgumentError, match=message):
         call()
+
+
+def test_padded_nms_pads_the_reference(generator: torch.Generator) -> None:
+    boxes, scores = random_boxes(50, generator), torch.rand(50, generator=generator)
+    idxs = torch.zeros(50, dtype=torch.int64)
+    kept = _reference.nms(boxes, scores, 0.1).tolist()
+    assert len(kept) < 50
+    assert padded_nms(boxes, scores, idxs, 0.1).tolist() == kept + [-1] * (50 - len(kept))
+    torch.library.opcheck(torch.ops.zoofleet.padded_nms.default, (boxes, scores, 0.5, idxs))
 
 
 def test_opcheck(generator: torch.Generator) -> None:

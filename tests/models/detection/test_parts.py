@@ -258,13 +258,22 @@ def test_keypoint_loss_counts_visible_points_within_their_box() -> None:
     assert keypoint_loss(logits, boxes, truths, [keypoints[:, 2:].repeat(1, 2, 1)]) == 0
 
 
+def _taken(found: Candidates, mask: Tensor) -> Candidates:
+    return Candidates(found.boxes[mask], found.scores[mask], found.labels[mask], found.images[mask])
+
+
 def _chosen_in_loops(
-    candidates: Candidates, sizes: list[tuple[int, int]], iou_threshold: float, limit: int, min_side: float
+    candidates: Candidates,
+    sizes: list[tuple[int, int]],
+    iou_threshold: float,
+    limit: int,
+    min_side: float,
+    min_score: float = 0.0,
 ) -> list[dict[str, Tensor]]:
     """`choose`, image by image and label by label."""
     chosen = []
     for i, size in enumerate(sizes):
-        mine = candidates.take(candidates.images == i)
+        mine = _taken(candidates, (candidates.images == i) & (candidates.scores >= min_score))
         boxes = clip_boxes_to_image(mine.boxes, size)
         kept: list[int] = []
         for label in set(mine.labels.tolist()):
@@ -289,7 +298,9 @@ def test_all_images_and_labels_are_chosen_from_as_one_by_one() -> None:
     expected = _chosen_in_loops(candidates, sizes, 0.4, 25, 3)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert [len(f["boxes"]) for f in found] == [25, 25, 25, 0]
-    nothing = choose(candidates.take(torch.zeros(count, dtype=torch.bool)), sizes, iou_threshold=0.4, limit=25)
+    found = choose(candidates, sizes, iou_threshold=0.4, limit=count, min_side=3, min_score=0.5)
+    torch.testing.assert_close(found, _chosen_in_loops(candidates, sizes, 0.4, count, 3, 0.5), rtol=0, atol=0)
+    nothing = choose(_taken(candidates, torch.zeros(count, dtype=torch.bool)), sizes, iou_threshold=0.4, limit=25)
     assert [f["boxes"].shape for f in nothing] == [(0, 4)] * 4
 
 

@@ -289,7 +289,7 @@ class Worker:
             max_inflight_items=self._config.resolved_inflight_items(),
             memory_budget_bytes=self._residency.budget,
             kernels=self._kernels,
-            serves_custom_weights=True,
+            serves_extended_tasks=True,
         )
 
 

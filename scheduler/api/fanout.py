@@ -91,12 +91,23 @@ class SpreadStream:
         model: the model of the stream's task.
         first: the serialized message with the task.
         context: the client's call.
+        extended: whether the task is extended.
     """
 
-    def __init__(self, router: Router, kind: TaskKind, model: ModelName, first: bytes, context: Context) -> None:
+    def __init__(
+        self,
+        router: Router,
+        kind: TaskKind,
+        model: ModelName,
+        first: bytes,
+        context: Context,
+        *,
+        extended: bool = False,
+    ) -> None:
         self._router = router
         self._kind = kind
         self._models = (model,)
+        self._extended = extended
         self._task = first
         self._context = context
         self._lanes: list[_Lane] = []
@@ -124,7 +135,7 @@ class SpreadStream:
             WorkerLostError: a worker has ended the stream.
             UnavailableError: no live worker can run the model.
         """
-        worker = self._router.choose(self._models)
+        worker = self._router.choose(self._models, extended=self._extended)
         with ExitStack() as self._stack:
             self._stack.callback(lambda: self._keep(-self._kept_bytes))
             try:
@@ -287,7 +298,7 @@ class SpreadStream:
         load = min(self._router.load(lane.worker) for lane in self._lanes)
         if now < self._next_look and load < 2 * self._looked_load:
             return
-        worker = self._router.further(self._models, load, self._known)
+        worker = self._router.further(self._models, load, self._known, extended=self._extended)
         if worker is None:
             self._next_look, self._looked_load = now + _LOOK_EVERY, load
         else:

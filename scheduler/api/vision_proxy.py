@@ -16,6 +16,7 @@ from zoofleet._serving.handlers import aborting, check_first, check_size
 from zoofleet._serving.server.services import VISION
 from zoofleet._wire import kinds
 from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.extensions import header_is_extended, is_extended
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.status import DETAILS_KEY
 from zoofleet.errors import InvalidArgumentError, UnavailableError
@@ -97,7 +98,8 @@ async def _serve_items(
     (model,) = await _complete([request.task], weights, precision)
     if (found := kinds.kind_of(model)) is not kind:
         raise InvalidArgumentError(f"{model} is served by {found.method}, not {kind.method}")
-    await SpreadStream(router, kind, model, request.SerializeToString(), context).run(requests)
+    first = request.SerializeToString()
+    await SpreadStream(router, kind, model, first, context, extended=is_extended(request.task)).run(requests)
 
 
 async def _analyze_video(
@@ -109,7 +111,8 @@ async def _analyze_video(
     context: Context,
 ) -> None:
     request = _parse(vision_pb2.AnalyzeVideoRequest, first, "header")
-    worker = router.choose(await _complete(request.header.tasks, weights, precision))
+    models = await _complete(request.header.tasks, weights, precision)
+    worker = router.choose(models, extended=header_is_extended(request.header))
     first = request.SerializeToString()
     with router.share(worker) as share:
         share.add(_VIDEO_ITEMS)

@@ -42,7 +42,7 @@ async def count_backlog(store: Store) -> dict[str, int]:
     # A job stays among its tenant's active ones until it ends, so that nothing is missed between two steps.
     members = await store.call_many(
         [("SMEMBERS", keys.tenant_active(tenant.decode())) for tenant in {*lanes, *running}]
-        + [("ZRANGE", keys.lane("~", keys.model_of(model)), 0, _MOST_JOBS) for model in alone]
+        + [("ZRANGE", f"{keys.ROOT}:lane:~:{model.decode()}", 0, _MOST_JOBS) for model in alone]
     )
     # Entries of lanes begin with their job.
     jobs = list({member.partition(b":")[0] for member in chain(postponed, expanding, *members)})[:_MOST_JOBS]

@@ -43,7 +43,7 @@ class WorkerRecord:
         free_bytes: the memory that further models may take.
         inflight_items: the items that it was working on.
         draining: whether it takes no more work, by its own will or an operator's.
-        builders: the builders that it can load; if it serves custom weights, also each with the prefix `keys.CUSTOM`.
+        builders: the builders that it can load; if it serves extended tasks, also each with the prefix `keys.EXTENDED`.
         loaded: the models in its memory, each with its bytes.
         item_seconds: the device time that an item of a model takes it, for those that it has measured.
         beat: the time of the heartbeat, in milliseconds since the epoch.
@@ -71,7 +71,7 @@ class WorkerRecord:
         draining = status.draining or b"drain" in fields
         beat = int(fields[b"beat"])
         loaded = {model.model: model.memory_bytes for model in status.loaded_models}
-        prefixes = ("", keys.CUSTOM) if message.serves_custom_weights else ("",)
+        prefixes = ("", keys.EXTENDED) if message.serves_extended_tasks else ("",)
         message.name = worker_name(worker_id)
         message.status.CopyFrom(status)
         message.state = fleet_pb2.Worker.STATE_DRAINING if draining else fleet_pb2.Worker.STATE_READY
@@ -129,10 +129,17 @@ class Fleet:
         """The live workers by id, as this replica last saw them."""
         return MappingProxyType(self._workers)
 
-    def able(self, *models: ModelName) -> list[WorkerRecord]:
-        """Return the live workers that might run all of the models, without those that drain."""
-        builders = {keys.CUSTOM + model.builder if model.is_custom else model.builder for model in models}
+    def able(self, *models: ModelName, extended: bool = False) -> list[WorkerRecord]:
+        """Return the live workers that might run all of the models, for extended tasks if asked, and do not drain."""
+        builders = {keys.EXTENDED + model.builder if extended or model.is_custom else model.builder for model in models}
         return [worker for worker in self._workers.values() if not worker.draining and builders <= worker.builders]
+
+    def none_able(self, *models: ModelName, advice: str = "") -> UnavailableError:
+        """Return the error for a task that no worker accepts, with advice unless the workers are too old."""
+        wanted = ", ".join(sorted(map(str, models)))
+        if self.able(*models) and not self.able(*models, extended=True):
+            advice = " with these options; upgrade the workers"
+        return UnavailableError(f"none of {len(self._workers)} workers accepts work for {wanted}{advice}")
 
     async def register(self, worker_id: str, worker: fleet_pb2.Worker) -> None:
         """Register a worker, for the first time or again."""

@@ -185,7 +185,9 @@ class Router:
         """Count `items` more items on a worker, or fewer where it is negative."""
         self._load(worker_id).items += items
 
-    def choose(self, models: Collection[ModelName], left_out: Collection[str] = ()) -> WorkerRecord:
+    def choose(
+        self, models: Collection[ModelName], left_out: Collection[str] = (), *, extended: bool = False
+    ) -> WorkerRecord:
         """Return the worker for a new stream: the least loaded one of those that have all the models in memory.
 
         Where another worker has so much less to do that the models are worth loading there, that begins for the sake of
@@ -195,14 +197,14 @@ class Router:
         Args:
             models: the stream's models.
             left_out: the ids of workers that have just been lost, which may not show yet.
+            extended: whether the stream has an extended task.
 
         Raises:
             UnavailableError: no live worker can run these models.
         """
-        able = [worker for worker in self._able(models) if worker.worker_id not in left_out]
+        able = [worker for worker in self._able(models, extended) if worker.worker_id not in left_out]
         if not able:
-            wanted = ", ".join(sorted(map(str, models)))
-            raise UnavailableError(f"none of {len(self._fleet.view)} workers accepts work for {wanted}; try again")
+            raise self._fleet.none_able(*models, advice="; try again")
         ready = [worker for worker in able if not self._missing(worker, models)]
         if not ready:
             return min(able, key=lambda worker: self.load(worker) + _AFFINITY * len(self._missing(worker, models)))
@@ -210,7 +212,9 @@ class Router:
         self._expand(able, models, self.load(best))
         return best
 
-    def further(self, models: Collection[ModelName], load: float, left_out: Collection[str]) -> WorkerRecord | None:
+    def further(
+        self, models: Collection[ModelName], load: float, left_out: Collection[str], *, extended: bool = False
+    ) -> WorkerRecord | None:
         """Return one more worker for a stream, or None where none is worth it.
 
         A worker is worth it that has the models in memory and four items less to do than the stream's workers. Where
@@ -220,10 +224,11 @@ class Router:
             models: the stream's models.
             load: the least load of the stream's workers, in items.
             left_out: the ids of the workers that the stream has or had.
+            extended: whether the stream's task is extended.
         """
         if load < _AFFINITY:
             return None
-        able = [worker for worker in self._able(models) if worker.worker_id not in left_out]
+        able = [worker for worker in self._able(models, extended) if worker.worker_id not in left_out]
         able = [worker for worker in able if self._load(worker.worker_id).streams < _MAX_STREAMS]
         ready = [worker for worker in able if not self._missing(worker, models)]
         best = min(ready, key=self.load, default=None)
@@ -232,9 +237,9 @@ class Router:
             return None
         return best
 
-    def _able(self, models: Collection[ModelName]) -> Sequence[WorkerRecord]:
+    def _able(self, models: Collection[ModelName], extended: bool) -> Sequence[WorkerRecord]:
         """Return the workers that take work for the models: those that can be reached, or all where none can."""
-        able = self._fleet.able(*models)
+        able = self._fleet.able(*models, extended=extended)
         return [worker for worker in able if self._is_reachable(worker)] or able
 
     def _is_reachable(self, worker: WorkerRecord) -> bool:

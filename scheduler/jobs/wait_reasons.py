@@ -30,12 +30,15 @@ class WaitReasons:
 
     async def to_protos(self, jobs: Sequence[JobRecord]) -> list[jobs_pb2.Job]:
         """Return the jobs as messages, the unfinished ones with what they wait for."""
-        to_run = {job.job_id: [] if job.paused else job.unfinished_models for job in jobs}
-        reasons = {model: await self._wait_reason(model) for model in sorted(set().union(*to_run.values()))}
+        to_run = {
+            job.job_id: [] if job.paused else [(task.model, task.extended) for task in job.unfinished_tasks]
+            for job in jobs
+        }
+        reasons = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run.values()))}
         messages = []
         for job in jobs:
             message = job.to_proto()
-            reason = next((reason for model in to_run[job.job_id] if (reason := reasons[model])), None)
+            reason = next((reason for need in to_run[job.job_id] if (reason := reasons[need])), None)
             if job.paused:
                 reason = FailedPreconditionError("the job is paused; resume it")
             if job.hindrance is not None and not job.paused:
@@ -45,15 +48,16 @@ class WaitReasons:
             messages.append(message)
         return messages
 
-    async def _wait_reason(self, model: str) -> ZoofleetError | None:
+    async def _wait_reason(self, model: str, extended: bool) -> ZoofleetError | None:
         """Return what keeps a model from running now, or None where nothing does."""
         if self._store.trouble is not None:
             return self._store.trouble
         if not self._fleet.view:
             return UnavailableError("no worker is registered")
-        able = self._fleet.able(ModelName.parse(model))
+        name = ModelName.parse(model)
+        able = self._fleet.able(name, extended=extended)
         if not able:
-            return UnavailableError(f"none of {len(self._fleet.view)} workers accepts work for {model}")
+            return self._fleet.none_able(name)
         if any(model in worker.loaded for worker in able):
             return None
         return await self._queue.refusal(model)

@@ -136,10 +136,11 @@ class VideoReader(ManifestReader):
             return
         row.item.item_id, row.item.tenant = name, self._tenant
         models = [ModelName.parse(task.model) for task in self._tasks]
-        custom = [model for model in models if model.is_custom]  # older workers cannot parse their names
+        # Older workers cannot parse the names of custom weights, or the options of extended tasks.
+        newer = [model for model, task in zip(models, self._tasks, strict=True) if model.is_custom or task.extended]
         failures, pauses = 0, backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            while not (workers := self._fleet.able(*custom)):  # noqa: ASYNC110 - the fleet has one listener, another's
+            while not (workers := self._fleet.able(*newer, extended=True)):  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(_FIRST_PAUSE)
             worker = random.choice(workers)  # noqa: S311 - spreads load, guards nothing
             try:

@@ -95,8 +95,8 @@ class Leases(JobControl):
             window,
             milliseconds(_RESERVED_SWEEPS * config.sweep_interval),
             ",".join(builders),
-            ",".join(map(keys.queued_name, loaded)),
-            ",".join(map(keys.queued_name, refused)),
+            _queued_names(loaded),
+            _queued_names(refused),
             _DATA_LOST,
             config.max_tenant_running,
             costs,
@@ -274,3 +274,8 @@ class Leases(JobControl):
         leases, given_up, uploads, jobs, more = answer
         self.counts.expired_leases += leases
         return Reaped(leases, given_up, uploads, jobs, bool(more))
+
+
+def _queued_names(models: Collection[str]) -> str:
+    """Return every name that the models may be queued under, separated by commas."""
+    return ",".join(prefix + model for model in models for prefix in ("", keys.EXTENDED))

@@ -198,11 +198,11 @@ class JobRecord:
         return self.state in FINISHED
 
     @property
-    def unfinished_models(self) -> list[str]:
-        """The models of the tasks that lack results; none once the job has finished."""
+    def unfinished_tasks(self) -> list[vision_pb2.Task]:
+        """The tasks that lack results; none once the job has finished."""
         if self.finished:
             return []
-        return [task.model for task, left in zip(self.spec.tasks, self.left, strict=True) if left]
+        return [task for task, left in zip(self.spec.tasks, self.left, strict=True) if left]
 
     def to_proto(self) -> jobs_pb2.Job:
         """Return the message that clients see, without `wait_reason`."""

@@ -190,7 +190,7 @@ class Submission(JobControl):
         is_whole = len(last) == job.item_count == job.data_count
         is_plain = len(tasks) == 1 and weight_of(tasks[0]) == 1 and not spec.HasField("output")
         is_chunk = len(last) == 1 or sum(len(item.data) for item in last) <= self._config.chunk_bytes
-        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline"):
+        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline") or tasks[0].extended:
             return None
         if any(item.data.startswith(b"\0") for item in last):  # references to the blob store, to who knows how much
             return None
@@ -223,7 +223,10 @@ class Submission(JobControl):
             len(spec.tasks),
         ]
         for task in spec.tasks:
-            arguments += [keys.queued_name(task.model), task.SerializeToString(deterministic=True)]
+            arguments += [
+                keys.queued_name(task.model, extended=task.extended),
+                task.SerializeToString(deterministic=True),
+            ]
         if last:
             arguments += self._staging((job.item_count or 0) - len(last), last, progress)
         answer = await self._store.run_with_keys("publish", letters, *arguments)

@@ -205,11 +205,11 @@ QUEUED: Final = f"{ROOT}:queued"
 COSTS: Final = f"{ROOT}:costs"
 WEIGHTS_BYTES: Final = f"{ROOT}:weights_bytes"
 CONVERTING: Final = f"{ROOT}:weights_converting"
-CUSTOM: Final = "+"
-"""Precedes the name of custom weights in lanes, in `model:{t}` of jobs and in refusals.
+EXTENDED: Final = "+"
+"""Precedes custom weights and the models of extended tasks in lanes and in `model:{t}` of jobs.
 
 Claims match the text before the `@` against a worker's builders, so older schedulers never claim such work, and newer
-ones only for workers that serve custom weights.
+ones only for workers that serve extended tasks.
 """
 WORK: Final = tuple(f"{ROOT}:{name}" for name in ("turns", "running", "postponed", "heads:~"))
 """Keys of which one exists where anything waits for a worker or has one; those of paused jobs do not."""
@@ -280,14 +280,14 @@ def weights(digest: str) -> str:
     return f"{ROOT}:weights:{digest}"
 
 
-def queued_name(model: str) -> str:
-    """Return the name that a model is queued under."""
-    return CUSTOM + model if is_pinned(model) else model
+def queued_name(model: str, *, extended: bool = False) -> str:
+    """Return the name that a model is queued under, for an extended task or another one."""
+    return EXTENDED + model if extended or is_pinned(model) else model
 
 
 def model_of(queued: bytes) -> str:
     """Return the model that is queued under a name."""
-    return queued.decode().removeprefix(CUSTOM)
+    return queued.decode().removeprefix(EXTENDED)
 
 
 def lane(tenant: str, model: str) -> str:

@@ -263,6 +263,7 @@ class VideoCall:
             frame_count=frames.frame_count,
             time_base_numerator=frames.time_base.numerator,
             time_base_denominator=frames.time_base.denominator,
+            extended=True,
         )
         await self._context.write(vision_pb2.AnalyzeVideoResponse(info=info))
 

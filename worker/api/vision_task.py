@@ -110,7 +110,7 @@ class VisionTask:
         if isinstance(outcome, ZoofleetError):
             result = self.failed(item_id, outcome)
         else:
-            result = vision_pb2.Result(item_id=item_id, model=self.message.model)
+            result = vision_pb2.Result(item_id=item_id, model=self.message.model, extended=self.message.extended)
             result.precision = precision.value
             self._set_outcome(result, outcome)
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))

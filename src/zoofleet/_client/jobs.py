@@ -25,6 +25,7 @@ from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
+from zoofleet._wire.extensions import is_extended, unsupported
 from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY, MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.tracing import Carried, called
@@ -145,9 +146,9 @@ class JobsCalls(Connection):
             try:
                 with called("zoofleet.v1.Jobs/CreateJob") as metadata:
                     if isinstance(sent, Manifest):
-                        queued = await self._send_manifest(spec, sent, metadata)
+                        created = await self._send_manifest(spec, sent, metadata)
                     else:
-                        queued = await self._upload(spec, sent, resumption, metadata)
+                        created = await self._upload(spec, sent, resumption, metadata)
                 break
             except OtherItemsError:
                 if is_passing:  # those that were read are gone
@@ -155,6 +156,10 @@ class JobsCalls(Connection):
                 resumption.wanted = False
             except ZoofleetError as error:
                 await resumption.after(error)
+        queued = Job.from_proto(created)
+        if any(map(is_extended, job.tasks)) and not any(task.extended for task in created.tasks):
+            await self.cancel_job(queued.name)
+            raise unsupported("scheduler")
         if output is not None and queued.output is None:  # an older scheduler passes over what it does not know
             await self.cancel_job(queued.name)
             raise UnimplementedError(f"the scheduler cannot write results to {output.uri!r}; upgrade it")
@@ -163,13 +168,13 @@ class JobsCalls(Connection):
             raise UnimplementedError("the scheduler does not support video jobs; upgrade it")
         return queued
 
-    async def _send_manifest(self, spec: jobs_pb2.JobSpec, manifest: Manifest, metadata: Carried) -> Job:
+    async def _send_manifest(self, spec: jobs_pb2.JobSpec, manifest: Manifest, metadata: Carried) -> jobs_pb2.Job:
         requests = (
             jobs_pb2.CreateJobRequest(spec=spec, accepts_batches=True),
             jobs_pb2.CreateJobRequest(manifest_uri=manifest.uri, last=True),
         )
         with typed_errors():
-            return Job.from_proto(await self._jobs.CreateJob(iter(requests), metadata=metadata))
+            return await self._jobs.CreateJob(iter(requests), metadata=metadata)
 
     async def _upload(
         self,
@@ -177,7 +182,7 @@ class JobsCalls(Connection):
         items: Iterable[ItemSource | vision_pb2.Item] | AsyncIterable[ItemSource],
         resumption: Resumption,
         metadata: Carried,
-    ) -> Job:
+    ) -> jobs_pb2.Job:
         loop = asyncio.get_running_loop()
 
         @cache
@@ -194,7 +199,7 @@ class JobsCalls(Connection):
             # Metadata, which take a trace along, are those of a call and not of a job.
             job = None if metadata else await self._short_jobs.create(spec, batch)
             if job is not None:
-                return Job.from_proto(job)
+                return job
             reader = ItemReader(batch.items)
         call = self._jobs.CreateJob(metadata=metadata)
         # Where the server does not know batches, this ends with the call.
@@ -226,7 +231,7 @@ class JobsCalls(Connection):
             finally:
                 answered.cancel()
                 await asyncio.gather(answered, reader.close(), return_exceptions=True)
-            return Job.from_proto(await call)
+            return await call
 
     async def get_upload_limits(self) -> UploadLimits:
         """Return the scheduler's item size limit, and whether it reads this machine's files.

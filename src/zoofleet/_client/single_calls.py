@@ -15,6 +15,7 @@ from zoofleet._client.connection import taken
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.extensions import check_confirmed
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut
@@ -132,7 +133,7 @@ class _OpenStream:
         self._call = call
         self._ending = Ending(call)
         self._kind = kind
-        self._task: vision_pb2.Task | None = task
+        self._task = task
         self._joiner = Joiner(vision_pb2.Result, MAX_RESULT_BYTES)
         self._item_count = 0
 
@@ -155,14 +156,14 @@ class _OpenStream:
         self._item_count += 1
         with typed_errors(self._ending):
             try:
-                if self._task is not None:
+                if self._item_count == 1:
                     await self._call.write(self._kind.request(task=self._task))
-                    self._task = None
                 for request in cut(self._kind.request, item):
                     await self._call.write(request)
             except HAS_ENDED:
                 pass  # the stream has ended: reading says why
             while (response := await self._call.read()) is not grpc.aio.EOF:
                 for result in taken(self._joiner, response):
+                    check_confirmed(self._task, result)
                     return Result.from_proto(result)
         raise UnavailableError("the stream ended without a result")

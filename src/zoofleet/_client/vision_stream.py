@@ -14,6 +14,7 @@ from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.extensions import check_confirmed
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_RESULT_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
@@ -170,6 +171,7 @@ class VisionStream:
         item = self._outstanding.get(proto.item_id)
         if item is None:
             return
+        check_confirmed(self._task, proto)
         result = Result.from_proto(proto)
         await self._results.put(result)
         # Not before it is on its way: a session that ends in between would lose it.

@@ -12,6 +12,7 @@ from enum import Enum
 from typing import Any, Final, Self
 
 from zoofleet._catalog import ModelName
+from zoofleet._wire.extensions import is_extended
 from zoofleet._wire.limits import MAX_TASKS
 from zoofleet._wire.sampling import rule
 from zoofleet.errors import InvalidArgumentError
@@ -221,6 +222,7 @@ def resolve(
     if task.HasField("video"):
         check_video(task.video, model, kind)
         resolved.video.CopyFrom(task.video)
+    resolved.extended = is_extended(resolved)
     return resolved, model, kind
 
 

@@ -64,7 +64,7 @@ class Worker(message.Message):
     HEARTBEAT_TIME_FIELD_NUMBER: builtins.int
     INSTANCE_ID_FIELD_NUMBER: builtins.int
     KERNELS_FIELD_NUMBER: builtins.int
-    SERVES_CUSTOM_WEIGHTS_FIELD_NUMBER: builtins.int
+    SERVES_EXTENDED_TASKS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`workers/{worker}`, chosen by the worker; unique to the process."""
     address: builtins.str
@@ -87,8 +87,8 @@ class Worker(message.Message):
     """Where the operators' kernels come from, in words: `CPU`, `nvcc (zoofleet_ops.fatbin)`, `NVRTC 13.0 (sm_90)`, or why a
     GPU has none and copies to the CPU instead.
     """
-    serves_custom_weights: builtins.bool
-    """Whether it converts and loads custom weights. Only such workers get work for them."""
+    serves_extended_tasks: builtins.bool
+    """Whether it supports custom weights and tasks with `Task.extended`. Only such workers get that work."""
     @builtins.property
     def builders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Names of the builders that it can load."""
@@ -121,11 +121,11 @@ class Worker(message.Message):
         heartbeat_time: timestamp_pb2.Timestamp | None = ...,
         instance_id: builtins.str = ...,
         kernels: builtins.str = ...,
-        serves_custom_weights: builtins.bool = ...,
+        serves_extended_tasks: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["heartbeat_time", b"heartbeat_time", "register_time", b"register_time", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "register_time", b"register_time", "serves_custom_weights", b"serves_custom_weights", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

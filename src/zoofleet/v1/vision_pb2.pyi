@@ -149,10 +149,15 @@ class Task(message.Message):
     CLASSIFY_CLIP_FIELD_NUMBER: builtins.int
     ESTIMATE_FLOW_FIELD_NUMBER: builtins.int
     VIDEO_FIELD_NUMBER: builtins.int
+    EXTENDED_FIELD_NUMBER: builtins.int
     model: builtins.str
     """`builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`."""
     precision: Precision.ValueType
     """The operator's choice where unspecified, which is EXACT unless they changed it."""
+    extended: builtins.bool
+    """Output only. Set if the task has options that need a worker with `serves_extended_tasks`. An older scheduler
+    returns the job without it, and may run the task without these options.
+    """
     @builtins.property
     def classify(self) -> ClassifyOptions:
         """For `Classify`."""
@@ -188,10 +193,11 @@ class Task(message.Message):
         classify_clip: ClassifyClipOptions | None = ...,
         estimate_flow: EstimateFlowOptions | None = ...,
         video: VideoTaskOptions | None = ...,
+        extended: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "options", b"options", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "model", b"model", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "model", b"model", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_options: _TypeAlias = typing.Literal["classify", "segment", "detect", "classify_clip", "estimate_flow"]  # noqa: Y015
     _WhichOneofArgType_options: _TypeAlias = typing.Literal["options", b"options"]  # noqa: Y015
@@ -249,26 +255,59 @@ class DetectOptions(message.Message):
     SCORE_THRESHOLD_FIELD_NUMBER: builtins.int
     MAX_DETECTIONS_FIELD_NUMBER: builtins.int
     MASK_ENCODING_FIELD_NUMBER: builtins.int
+    CATEGORIES_FIELD_NUMBER: builtins.int
+    TILE_SIZE_FIELD_NUMBER: builtins.int
+    TILE_OVERLAP_FIELD_NUMBER: builtins.int
+    CROP_TASK_FIELD_NUMBER: builtins.int
+    CROP_MARGIN_FIELD_NUMBER: builtins.int
     score_threshold: builtins.float
     """Leaves out detections whose score is below this. 0 to 1; 0.5 where unset."""
     max_detections: builtins.int
     """Most detections per image, best first. 1 to 1000; 100 where 0."""
     mask_encoding: MaskEncoding.ValueType
     """How masks travel. COCO_RLE where unspecified."""
+    tile_size: builtins.int
+    """Also detects in square tiles of this size in pixels, and merges the detections. 64 to 8192; no tiles if 0.
+    An image may have at most 4096 tiles. With tiles, `max_detections` defaults to 1000.
+    """
+    tile_overlap: builtins.float
+    """The fraction by which neighboring tiles overlap at least. 0 to 0.75; 0.2 if unset. Needs `tile_size`."""
+    crop_margin: builtins.float
+    """Enlarges each crop on every side by this fraction of the box's width or height. 0 to 2. Needs `crop_task`."""
+    @builtins.property
+    def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Returns only these categories, by name. The filter applies before `max_detections`. All categories if empty."""
+
+    @builtins.property
+    def crop_task(self) -> Task:
+        """An image classification task to run on each detected box; see `Detections.crops`. It inherits the precision of
+        the detection task unless it has its own.
+        """
+
     def __init__(
         self,
         *,
         score_threshold: builtins.float | None = ...,
         max_detections: builtins.int = ...,
         mask_encoding: MaskEncoding.ValueType = ...,
+        categories: abc.Iterable[builtins.str] | None = ...,
+        tile_size: builtins.int = ...,
+        tile_overlap: builtins.float | None = ...,
+        crop_task: Task | None = ...,
+        crop_margin: builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold", "score_threshold", b"score_threshold"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold", "_tile_overlap", b"_tile_overlap", "crop_task", b"crop_task", "score_threshold", b"score_threshold", "tile_overlap", b"tile_overlap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold", "mask_encoding", b"mask_encoding", "max_detections", b"max_detections", "score_threshold", b"score_threshold"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold", "_tile_overlap", b"_tile_overlap", "categories", b"categories", "crop_margin", b"crop_margin", "crop_task", b"crop_task", "mask_encoding", b"mask_encoding", "max_detections", b"max_detections", "score_threshold", b"score_threshold", "tile_overlap", b"tile_overlap", "tile_size", b"tile_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__score_threshold: _TypeAlias = typing.Literal["score_threshold"]  # noqa: Y015
     _WhichOneofArgType__score_threshold: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold"]  # noqa: Y015
+    _WhichOneofReturnType__tile_overlap: _TypeAlias = typing.Literal["tile_overlap"]  # noqa: Y015
+    _WhichOneofArgType__tile_overlap: _TypeAlias = typing.Literal["_tile_overlap", b"_tile_overlap"]  # noqa: Y015
+    @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__score_threshold) -> _WhichOneofReturnType__score_threshold | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tile_overlap) -> _WhichOneofReturnType__tile_overlap | None: ...
 
 @typing.final
 class ClassifyClipOptions(message.Message):
@@ -715,12 +754,15 @@ class Result(message.Message):
     FLOW_FIELD_NUMBER: builtins.int
     SEGMENT_FIELD_NUMBER: builtins.int
     DURATION_FIELD_NUMBER: builtins.int
+    EXTENDED_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """The item's `item_id`."""
     model: builtins.str
     """The model that ran, with its weights resolved: `resnet50@IMAGENET1K_V2`."""
     precision: Precision.ValueType
     """The precision it ran at."""
+    extended: builtins.bool
+    """Set if the worker applied the options of an extended task. An older worker ignores them and never sets it."""
     @builtins.property
     def error(self) -> status_pb2.Status:
         """Why there is no result. INVALID_ARGUMENT: unreadable or over a limit. PERMISSION_DENIED: a URI outside the
@@ -764,10 +806,11 @@ class Result(message.Message):
         flow: Flow | None = ...,
         segment: SegmentResults | None = ...,
         duration: duration_pb2.Duration | None = ...,
+        extended: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "item_id", b"item_id", "model", b"model", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "flow", b"flow", "item_id", b"item_id", "model", b"model", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015
@@ -895,11 +938,15 @@ class Detections(message.Message):
     KEYPOINT_SCORES_FIELD_NUMBER: builtins.int
     KEYPOINT_NAMES_FIELD_NUMBER: builtins.int
     TRACK_IDS_FIELD_NUMBER: builtins.int
+    CROPS_FIELD_NUMBER: builtins.int
+    CROP_MODEL_FIELD_NUMBER: builtins.int
     COUNTS_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width of the original image in pixels."""
     height: builtins.int
     """Height of the original image in pixels."""
+    crop_model: builtins.str
+    """The model of `crops`, with its weights resolved."""
     @builtins.property
     def boxes(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
         """x0, y0, x1, y1 of each box in absolute pixels of the original image."""
@@ -937,6 +984,10 @@ class Detections(message.Message):
         """The track of each object in its video, from 1; 0 where it has none yet. Empty where nothing is tracked."""
 
     @builtins.property
+    def crops(self) -> containers.RepeatedCompositeFieldContainer[Classification]:
+        """The result of `DetectOptions.crop_task` for each object. Empty without such a task."""
+
+    @builtins.property
     def counts(self) -> Counts:
         """What the task's lines and zones have counted up to this frame. Unset if it has none."""
 
@@ -954,11 +1005,13 @@ class Detections(message.Message):
         keypoint_scores: abc.Iterable[builtins.float] | None = ...,
         keypoint_names: abc.Iterable[builtins.str] | None = ...,
         track_ids: abc.Iterable[builtins.int] | None = ...,
+        crops: abc.Iterable[Classification] | None = ...,
+        crop_model: builtins.str = ...,
         counts: Counts | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["counts", b"counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["boxes", b"boxes", "categories", b"categories", "counts", b"counts", "height", b"height", "keypoint_names", b"keypoint_names", "keypoint_scores", b"keypoint_scores", "keypoints", b"keypoints", "labels", b"labels", "masks", b"masks", "scores", b"scores", "track_ids", b"track_ids", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["boxes", b"boxes", "categories", b"categories", "counts", b"counts", "crop_model", b"crop_model", "crops", b"crops", "height", b"height", "keypoint_names", b"keypoint_names", "keypoint_scores", b"keypoint_scores", "keypoints", b"keypoints", "labels", b"labels", "masks", b"masks", "scores", b"scores", "track_ids", b"track_ids", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2024,6 +2077,7 @@ class VideoInfo(message.Message):
     FRAME_COUNT_FIELD_NUMBER: builtins.int
     TIME_BASE_NUMERATOR_FIELD_NUMBER: builtins.int
     TIME_BASE_DENOMINATOR_FIELD_NUMBER: builtins.int
+    EXTENDED_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width in pixels."""
     height: builtins.int
@@ -2036,6 +2090,8 @@ class VideoInfo(message.Message):
     """The seconds of a tick of the container's times are this over `time_base_denominator`."""
     time_base_denominator: builtins.int
     """See `time_base_numerator`. 0 from servers that do not say."""
+    extended: builtins.bool
+    """Set if the worker supports the options of extended tasks; see `Task.extended`."""
     def __init__(
         self,
         *,
@@ -2045,10 +2101,11 @@ class VideoInfo(message.Message):
         frame_count: builtins.int = ...,
         time_base_numerator: builtins.int = ...,
         time_base_denominator: builtins.int = ...,
+        extended: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["frame_count", b"frame_count", "frame_rate", b"frame_rate", "height", b"height", "time_base_denominator", b"time_base_denominator", "time_base_numerator", b"time_base_numerator", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["extended", b"extended", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "height", b"height", "time_base_denominator", b"time_base_denominator", "time_base_numerator", b"time_base_numerator", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ from zoofleet.v1 import jobs_pb2 as zoofleet_dot_v1_dot_jobs__pb2
 from zoofleet.v1 import vision_pb2 as zoofleet_dot_v1_dot_vision__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ezoofleet/v1/dead_letters.proto\x12\x0bzoofleet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17google/rpc/status.proto\x1a\x16zoofleet/v1/jobs.proto\x1a\x18zoofleet/v1/vision.proto\"\x99\x02\n\nDeadLetter\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0f\n\x07item_id\x18\x04 \x01(\t\x12\x1f\n\x04task\x18\x05 \x01(\x0b\x32\x11.zoofleet.v1.Task\x12!\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x12.google.rpc.Status\x12\x15\n\rattempt_count\x18\x07 \x01(\r\x12/\n\x0b\x63reate_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nitem_bytes\x18\n \x01(\x04\"O\n\x16ListDeadLettersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\"a\n\x17ListDeadLettersResponse\x12-\n\x0c\x64\x65\x61\x64_letters\x18\x01 \x03(\x0b\x32\x17.zoofleet.v1.DeadLetter\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"$\n\x14GetDeadLetterRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"[\n\x19RequeueDeadLettersRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"<\n\x1aRequeueDeadLettersResponse\x12\x1e\n\x04jobs\x18\x01 \x03(\x0b\x32\x10.zoofleet.v1.Job\")\n\x19ReadDeadLetterItemRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"m\n\x1aReadDeadLetterItemResponse\x12!\n\x04item\x18\x01 \x01(\x0b\x32\x11.zoofleet.v1.ItemH\x00\x12!\n\x04part\x18\x02 \x01(\x0b\x32\x11.zoofleet.v1.PartH\x00\x42\t\n\x07message\"F\n\x18\x44\x65leteDeadLettersRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\"2\n\x19\x44\x65leteDeadLettersResponse\x12\x15\n\rdeleted_count\x18\x01 \x01(\r2\xec\x03\n\x0b\x44\x65\x61\x64Letters\x12\\\n\x0fListDeadLetters\x12#.zoofleet.v1.ListDeadLettersRequest\x1a$.zoofleet.v1.ListDeadLettersResponse\x12K\n\rGetDeadLetter\x12!.zoofleet.v1.GetDeadLetterRequest\x1a\x17.zoofleet.v1.DeadLetter\x12\x65\n\x12RequeueDeadLetters\x12&.zoofleet.v1.RequeueDeadLettersRequest\x1a\'.zoofleet.v1.RequeueDeadLettersResponse\x12g\n\x12ReadDeadLetterItem\x12&.zoofleet.v1.ReadDeadLetterItemRequest\x1a\'.zoofleet.v1.ReadDeadLetterItemResponse0\x01\x12\x62\n\x11\x44\x65leteDeadLetters\x12%.zoofleet.v1.DeleteDeadLettersRequest\x1a&.zoofleet.v1.DeleteDeadLettersResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ezoofleet/v1/dead_letters.proto\x12\x0bzoofleet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17google/rpc/status.proto\x1a\x16zoofleet/v1/jobs.proto\x1a\x18zoofleet/v1/vision.proto\"\xa7\x02\n\nDeadLetter\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0f\n\x07item_id\x18\x04 \x01(\t\x12\x1f\n\x04task\x18\x05 \x01(\x0b\x32\x11.zoofleet.v1.Task\x12!\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x12.google.rpc.Status\x12\x15\n\rattempt_count\x18\x07 \x01(\r\x12/\n\x0b\x63reate_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nitem_bytes\x18\n \x01(\x04\x12\x0c\n\x04pool\x18\x14 \x01(\t\"O\n\x16ListDeadLettersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\"a\n\x17ListDeadLettersResponse\x12-\n\x0c\x64\x65\x61\x64_letters\x18\x01 \x03(\x0b\x32\x17.zoofleet.v1.DeadLetter\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"$\n\x14GetDeadLetterRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"[\n\x19RequeueDeadLettersRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"<\n\x1aRequeueDeadLettersResponse\x12\x1e\n\x04jobs\x18\x01 \x03(\x0b\x32\x10.zoofleet.v1.Job\")\n\x19ReadDeadLetterItemRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"m\n\x1aReadDeadLetterItemResponse\x12!\n\x04item\x18\x01 \x01(\x0b\x32\x11.zoofleet.v1.ItemH\x00\x12!\n\x04part\x18\x02 \x01(\x0b\x32\x11.zoofleet.v1.PartH\x00\x42\t\n\x07message\"F\n\x18\x44\x65leteDeadLettersRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\"2\n\x19\x44\x65leteDeadLettersResponse\x12\x15\n\rdeleted_count\x18\x01 \x01(\r2\xec\x03\n\x0b\x44\x65\x61\x64Letters\x12\\\n\x0fListDeadLetters\x12#.zoofleet.v1.ListDeadLettersRequest\x1a$.zoofleet.v1.ListDeadLettersResponse\x12K\n\rGetDeadLetter\x12!.zoofleet.v1.GetDeadLetterRequest\x1a\x17.zoofleet.v1.DeadLetter\x12\x65\n\x12RequeueDeadLetters\x12&.zoofleet.v1.RequeueDeadLettersRequest\x1a\'.zoofleet.v1.RequeueDeadLettersResponse\x12g\n\x12ReadDeadLetterItem\x12&.zoofleet.v1.ReadDeadLetterItemRequest\x1a\'.zoofleet.v1.ReadDeadLetterItemResponse0\x01\x12\x62\n\x11\x44\x65leteDeadLetters\x12%.zoofleet.v1.DeleteDeadLettersRequest\x1a&.zoofleet.v1.DeleteDeadLettersResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,25 +36,25 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'zoofleet.v1.dead_letters_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_DEADLETTER']._serialized_start=156
-  _globals['_DEADLETTER']._serialized_end=437
-  _globals['_LISTDEADLETTERSREQUEST']._serialized_start=439
-  _globals['_LISTDEADLETTERSREQUEST']._serialized_end=518
-  _globals['_LISTDEADLETTERSRESPONSE']._serialized_start=520
-  _globals['_LISTDEADLETTERSRESPONSE']._serialized_end=617
-  _globals['_GETDEADLETTERREQUEST']._serialized_start=619
-  _globals['_GETDEADLETTERREQUEST']._serialized_end=655
-  _globals['_REQUEUEDEADLETTERSREQUEST']._serialized_start=657
-  _globals['_REQUEUEDEADLETTERSREQUEST']._serialized_end=748
-  _globals['_REQUEUEDEADLETTERSRESPONSE']._serialized_start=750
-  _globals['_REQUEUEDEADLETTERSRESPONSE']._serialized_end=810
-  _globals['_READDEADLETTERITEMREQUEST']._serialized_start=812
-  _globals['_READDEADLETTERITEMREQUEST']._serialized_end=853
-  _globals['_READDEADLETTERITEMRESPONSE']._serialized_start=855
-  _globals['_READDEADLETTERITEMRESPONSE']._serialized_end=964
-  _globals['_DELETEDEADLETTERSREQUEST']._serialized_start=966
-  _globals['_DELETEDEADLETTERSREQUEST']._serialized_end=1036
-  _globals['_DELETEDEADLETTERSRESPONSE']._serialized_start=1038
-  _globals['_DELETEDEADLETTERSRESPONSE']._serialized_end=1088
-  _globals['_DEADLETTERS']._serialized_start=1091
-  _globals['_DEADLETTERS']._serialized_end=1583
+  _globals['_DEADLETTER']._serialized_end=451
+  _globals['_LISTDEADLETTERSREQUEST']._serialized_start=453
+  _globals['_LISTDEADLETTERSREQUEST']._serialized_end=532
+  _globals['_LISTDEADLETTERSRESPONSE']._serialized_start=534
+  _globals['_LISTDEADLETTERSRESPONSE']._serialized_end=631
+  _globals['_GETDEADLETTERREQUEST']._serialized_start=633
+  _globals['_GETDEADLETTERREQUEST']._serialized_end=669
+  _globals['_REQUEUEDEADLETTERSREQUEST']._serialized_start=671
+  _globals['_REQUEUEDEADLETTERSREQUEST']._serialized_end=762
+  _globals['_REQUEUEDEADLETTERSRESPONSE']._serialized_start=764
+  _globals['_REQUEUEDEADLETTERSRESPONSE']._serialized_end=824
+  _globals['_READDEADLETTERITEMREQUEST']._serialized_start=826
+  _globals['_READDEADLETTERITEMREQUEST']._serialized_end=867
+  _globals['_READDEADLETTERITEMRESPONSE']._serialized_start=869
+  _globals['_READDEADLETTERITEMRESPONSE']._serialized_end=978
+  _globals['_DELETEDEADLETTERSREQUEST']._serialized_start=980
+  _globals['_DELETEDEADLETTERSREQUEST']._serialized_end=1050
+  _globals['_DELETEDEADLETTERSRESPONSE']._serialized_start=1052
+  _globals['_DELETEDEADLETTERSRESPONSE']._serialized_end=1102
+  _globals['_DEADLETTERS']._serialized_start=1105
+  _globals['_DEADLETTERS']._serialized_end=1597
 # @@protoc_insertion_point(module_scope)

@@ -38,6 +38,7 @@ class DeadLetter(message.Message):
     CREATE_TIME_FIELD_NUMBER: builtins.int
     EXPIRE_TIME_FIELD_NUMBER: builtins.int
     ITEM_BYTES_FIELD_NUMBER: builtins.int
+    POOL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`deadLetters/{dead_letter}`."""
     job: builtins.str
@@ -50,6 +51,8 @@ class DeadLetter(message.Message):
     """Attempts that it had."""
     item_bytes: builtins.int
     """Bytes of the item."""
+    pool: builtins.str
+    """The job's pool, in which a requeued item runs too. Empty for any worker."""
     @builtins.property
     def task(self) -> vision_pb2.Task:
         """The task that it was given up for."""
@@ -79,10 +82,11 @@ class DeadLetter(message.Message):
         create_time: timestamp_pb2.Timestamp | None = ...,
         expire_time: timestamp_pb2.Timestamp | None = ...,
         item_bytes: builtins.int = ...,
+        pool: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "error", b"error", "expire_time", b"expire_time", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["attempt_count", b"attempt_count", "create_time", b"create_time", "error", b"error", "expire_time", b"expire_time", "item_bytes", b"item_bytes", "item_id", b"item_id", "job", b"job", "name", b"name", "task", b"task", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["attempt_count", b"attempt_count", "create_time", b"create_time", "error", b"error", "expire_time", b"expire_time", "item_bytes", b"item_bytes", "item_id", b"item_id", "job", b"job", "name", b"name", "pool", b"pool", "task", b"task", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

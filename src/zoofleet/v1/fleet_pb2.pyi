@@ -65,6 +65,7 @@ class Worker(message.Message):
     INSTANCE_ID_FIELD_NUMBER: builtins.int
     KERNELS_FIELD_NUMBER: builtins.int
     SERVES_EXTENDED_TASKS_FIELD_NUMBER: builtins.int
+    POOL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`workers/{worker}`, chosen by the worker; unique to the process."""
     address: builtins.str
@@ -89,6 +90,8 @@ class Worker(message.Message):
     """
     serves_extended_tasks: builtins.bool
     """Whether it supports custom weights and tasks with `Task.extended`. Only such workers get that work."""
+    pool: builtins.str
+    """The pool that it belongs to: 1 to 63 of a-z, 0-9 and '-'. `default` if it registers without one."""
     @builtins.property
     def builders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Names of the builders that it can load."""
@@ -122,10 +125,11 @@ class Worker(message.Message):
         instance_id: builtins.str = ...,
         kernels: builtins.str = ...,
         serves_extended_tasks: builtins.bool = ...,
+        pool: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["heartbeat_time", b"heartbeat_time", "register_time", b"register_time", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -145,6 +149,7 @@ class WorkerStatus(message.Message):
     DEVICE_BYTES_USED_FIELD_NUMBER: builtins.int
     DEVICE_BYTES_TOTAL_FIELD_NUMBER: builtins.int
     DEVICE_BYTES_RESERVED_FIELD_NUMBER: builtins.int
+    DIRECT_LOAD_FIELD_NUMBER: builtins.int
     inflight_items: builtins.int
     """Items received and not answered yet."""
     item_count: builtins.int
@@ -156,15 +161,17 @@ class WorkerStatus(message.Message):
     draining: builtins.bool
     """Whether it is draining, asked to or on its way out."""
     device_bytes_used: builtins.int
-    """Memory of the device that is in use, by whatever process: on a CPU that of the machine. 0 where a worker does not
-    say.
+    """Memory of the device that is in use, by whatever process: on a CPU that of the machine, or of a container with a
+    memory limit. 0 where a worker does not say.
     """
     device_bytes_total: builtins.int
-    """All memory of the device, on a CPU of the machine. 0 where a worker does not say."""
+    """All memory of the device, on a CPU of the machine or the container. 0 where a worker does not say."""
     device_bytes_reserved: builtins.int
     """Memory of the device that this worker has taken: on a CUDA device what torch's allocator holds, used or kept for
     use; on a CPU the process's resident memory.
     """
+    direct_load: builtins.float
+    """Share of the last 30 seconds, 0 to 1, that the device spent on work outside jobs. Older workers do not set it."""
     @builtins.property
     def loaded_models(self) -> containers.RepeatedCompositeFieldContainer[models_pb2.LoadedModel]:
         """In memory now."""
@@ -186,12 +193,15 @@ class WorkerStatus(message.Message):
         device_bytes_used: builtins.int = ...,
         device_bytes_total: builtins.int = ...,
         device_bytes_reserved: builtins.int = ...,
+        direct_load: builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["batch_start_time", b"batch_start_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "direct_load", b"direct_load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "draining", b"draining", "error_count", b"error_count", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__direct_load: _TypeAlias = typing.Literal["direct_load"]  # noqa: Y015
+    _WhichOneofArgType__direct_load: _TypeAlias = typing.Literal["_direct_load", b"_direct_load"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__direct_load) -> _WhichOneofReturnType__direct_load | None: ...
 
 @typing.final
 class RegisterWorkerRequest(message.Message):
@@ -280,16 +290,20 @@ class HeartbeatWorkerResponse(message.Message):
     DESCRIPTOR: descriptor.Descriptor
 
     DRAIN_FIELD_NUMBER: builtins.int
+    UNREACHABLE_FIELD_NUMBER: builtins.int
     drain: builtins.bool
     """Finish what you have and take no more."""
+    unreachable: builtins.bool
+    """This scheduler has no connection to the worker's address, or has none yet."""
     def __init__(
         self,
         *,
         drain: builtins.bool = ...,
+        unreachable: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["drain", b"drain"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["drain", b"drain", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -81,7 +81,7 @@ class FleetServicer(object):
         """Registers a worker, or registers it again after a pause.
 
         Status codes:
-        INVALID_ARGUMENT     a malformed name or address
+        INVALID_ARGUMENT     a malformed name, address or pool
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

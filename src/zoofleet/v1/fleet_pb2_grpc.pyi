@@ -41,7 +41,7 @@ class FleetStub:
     """Registers a worker, or registers it again after a pause.
 
     Status codes:
-      INVALID_ARGUMENT     a malformed name or address
+      INVALID_ARGUMENT     a malformed name, address or pool
     """
     HeartbeatWorker: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.HeartbeatWorkerRequest, _fleet_pb2.HeartbeatWorkerResponse]
     """Says that a worker is alive and how it fares.
@@ -94,7 +94,7 @@ class FleetAsyncStub(FleetStub):
     """Registers a worker, or registers it again after a pause.
 
     Status codes:
-      INVALID_ARGUMENT     a malformed name or address
+      INVALID_ARGUMENT     a malformed name, address or pool
     """
     HeartbeatWorker: _aio.UnaryUnaryMultiCallable[_fleet_pb2.HeartbeatWorkerRequest, _fleet_pb2.HeartbeatWorkerResponse]  # type: ignore[assignment]
     """Says that a worker is alive and how it fares.
@@ -150,7 +150,7 @@ class FleetServicer(metaclass=_abc_1.ABCMeta):
         """Registers a worker, or registers it again after a pause.
 
         Status codes:
-          INVALID_ARGUMENT     a malformed name or address
+          INVALID_ARGUMENT     a malformed name, address or pool
         """
 
     @_abc_1.abstractmethod

@@ -110,6 +110,7 @@ class Job(message.Message):
     OUTPUT_FIELD_NUMBER: builtins.int
     SKIPPED_FIELD_NUMBER: builtins.int
     RESULT_FOLDERS_FIELD_NUMBER: builtins.int
+    POOL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
@@ -138,6 +139,10 @@ class Job(message.Message):
     """Output only. Where the items come from; empty where they were sent."""
     expanding: builtins.bool
     """Output only. Whether the manifest has not been read to its end: `item_count` and `result_count` grow until then."""
+    pool: builtins.str
+    """Only workers of this pool run the job: 1 to 63 of a-z, 0-9 and '-'. Any worker does if it is empty. See
+    `JobSpec.strict_job`.
+    """
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Task]:
         """1 to 8 tasks, each run on every item."""
@@ -221,10 +226,11 @@ class Job(message.Message):
         output: Output | None = ...,
         skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
         result_folders: abc.Iterable[builtins.str] | None = ...,
+        pool: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015
@@ -322,21 +328,29 @@ class JobSpec(message.Message):
 
     JOB_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
+    STRICT_JOB_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     """A UUID of the client's choice (AIP-155): the same id again returns the job of the first time."""
     @builtins.property
     def job(self) -> Job:
         """The job to create; output-only fields are ignored."""
 
+    @builtins.property
+    def strict_job(self) -> Job:
+        """In place of `job`, for a job with a `pool`. A scheduler that predates pools would run such a `job` on any worker; it
+        rejects this with INVALID_ARGUMENT, as a job without tasks.
+        """
+
     def __init__(
         self,
         *,
         job: Job | None = ...,
         request_id: builtins.str = ...,
+        strict_job: Job | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["job", b"job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["job", b"job", "strict_job", b"strict_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["job", b"job", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["job", b"job", "request_id", b"request_id", "strict_job", b"strict_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

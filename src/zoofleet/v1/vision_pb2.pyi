@@ -1611,7 +1611,8 @@ class VideoHeader(message.Message):
     """
     uri: builtins.str
     """Where the worker reads the video from, in place of its bytes. The operator allows prefixes; none by default. An
-    `rtsp` or `rtsps` URI is that of a live source, which needs `live`; where it is lost, the worker connects again.
+    `rtsp` or `rtsps` URI is that of a live source, which needs `live`; where it is lost, the worker connects again. With
+    `live`, an `http` or `https` URI is a Motion JPEG camera, whose loss ends the call with UNAVAILABLE.
     """
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[Task]:
@@ -1655,6 +1656,12 @@ class LiveOptions(message.Message):
     MAX_DELAY_FIELD_NUMBER: builtins.int
     RESUME_FROM_FIELD_NUMBER: builtins.int
     PREVIEW_INTERVAL_FIELD_NUMBER: builtins.int
+    END_ON_LOSS_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    end_on_loss: builtins.bool
+    """Ends the call with the reason when the source at `VideoHeader.uri` is lost, instead of reconnecting."""
+    secret: builtins.str
+    """The name of a login in the worker's `camera_secrets_file`, in place of a login in `VideoHeader.uri`."""
     @builtins.property
     def max_delay(self) -> duration_pb2.Duration:
         """How long after a frame's arrival its results may come. Where the models cannot follow, the oldest frames are dropped;
@@ -1677,10 +1684,12 @@ class LiveOptions(message.Message):
         max_delay: duration_pb2.Duration | None = ...,
         resume_from: Checkpoint | None = ...,
         preview_interval: duration_pb2.Duration | None = ...,
+        end_on_loss: builtins.bool = ...,
+        secret: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end_on_loss", b"end_on_loss", "max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2125,6 +2134,7 @@ class FrameResults(message.Message):
     RECONNECTION_COUNT_FIELD_NUMBER: builtins.int
     CHECKPOINT_FIELD_NUMBER: builtins.int
     PREVIEW_FIELD_NUMBER: builtins.int
+    TIME_FIELD_NUMBER: builtins.int
     frame_index: builtins.int
     """Position in the video, from 0, in display order; counts frames that were not analysed too."""
     ticks: builtins.int
@@ -2153,6 +2163,10 @@ class FrameResults(message.Message):
     def checkpoint(self) -> Checkpoint:
         """Of a live source with a task that tracks: the state after this frame, for `LiveOptions.resume_from`."""
 
+    @builtins.property
+    def time(self) -> timestamp_pb2.Timestamp:
+        """Of a live source: when the frame arrived, by the worker's clock."""
+
     def __init__(
         self,
         *,
@@ -2166,10 +2180,11 @@ class FrameResults(message.Message):
         reconnection_count: builtins.int = ...,
         checkpoint: Checkpoint | None = ...,
         preview: builtins.bytes = ...,
+        time: timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "latency", b"latency", "pts", b"pts", "ticks", b"ticks"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "latency", b"latency", "pts", b"pts", "ticks", b"ticks", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "dropped_frame_count", b"dropped_frame_count", "frame_index", b"frame_index", "key_frame", b"key_frame", "latency", b"latency", "preview", b"preview", "pts", b"pts", "reconnection_count", b"reconnection_count", "results", b"results", "ticks", b"ticks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "dropped_frame_count", b"dropped_frame_count", "frame_index", b"frame_index", "key_frame", b"key_frame", "latency", b"latency", "preview", b"preview", "pts", b"pts", "reconnection_count", b"reconnection_count", "results", b"results", "ticks", b"ticks", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ticks: _TypeAlias = typing.Literal["ticks"]  # noqa: Y015
     _WhichOneofArgType__ticks: _TypeAlias = typing.Literal["_ticks", b"_ticks"]  # noqa: Y015

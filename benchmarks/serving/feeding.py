@@ -48,7 +48,9 @@ def worker(settings: dict[str, Any]) -> None:
     noop_model.name_threads()
     settings["schedulers"] = tuple(settings["schedulers"])
     with (
-        mock.patch.object(ResNet, "forward", lambda _, batch: batch.new_zeros(len(batch), 1000)),
+        mock.patch.object(
+            ResNet, "forward", lambda model, batch: model.fc(batch.new_zeros(len(batch), model.fc.in_features))
+        ),
         mock.patch.multiple(Planner, ask=lambda *_: None, consider=lambda *_: None),
     ):
         asyncio.run(serve(WorkerConfig(device="cpu", threads=1, **settings)))

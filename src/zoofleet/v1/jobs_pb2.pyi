@@ -110,6 +110,7 @@ class Job(message.Message):
     OUTPUT_FIELD_NUMBER: builtins.int
     SKIPPED_FIELD_NUMBER: builtins.int
     RESULT_FOLDERS_FIELD_NUMBER: builtins.int
+    SKIP_DONE_FIELD_NUMBER: builtins.int
     POOL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
@@ -189,13 +190,20 @@ class Job(message.Message):
     def skipped(self) -> containers.ScalarMap[builtins.str, builtins.int]:
         """Output only. For a folder or pattern manifest, the number of files so far that are not items, by reason: `sidecar`,
         `hidden`, `output`, `raw`, `archive`, `unsupported`, `unpaired`, `linked_folder`, and `image` or `video` if the tasks
-        take the other kind. More reasons may be added.
+        take the other kind. With `skip_done`, any job also has `done`, and `done_by_name` for items whose changes cannot be
+        detected. More reasons may be added.
         """
 
     @builtins.property
     def result_folders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Up to 16 URIs of folders that the client writes results to. A folder or pattern manifest skips their files, and those
         of `output`.
+        """
+
+    @builtins.property
+    def skip_done(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Up to 1000 URIs of earlier outputs: JSON Lines or Parquet folders of `output`, or folders with a `results.jsonl`. An
+        item is skipped if they have a successful result of each task for its `Source`. An unreadable output fails the job.
         """
 
     def __init__(
@@ -226,11 +234,12 @@ class Job(message.Message):
         output: Output | None = ...,
         skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
         result_folders: abc.Iterable[builtins.str] | None = ...,
+        skip_done: abc.Iterable[builtins.str] | None = ...,
         pool: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015
@@ -360,6 +369,26 @@ class CreateJobRequest(message.Message):
 
     DESCRIPTOR: descriptor.Descriptor
 
+    @typing.final
+    class SkippedEntry(message.Message):
+        DESCRIPTOR: descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SPEC_FIELD_NUMBER: builtins.int
     ITEM_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
@@ -371,10 +400,13 @@ class CreateJobRequest(message.Message):
     ACCEPTS_RESUME_FIELD_NUMBER: builtins.int
     IS_SHORT_FIELD_NUMBER: builtins.int
     ITEMS_FIELD_NUMBER: builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: builtins.int
+    SKIPPED_FIELD_NUMBER: builtins.int
     manifest_uri: builtins.str
     """In place of items: a file that lists them, or a folder or pattern of them. The scheduler reads it while the job
     runs; its operator allows prefixes, none by default. Where the tasks have `video`, it lists videos, which workers cut
-    into segments; it may also be a single one.
+    into segments; it may also be a single one. Tar shards and Parquet files with embedded images are manifests too, as
+    are folders and patterns of them.
     """
     resume_after: builtins.int
     """Second, where an upload that broke off goes on: after this many items, which the server has said that it has in its
@@ -388,6 +420,8 @@ class CreateJobRequest(message.Message):
     """In the first message: asks the server to keep what it has of the upload for a while if the connection breaks."""
     is_short: builtins.bool
     """In the first message: a few items follow at once, so that the server need not look first whether the job is welcome."""
+    validate_only: builtins.bool
+    """In the first message: only validate the spec. The response has the resolved tasks, and no job is created."""
     @builtins.property
     def spec(self) -> JobSpec:
         """First."""
@@ -410,6 +444,12 @@ class CreateJobRequest(message.Message):
         the job has no items; it is then to be sent in several messages.
         """
 
+    @builtins.property
+    def skipped(self) -> containers.ScalarMap[builtins.str, builtins.int]:
+        """In the last message: how many items the client itself left out as `done` or `done_by_name`, for `Job.skipped`. The
+        job may then have no items, and the message needs no other content.
+        """
+
     def __init__(
         self,
         *,
@@ -424,10 +464,12 @@ class CreateJobRequest(message.Message):
         accepts_resume: builtins.bool = ...,
         is_short: builtins.bool = ...,
         items: vision_pb2.ItemBatch | None = ...,
+        validate_only: builtins.bool = ...,
+        skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "item", b"item", "items", b"items", "manifest_uri", b"manifest_uri", "message", b"message", "part", b"part", "resume_after", b"resume_after", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["accepts_batches", b"accepts_batches", "accepts_resume", b"accepts_resume", "batch", b"batch", "is_short", b"is_short", "item", b"item", "items", b"items", "last", b"last", "manifest_uri", b"manifest_uri", "message", b"message", "part", b"part", "resume_after", b"resume_after", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["accepts_batches", b"accepts_batches", "accepts_resume", b"accepts_resume", "batch", b"batch", "is_short", b"is_short", "item", b"item", "items", b"items", "last", b"last", "manifest_uri", b"manifest_uri", "message", b"message", "part", b"part", "resume_after", b"resume_after", "skipped", b"skipped", "spec", b"spec", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_message: _TypeAlias = typing.Literal["spec", "item", "part", "manifest_uri", "batch", "resume_after"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015

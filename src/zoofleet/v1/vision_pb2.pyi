@@ -377,6 +377,7 @@ class Item(message.Message):
     TRACEPARENT_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
     OVERSIZED_BYTES_FIELD_NUMBER: builtins.int
+    SOURCE_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal where empty."""
     traceparent: builtins.str
@@ -399,6 +400,12 @@ class Item(message.Message):
     def deadline(self) -> timestamp_pb2.Timestamp:
         """The item does not run after this; its result is then DEADLINE_EXCEEDED. Never where unset."""
 
+    @builtins.property
+    def source(self) -> Source:
+        """In a job: where the item comes from. Its results repeat this, so that `Job.skip_done` can recognize it later. Of a
+        video, set it only on the segment with the last frame that a task takes.
+        """
+
     def __init__(
         self,
         *,
@@ -408,10 +415,35 @@ class Item(message.Message):
         traceparent: builtins.str = ...,
         tenant: builtins.str = ...,
         oversized_bytes: builtins.int = ...,
+        source: Source | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "oversized_bytes", b"oversized_bytes", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "oversized_bytes", b"oversized_bytes", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Source(message.Message):
+    """Identifies the content of an item across jobs."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The item's location, such as the URI of its file. Its `item_id` if empty. At most 16 KiB."""
+    version: builtins.str
+    """Changes when the content does, such as a size and modification time, or an ETag. Empty if unknown. At most 256 bytes."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        version: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -754,6 +786,8 @@ class Result(message.Message):
     FLOW_FIELD_NUMBER: builtins.int
     SEGMENT_FIELD_NUMBER: builtins.int
     DURATION_FIELD_NUMBER: builtins.int
+    SOURCE_FIELD_NUMBER: builtins.int
+    TASK_DIGEST_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """The item's `item_id`."""
@@ -761,6 +795,8 @@ class Result(message.Message):
     """The model that ran, with its weights resolved: `resnet50@IMAGENET1K_V2`."""
     precision: Precision.ValueType
     """The precision it ran at."""
+    task_digest: builtins.str
+    """A hash of the task's model, weights and options. Set with `source`, and for all segments of a video."""
     extended: builtins.bool
     """Set if the worker applied the options of an extended task. An older worker ignores them and never sets it."""
     @builtins.property
@@ -793,6 +829,10 @@ class Result(message.Message):
     def duration(self) -> duration_pb2.Duration:
         """Time from the item's arrival at the worker to its result."""
 
+    @builtins.property
+    def source(self) -> Source:
+        """In a job: the item's `source`, if it has one."""
+
     def __init__(
         self,
         *,
@@ -806,11 +846,13 @@ class Result(message.Message):
         flow: Flow | None = ...,
         segment: SegmentResults | None = ...,
         duration: duration_pb2.Duration | None = ...,
+        source: Source | None = ...,
+        task_digest: builtins.str = ...,
         extended: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "flow", b"flow", "item_id", b"item_id", "model", b"model", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "flow", b"flow", "item_id", b"item_id", "model", b"model", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015

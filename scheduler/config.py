@@ -67,6 +67,16 @@ class SchedulerConfig(LimitSettings):
         accepts="host:port",
         unset="none: no status page",
     )
+    health_address: str | None = setting(
+        None,
+        "host:port for the probes /livez and /readyz over plain HTTP, without authentication; port 0 picks a free "
+        "port.",
+        metavar="HOST:PORT",
+        matches=is_host_port,
+        accepts="host:port",
+        unset="none: no probes",
+        variable="ZOOFLEET_SCHEDULER_HEALTH_ADDRESS",
+    )
     log_format: str = setting(
         "text",
         "Log format on stderr: text, or json for one object per line, with job and worker fields.",
@@ -362,7 +372,7 @@ class SchedulerConfig(LimitSettings):
         "Allowed prefix for job output folders, such as file:///data/out. Repeatable. {tenant} expands to the "
         "tenant's name.",
         metavar="PREFIX",
-        matches=is_uri_prefix,
+        matches=lambda text: is_bucket_prefix(text) or text.startswith("file:///"),
         accepts="file:///, s3://, gs:// and az://, alone or with a folder or bucket",
         unset="none",
         option="--output-prefix",

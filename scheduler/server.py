@@ -15,6 +15,7 @@ from zoofleet._serving.server.allocator import keep_returning, share_heap
 from zoofleet._serving.server.interceptors import interceptors
 from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
 from zoofleet._serving.server.listening import listen
+from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
 from zoofleet.errors import ZoofleetError
 from zoofleet.inference import open_inference_pb2_grpc
@@ -116,6 +117,9 @@ class Scheduler:
         self._address = config.address
         self._metrics: MetricsServer | None = None
         self._page: PageServer | None = None
+        self._unready = "Redis has not answered yet"
+        self._stopping = False
+        self._probes = ProbeServer(config.health_address, lambda: "stopping" if self._stopping else self._unready)
 
     @property
     def address(self) -> str:
@@ -135,9 +139,11 @@ class Scheduler:
         self._address = listen(self._server, self._config.address, self._config)
         await self._server.start()
         try:
+            await self._probes.start()
             self._serve_metrics()
             self._serve_page()
         except ZoofleetError:
+            self._probes.close()
             await self._server.stop(None)
             if self._metrics is not None:
                 await self._metrics.close()
@@ -165,6 +171,7 @@ class Scheduler:
     async def stop(self) -> None:
         """Stop in good order, within the configured grace and a little more."""
         grace = self._config.shutdown_grace
+        self._stopping = True
         await in_order(
             # 1. Load balancers look elsewhere.
             self._health.enter_graceful_shutdown,
@@ -183,6 +190,7 @@ class Scheduler:
             self._fleet.close,
             self._blobs.close,
             self._store.close,
+            self._probes.close,
         )
         _log.info("stopped")
 
@@ -234,6 +242,8 @@ class Scheduler:
             except ZoofleetError as error:
                 # What redis-py says has addresses, which operators need and clients do not.
                 answers, trouble = False, f"{error} [{error.__cause__}]" if error.__cause__ else str(error)
+                if self._unready:
+                    self._unready = str(error)
             if trouble != said:
                 _log.warning("%s", trouble or "Redis accepts writes again")
                 said = trouble
@@ -250,6 +260,7 @@ class Scheduler:
             # Later outages of Redis leave this as it is: interactive calls go on without it.
             for service in _SERVICES:
                 await self._health.set(service, status.SERVING)
+            self._unready = ""
             _log.info("ready")
 
 

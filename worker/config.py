@@ -21,9 +21,9 @@ from zoofleet._serving.storage.schemes import (
     is_network,
     is_uri_prefix,
 )
-from zoofleet._wire.address import DEFAULT_ADDRESS, is_host_port
+from zoofleet._wire.address import DEFAULT_ADDRESS, DEFAULT_PORT, dial_address, is_host_port
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES, WORKER_STREAM_ITEMS
-from zoofleet._wire.names import WORKER_ID_RULE, is_worker_id
+from zoofleet._wire.names import DEFAULT_POOL, POOL_RULE, WORKER_ID_RULE, is_pool, is_worker_id
 
 __all__ = ["WorkerConfig"]
 
@@ -100,6 +100,16 @@ class WorkerConfig(LimitSettings):
         unset="none: no metrics",
         variable="ZOOFLEET_WORKER_METRICS_ADDRESS",
     )
+    health_address: str | None = setting(
+        None,
+        "host:port for the probes /livez and /readyz over plain HTTP, without authentication; port 0 picks a free "
+        "port.",
+        metavar="HOST:PORT",
+        matches=is_host_port,
+        accepts="host:port",
+        unset="none: no probes",
+        variable="ZOOFLEET_WORKER_HEALTH_ADDRESS",
+    )
     log_format: str = setting(
         "text",
         "Log format on stderr: text, or json for one object per line, with job and worker fields.",
@@ -109,10 +119,19 @@ class WorkerConfig(LimitSettings):
     )
     advertise_address: str | None = setting(
         None,
-        "host:port that schedulers use to connect to this worker.",
-        metavar="HOST:PORT",
-        accepts="host:port",
+        "Address that schedulers use to connect to this worker. Without a port, the listen port is used.",
+        metavar="HOST[:PORT]",
+        matches=lambda text: dial_address(text, DEFAULT_PORT) or not text,
+        accepts="a host name, IPv4 or IPv6 address, or host:port",
         unset="the listen address",
+    )
+    pool: str = setting(
+        DEFAULT_POOL,
+        "Worker pool. The worker runs work that asks for this pool, and work that asks for none.",
+        metavar="NAME",
+        matches=is_pool,
+        accepts=POOL_RULE,
+        variable="ZOOFLEET_WORKER_POOL",
     )
     name: str | None = setting(
         None,

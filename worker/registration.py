@@ -33,6 +33,9 @@ _pauses: Final = functools.partial(backoff, 0.2, 5.0, jitter=0.5)
 _MIN_INTERVAL_SECONDS: Final = 0.05
 """Least seconds between heartbeats, whatever the scheduler asks for."""
 
+_UNREACHABLE_BEATS: Final = 3
+"""Consecutive heartbeats without a connection from the scheduler that cause a warning. Connecting takes a moment."""
+
 _T = TypeVar("_T")
 
 
@@ -45,6 +48,10 @@ class Registration:
         worker: the worker's description, without a status.
         status: returns the worker's status at the moment.
         drain: called when the scheduler asks the worker to take no further work, at each heartbeat until it leaves.
+
+    Attributes:
+        unready: why the worker has not joined this scheduler's fleet yet. It stays "" once the scheduler has connected
+            to the worker, because a later outage of the scheduler or Redis is no fault of the worker.
     """
 
     def __init__(
@@ -56,6 +63,7 @@ class Registration:
         drain: Callable[[], None],
     ) -> None:
         self.scheduler = scheduler
+        self.unready = "not registered with a scheduler"
         self._worker = worker
         self._status = status
         self._drain = drain
@@ -104,6 +112,7 @@ class Registration:
 
     async def _beat_until_forgotten(self, interval: float) -> None:
         """Beat until the scheduler says that the worker is not registered."""
+        unreachable = 0
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), interval)
@@ -119,6 +128,15 @@ class Registration:
                 raise
             if _readable(response).drain:
                 self._drain()
+            unreachable = unreachable + 1 if response.unreachable else 0
+            if self.unready:
+                self.unready = "the scheduler cannot connect to the advertised address" if unreachable else ""
+            if unreachable == _UNREACHABLE_BEATS and not request.status.draining:
+                _log.warning(
+                    "%s cannot connect to this worker at %s; check --advertise-address, TLS settings and firewalls",
+                    self.scheduler,
+                    self._worker.address,
+                )
 
 
 def _readable(response: _T | None) -> _T:

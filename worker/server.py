@@ -30,7 +30,9 @@ from zoofleet._serving.server.allocator import keep_returning, reuse_large_block
 from zoofleet._serving.server.interceptors import interceptors
 from zoofleet._serving.server.lifecycle import LIVENESS, Parts, in_order, serve_until_signal, together
 from zoofleet._serving.server.listening import listen, own_credentials
+from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
+from zoofleet._wire.address import dial_address
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.names import worker_name
 from zoofleet.errors import DeviceHungError, InternalError, InvalidArgumentError, UnavailableError
@@ -122,6 +124,7 @@ class Worker:
         self._parts = Parts()
         self._address = config.address
         self._metrics: MetricsServer | None = None
+        self._probes = ProbeServer(config.health_address, self._unready)
 
     @property
     def address(self) -> str:
@@ -143,27 +146,21 @@ class Worker:
         for service in _SERVICES:
             await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
         _log.info("%s listening on %s, device %s, kernels: %s", self.name, self._address, self._device, self._kernels)
-        if self._config.metrics_address is not None:
-            from zoofleet._serving.telemetry.metrics import MetricsServer  # not loaded by those who do without
-            from zoofleet.worker.metrics import WorkerMetrics
-
-            metrics = WorkerMetrics(
-                self._device, self._kernels, self._pipeline, self._residency, self._vision, self._weights
-            )
-            try:
-                self._metrics = MetricsServer(self._config.metrics_address, metrics.read)
-            except UnavailableError:
-                await self._server.stop(None)
-                raise
-        self._parts.start("release of free memory", keep_returning(self._pipeline.idle_seconds))
-        self._parts.start("device watchdog", self._watch_device())
         credentials = own_credentials(self._config)
         for scheduler in dict.fromkeys(self._config.schedulers):
-            registration = Registration(
-                scheduler, credentials.channel(scheduler, CHANNEL_OPTIONS), self._present(), self.status, self._drain
-            )
-            self._registrations.append(registration)
-            self._parts.start(f"registration with {scheduler}", registration.run())
+            channel = credentials.channel(scheduler, CHANNEL_OPTIONS)
+            self._registrations.append(Registration(scheduler, channel, self._present(), self.status, self._drain))
+        try:
+            await self._probes.start()
+            self._serve_metrics()
+        except UnavailableError:
+            self._probes.close()
+            await self._server.stop(None)
+            raise
+        self._parts.start("release of free memory", keep_returning(self._pipeline.idle_seconds))
+        self._parts.start("device watchdog", self._watch_device())
+        for registration in self._registrations:
+            self._parts.start(f"registration with {registration.scheduler}", registration.run())
 
     async def run(self) -> None:
         """Wait until a part fails, and raise its error.
@@ -192,6 +189,7 @@ class Worker:
             # 5. The threads, which nobody waits for any more, in a thread because they may be in a long forward pass.
             lambda: asyncio.to_thread(self._pipeline.close),
             lambda: self._metrics.close() if self._metrics else None,
+            self._probes.close,
         )
         _log.info("%s stopped", self.name)
 
@@ -216,6 +214,16 @@ class Worker:
             status.batch_start_time.FromNanoseconds(int(batch.start_time * 1e9))
         return status
 
+    def _serve_metrics(self) -> None:
+        if self._config.metrics_address is not None:
+            from zoofleet._serving.telemetry.metrics import MetricsServer  # not loaded by those who do without
+            from zoofleet.worker.metrics import WorkerMetrics
+
+            metrics = WorkerMetrics(
+                self._device, self._kernels, self._pipeline, self._residency, self._vision, self._weights
+            )
+            self._metrics = MetricsServer(self._config.metrics_address, metrics.read)
+
     def _add_services(self) -> None:
         """Add all services to the server. What is new belongs into `_SERVICES` too."""
         models = ModelsService(self.name, self._residency, self._beat)
@@ -230,6 +238,13 @@ class Worker:
     async def _streams_ended(self) -> None:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._vision.ended(), self._config.grace)
+
+    def _unready(self) -> str:
+        """Return why the worker cannot take work, or "" if it can."""
+        if self._draining.is_set():
+            return "draining"
+        reasons = [registration.unready for registration in self._registrations]
+        return reasons[0] if reasons and all(reasons) else ""
 
     def _drain(self) -> None:
         if not self._draining.is_set():
@@ -279,9 +294,11 @@ class Worker:
     def _present(self) -> fleet_pb2.Worker:
         """Return how the worker presents itself to schedulers."""
         on_cpu = self._device.type == "cpu"
+        port = int(self._address.rpartition(":")[2])
         return fleet_pb2.Worker(
             name=self.name,
-            address=self._config.advertise_address or self._address,
+            address=dial_address(self._config.advertise_address or "", port) or self._address,
+            pool=self._config.pool,
             device="cpu" if on_cpu else f"{self._device} [{torch.cuda.get_device_name(self._device)}]",
             version=zoofleet.__version__,
             builders=sorted(name for name, b in _catalog.builders().items() if runs_on(self._device, b)),

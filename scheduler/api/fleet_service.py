@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from typing import Any, Final
 
+import grpc
 import grpc.aio
 
 from zoofleet._serving.handlers import aborting
 from zoofleet._serving.model_api.model_messages import visible
 from zoofleet._wire import pages
-from zoofleet._wire.names import parse_worker_name
+from zoofleet._wire.names import check_pool, parse_worker_name
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc
+
+_log: Final = logging.getLogger(__name__)
 
 _ADDRESS: Final = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.%]{2,64}\]):([0-9]{1,5})")
 _INSTANCE: Final = re.compile(r"[A-Za-z0-9-]{0,64}")
@@ -44,6 +48,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
     def __init__(self, fleet: Fleet, config: SchedulerConfig) -> None:
         self._fleet = fleet
         self._config = config
+        self._warned: set[str] = set()
 
     async def RegisterWorker(  # noqa: D102, N802
         self, request: fleet_pb2.RegisterWorkerRequest, context: _Context
@@ -58,6 +63,7 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
                     f"instance_id {request.worker.instance_id[:80]!r} is invalid; accepted: at most 64 letters, "
                     "digits and dashes"
                 )
+            check_pool(request.worker.pool)
             await self._fleet.register(worker_id, request.worker)
         response = fleet_pb2.RegisterWorkerResponse()
         response.heartbeat_interval.FromMilliseconds(round(self._config.heartbeat_interval * 1000))
@@ -68,8 +74,28 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
         self, request: fleet_pb2.HeartbeatWorkerRequest, context: _Context
     ) -> fleet_pb2.HeartbeatWorkerResponse:
         async with aborting(context):
-            drain = await self._fleet.beat(parse_worker_name(request.name), request.instance_id, request.status)
-        return fleet_pb2.HeartbeatWorkerResponse(drain=drain)
+            worker_id = parse_worker_name(request.name)
+            drain = await self._fleet.beat(worker_id, request.instance_id, request.status)
+        return fleet_pb2.HeartbeatWorkerResponse(drain=drain, unreachable=not self._is_connected(worker_id))
+
+    def _is_connected(self, worker_id: str) -> bool:
+        """Return whether this scheduler is connected to a worker that is alive, and warn once if connecting fails."""
+        self._warned.intersection_update(self._fleet.view)
+        worker = self._fleet.view.get(worker_id)
+        if worker is None:
+            return False
+        state = self._fleet.channel(worker_id).get_state(try_to_connect=True)
+        if state is grpc.ChannelConnectivity.READY:
+            self._warned.discard(worker_id)
+        elif state is grpc.ChannelConnectivity.TRANSIENT_FAILURE and not (worker.draining or worker_id in self._warned):
+            self._warned.add(worker_id)
+            _log.warning(
+                "%s is registered but gets no work: cannot connect to %s; check its --advertise-address, TLS settings "
+                "and firewalls",
+                worker.name,
+                worker.address,
+            )
+        return state is grpc.ChannelConnectivity.READY
 
     async def UnregisterWorker(  # noqa: D102, N802
         self, request: fleet_pb2.UnregisterWorkerRequest, context: _Context

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import ssl
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
 from zoofleet._serving.server.listening import check_openness, tls_context
+from zoofleet._wire.address import listening_socket
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.monitoring.page.app import make_app
@@ -105,7 +105,10 @@ class PageServer:
                 **options,
             )
         )
-        self._socket = _bind(address)
+        try:
+            self._socket = listening_socket(address)
+        except OSError as error:
+            raise UnavailableError(f"cannot serve the status page on {address}: {error}") from None
         host, _, _ = address.rpartition(":")
         self.address = f"{host}:{self._socket.getsockname()[1]}"
         _log.info("status page at %s://%s", "https" if context else "http", self.address)
@@ -122,14 +125,3 @@ class PageServer:
         self._ending.set()
         self._server.should_exit = True
         await self._ended.wait()
-
-
-def _bind(address: str) -> socket.socket:
-    host, _, port = address.rpartition(":")
-    try:
-        family, *_, place = socket.getaddrinfo(
-            host.strip("[]") or None, int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
-        return socket.create_server(place[:2], family=family)
-    except OSError as error:
-        raise UnavailableError(f"cannot serve the status page on {address}: {error}") from None

@@ -53,24 +53,20 @@ _COLORS: Final = ("cyan", "green", "magenta", "blue", "yellow")
 _REDIS_URL: Final = SchedulerConfig.describe("redis_url").variable
 _BLOB_URI: Final = SchedulerConfig.describe("blob_uri").variable
 _CALLERS: Final = SchedulerConfig.describe("callers").variable
-_PREFIXES: Final = tuple(
-    setting.variable
-    for setting in (
-        SchedulerConfig.describe("uri_prefixes"),
-        SchedulerConfig.describe("output_prefixes"),
-        WorkerConfig.describe("uri_prefixes"),
-    )
-)
+_URI_PREFIXES: Final = tuple(config.describe("uri_prefixes").variable for config in (SchedulerConfig, WorkerConfig))
+_OUTPUT_PREFIXES: Final = SchedulerConfig.describe("output_prefixes").variable
 _OF_OTHER_CLUSTERS: Final = ("ZOOFLEET_TOKEN", *(setting.variable for setting in settings_of(SecuritySettings)))
 """Variables that programs here must not see: they are for servers elsewhere, and here the kernel says who calls."""
 
-_EVERYWHERE: Final = "file:/// http:// https:// rtsp:// rtsps:// s3:// gs:// az://"
+_WRITABLE: Final = "file:/// s3:// gs:// az://"
+_EVERYWHERE: Final = f"{_WRITABLE} http:// https:// rtsp:// rtsps://"
 """The prefixes of all URIs. Web servers and cameras must still have public addresses."""
 
 _NOT_FOR_WORKERS: Final = (
     _REDIS_URL,  # only the scheduler needs it, and it may hold a password
     "ZOOFLEET_STANDALONE",
     WorkerConfig.describe("advertise_address").variable,
+    WorkerConfig.describe("health_address").variable,
     WorkerConfig.describe("name").variable,
 )
 """Variables that workers must not see: they would contradict what `up` decides, or make all workers the same one."""
@@ -127,7 +123,7 @@ async def up(config: UpConfig) -> int:
     with ExitStack() as stack:
         stack.enter_context(_locked(config.data_dir))
         address = f"127.0.0.1:{_free_port(config.port)}"
-        status_address = f"127.0.0.1:{_status_port(config.status_port)}"
+        status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}"
         devices = await _devices(config)
         redis: RedisServer | None = None
         scheduler = {_REDIS_URL: config.redis_url or ""}
@@ -180,12 +176,14 @@ def _free_port(port: int, option: str = "--port") -> int:
         return name[1]
 
 
-def _status_port(port: int | None) -> int:
+def _status_port(port: int | None, stack: ExitStack) -> int:
     if port is not None:
         return _free_port(port, "--status-port")
     try:
+        # The scheduler binds the port seconds later. Holding its UDP twin keeps another `up` from choosing it too.
+        stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", DEFAULT_STATUS_PORT))
         return _free_port(DEFAULT_STATUS_PORT)
-    except FailedPreconditionError:  # such as the page of another `up`
+    except (OSError, FailedPreconditionError):  # such as the page of another `up`
         return _free_port(0)
 
 
@@ -366,7 +364,7 @@ def _for_own_user(*, shares_queue: bool) -> dict[str, str]:
     """
     variables = {_CALLERS: "own-user"}
     if not shares_queue and os.environ.get(_CALLERS, "own-user") == "own-user":
-        variables |= dict.fromkeys(_PREFIXES, _EVERYWHERE)
+        variables |= dict.fromkeys(_URI_PREFIXES, _EVERYWHERE) | {_OUTPUT_PREFIXES: _WRITABLE}
     return variables
 
 

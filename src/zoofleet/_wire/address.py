@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
+import socket
 from typing import Final
 
 DEFAULT_PORT: Final = 50051
@@ -18,9 +20,48 @@ ADDRESS_VARIABLE: Final = "ZOOFLEET_ADDRESS"
 """The environment variable that names the scheduler's host:port for clients."""
 
 _HOST_PORT: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:\[\]]*):(\d{1,5})")
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,253}")
 
 
 def is_host_port(text: str) -> bool:
     """Say whether a text is written host:port; the host may be empty, which stands for all addresses of the machine."""
     match = _HOST_PORT.fullmatch(text)
     return match is not None and int(match[2]) < 2**16
+
+
+def dial_address(text: str, default_port: int) -> str | None:
+    """Return the host:port that gRPC dials for a host with or without a port, or None if the text is neither.
+
+    An IP address may have brackets or not, so that one template serves both families. A text that is a valid IPv6
+    address as a whole has no port.
+    """
+    host, colon, port = text.rpartition(":")
+    if not colon or _ip_address(text) is not None:
+        host, port = text, str(default_port)
+    if not (re.fullmatch("[0-9]{1,5}", port) and 0 < int(port) < 2**16):
+        return None
+    if (ip := _ip_address(host)) is not None:
+        return f"[{host.strip('[]')}]:{port}" if ip.version == 6 else f"{ip}:{port}"
+    return f"{host}:{port}" if _HOST_NAME.fullmatch(host) else None
+
+
+def _ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    except ValueError:
+        return None
+
+
+def listening_socket(address: str) -> socket.socket:
+    """Return a TCP socket that listens on host:port. As in gRPC, a wildcard host listens on both IPv4 and IPv6.
+
+    Raises:
+        OSError: the address is in use, or does not belong to this machine.
+    """
+    host, _, port = address.rpartition(":")
+    ip = _ip_address(host)
+    if (not host or (ip is not None and ip.is_unspecified)) and socket.has_dualstack_ipv6():
+        return socket.create_server(("::", int(port)), family=socket.AF_INET6, dualstack_ipv6=True)
+    found = socket.getaddrinfo(host.strip("[]") or None, int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    family, *_, place = found[0]
+    return socket.create_server(place[:2], family=family)

@@ -17,6 +17,26 @@ _TENANT: Final = re.compile(r"[a-z0-9-]{1,63}")
 TENANT_RULE: Final = "1 to 63 of a-z, 0-9 and '-'"
 """What `is_tenant` accepts, in words."""
 
+POOL_RULE: Final = TENANT_RULE
+DEFAULT_POOL: Final = "default"
+"""The pool of a worker that names none."""
+
+
+def is_pool(text: str) -> bool:
+    """Return whether a worker pool may have this name."""
+    return is_tenant(text)
+
+
+def check_pool(pool: str) -> str:
+    """Return the pool that a request asks for; "" asks for none.
+
+    Raises:
+        InvalidArgumentError: the name is malformed.
+    """
+    if pool and not is_pool(pool):
+        raise InvalidArgumentError(f"pool is {pool[:80]!r}; accepted: {POOL_RULE}", "pool")
+    return pool
+
 
 def is_tenant(text: str) -> bool:
     """Return whether a tenant may have this name."""

@@ -27,6 +27,7 @@ from zoofleet import AsyncClient, Task, errors
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.status import from_status
+from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.queue.output_state import Progress
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2
@@ -308,10 +309,12 @@ async def test_an_output_that_cannot_be_written_is_given_up(cluster: Cluster, tm
 
 async def test_folders_are_refused_before_anything_is_sent(cluster: Cluster, tmp_path: Path) -> None:
     allowed = tmp_path / "allowed"
-    await cluster.start(output_prefixes=(allowed.as_uri(), "https://"))
+    for prefix in ("https://", "http://host/out", "rtsp://"):
+        with pytest.raises(errors.InvalidArgumentError, match="accepted: file:///, s3://"):
+            SchedulerConfig(output_prefixes=(prefix,))
+    await cluster.start(output_prefixes=(allowed.as_uri(),))
     client = cluster.client
-    assert "can only be read" in str(await failure(client, Output(uri="https://example.org/out")))
-    for uri in (tmp_path.as_uri(), f"{allowed.as_uri()}-not"):
+    for uri in ("https://example.org/out", tmp_path.as_uri(), f"{allowed.as_uri()}-not"):
         assert isinstance(await failure(client, Output(uri=uri)), errors.PermissionDeniedError), uri
     assert isinstance(await failure(client, Output()), errors.InvalidArgumentError)
     assert isinstance(await failure(client, Output(uri=f"{allowed.as_uri()}/../x")), errors.ZoofleetError)

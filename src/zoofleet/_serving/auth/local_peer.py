@@ -75,6 +75,8 @@ async def check_own_user(peer: _Address | None, servers: Iterable[_Address]) -> 
         servers: the addresses that it probably connected to. A right guess avoids reading all sockets of the machine.
     """
     owner = None
+    if peer is not None:  # a socket that listens on both families reports IPv4 addresses as IPv6
+        peer, *servers = ((host.removeprefix("::ffff:"), port) for host, port in (peer, *servers))
     if peer is not None and _is_ipv4_loopback(peer[0]):
         owner = next((found for server in servers if (found := _ask_kernel(peer, server)) is not None), None)
         if owner is None:

@@ -15,7 +15,7 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from socketserver import TCPServer, ThreadingMixIn
+from socketserver import ThreadingMixIn
 from typing import Any, Final, TypeAlias
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
@@ -25,6 +25,7 @@ from prometheus_client.registry import Collector
 
 import zoofleet
 from zoofleet._serving.telemetry.histograms import OTHER, Buckets
+from zoofleet._wire.address import listening_socket
 from zoofleet.errors import UnavailableError, ZoofleetError
 
 __all__ = ["MetricsServer", "build_info", "counter", "gauge", "histogram", "with_most"]
@@ -109,13 +110,12 @@ class MetricsServer(Collector):
         ProcessCollector(registry=registry)
         # Without `describe`, so that nothing is read before somebody asks.
         registry.register(self)
-        host, _, port = address.rpartition(":")
         try:
-            self._server = _make_server(host.strip("[]"), int(port))
+            self._server = _Server(listening_socket(address))
         except (OSError, OverflowError) as error:
             raise UnavailableError(f"cannot serve metrics on {address}: {error}") from None
         self._server.set_app(self._answering(make_wsgi_app(registry)))
-        self.address = f"{host}:{self._server.server_port}"
+        self.address = f"{address.rpartition(':')[0]}:{self._server.server_port}"
         threading.Thread(target=self._server.serve_forever, name="metrics", daemon=True).start()
         _log.info("metrics at http://%s/metrics", self.address)
 
@@ -154,17 +154,13 @@ class _Server(ThreadingMixIn, WSGIServer):
     """A thread for each connection, up to a limit; further ones are closed at once."""
 
     daemon_threads = True
-    allow_reuse_port = False  # a second server on the port must fail
-    request_queue_size = 64
 
-    def __init__(self, *arguments: Any) -> None:
+    def __init__(self, listener: socket.socket) -> None:
         self._room = threading.BoundedSemaphore(_CONNECTIONS)
-        super().__init__(*arguments)
-
-    def server_bind(self) -> None:
-        # HTTPServer's own would ask the name server for this machine's name, which may take long.
-        TCPServer.server_bind(self)
-        self.server_name, self.server_port = self.socket.getsockname()[:2]
+        super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
+        self.socket.close()
+        self.socket = listener
+        self.server_name, self.server_port = listener.getsockname()[:2]
         self.setup_environ()
 
     def process_request(self, request: Any, client_address: Any) -> None:
@@ -188,13 +184,3 @@ class _Handler(WSGIRequestHandler):
 
     def log_message(self, *_: Any) -> None:
         """Log no requests."""
-
-
-def _make_server(host: str, port: int) -> _Server:
-    found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    family, _, _, _, address = found[0]
-
-    class Server(_Server):
-        address_family = family
-
-    return Server(address[:2], _Handler)

@@ -28,7 +28,7 @@ from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer
 
 ROOT = Path(__file__).parents[2]
-MONITORING = ROOT / "deploy" / "components" / "monitoring"
+MONITORING = ROOT / "deploy" / "chart" / "monitoring"
 DASHBOARDS = sorted((MONITORING / "dashboards").glob("*.json"))
 NAME = re.compile(r"\bzoofleet_\w+\b")
 MODEL = "squeezenet1_1@random"
@@ -40,7 +40,7 @@ def queries() -> list[str]:
     """What the dashboards and the autoscaler ask Prometheus for."""
     assert len(DASHBOARDS) == 4
     panels = [panel for dashboard in DASHBOARDS for panel in json.loads(dashboard.read_text())["panels"]]
-    adapter = yaml.safe_load((MONITORING.parent / "hpa" / "prometheus-adapter.yaml").read_text())
+    adapter = yaml.safe_load((ROOT / "deploy" / "components" / "hpa" / "prometheus-adapter.yaml").read_text())
     (rule,) = adapter["rules"]["external"]
     scaling = [rule["seriesQuery"], rule["metricsQuery"].replace("<<.LabelMatchers>>", 'namespace="zoofleet"')]
     return [target["expr"] for panel in panels for target in panel["targets"]] + scaling

@@ -4,7 +4,7 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
   - monitors.yaml
-  - rules.yaml
+  - ../../chart/monitoring
   - network-policy.yaml
 configMapGenerator:
   - name: zoofleet-scheduler
@@ -13,16 +13,6 @@ configMapGenerator:
   - name: zoofleet-worker
     behavior: merge
     literals: ["ZOOFLEET_WORKER_METRICS_ADDRESS=0.0.0.0:9090"]
-  # Grafana's sidecar loads what has this label.
-  - name: zoofleet-dashboards
-    files:
-      - dashboards/zoofleet-queue.json
-      - dashboards/zoofleet-tenants.json
-      - dashboards/zoofleet-video.json
-      - dashboards/zoofleet-workers.json
-    options:
-      labels:
-        grafana_dashboard: "1"
 patches:
   - target: {kind: Deployment, name: zoofleet-(scheduler|worker)}
     patch: |

@@ -314,7 +314,8 @@ async def test_folders_are_refused_before_anything_is_sent(cluster: Cluster, tmp
             SchedulerConfig(output_prefixes=(prefix,))
     await cluster.start(output_prefixes=(allowed.as_uri(),))
     client = cluster.client
-    for uri in ("https://example.org/out", tmp_path.as_uri(), f"{allowed.as_uri()}-not"):
+    assert "can only be read" in str(await failure(client, Output(uri="https://example.org/out")))
+    for uri in (tmp_path.as_uri(), f"{allowed.as_uri()}-not"):
         assert isinstance(await failure(client, Output(uri=uri)), errors.PermissionDeniedError), uri
     assert isinstance(await failure(client, Output()), errors.InvalidArgumentError)
     assert isinstance(await failure(client, Output(uri=f"{allowed.as_uri()}/../x")), errors.ZoofleetError)

@@ -85,5 +85,6 @@ def _schema() -> Any:
             ("ticks", pa.int64()),
             ("key_frame", pa.bool_()),
             ("track_ids", pa.list_(pa.int64())),
+            ("embedding", numbers),
         ]
     )

@@ -60,6 +60,12 @@ Models: TypeAlias = Annotated[
 TopK: TypeAlias = Annotated[
     int | None, typer.Option(min=1, max=1000, help="Number of categories to return. 5 by default.")
 ]
+Embed: TypeAlias = Annotated[
+    bool | None, typer.Option("--embed", help="Add each classifier's embedding, the input of its last layer.")
+]
+Normalize: TypeAlias = Annotated[
+    bool | None, typer.Option("--normalize", help="Scale embeddings to unit length. Requires --embed.")
+]
 ScoreThreshold: TypeAlias = Annotated[
     float | None, typer.Option(min=0, max=1, help="Minimum detection score. 0.5 by default.")
 ]

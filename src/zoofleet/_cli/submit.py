@@ -17,11 +17,13 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, counted, escape, progress, stderr, stdout
 from zoofleet._cli.options import (
     Address,
+    Embed,
     FramesPerSecond,
     FrameStep,
     KeyFrames,
     MaxDetections,
     Models,
+    Normalize,
     PrecisionOption,
     ScoreThreshold,
     TopK,
@@ -94,6 +96,8 @@ def submit(
     ] = "",
     out: Annotated[Path, typer.Option("--out", "-o", help="Folder for results.jsonl and images.")] = Path("out"),
     top_k: TopK = None,
+    embed: Embed = None,
+    normalize: Normalize = None,
     score_threshold: ScoreThreshold = None,
     max_detections: MaxDetections = None,
     mask_encoding: Annotated[
@@ -141,7 +145,7 @@ def submit(
         bool | None,
         typer.Option(
             "--annotate/--no-annotate",
-            help="Draw the results on images and videos. By default, on images only, because videos are slow.",
+            help="Draw the results on images and videos. By default, on images only, and not with --embed.",
         ),
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
@@ -181,6 +185,8 @@ def submit(
         model,
         precision,
         top_k=top_k,
+        embed=embed,
+        normalize=normalize,
         score_threshold=score_threshold,
         max_detections=max_detections,
         mask_encoding=MaskEncoding[mask_encoding.name] if mask_encoding else None,
@@ -213,7 +219,7 @@ def submit(
     with connect(address) as client, ExitStack() as stack:
         writer = None
         if not detach and not output_uri:  # locked first, so that a second run queues nothing
-            draws = annotate is not False and not as_clips
+            draws = (not embed if annotate is None else annotate) and not as_clips
             writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items)))
         try:
             if manifest:

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 _OPTION_USES: Final = {
     "top_k": "classification; none of the models is a classifier",
+    "embed": "classification; none of the models is a classifier",
+    "normalize": "classification; none of the models is a classifier",
     "score_threshold": "detection; none of the models is a detector",
     "max_detections": "detection; none of the models is a detector",
     "mask_encoding": "detection; none of the models is a detector",
@@ -39,6 +41,8 @@ def tasks_of(models: Sequence[str], precision: PrecisionName | None = None, **op
 
     wanted = Precision[precision.name] if precision else None
     given = {name: value for name, value in options.items() if value is not None}
+    if "normalize" in given and "embed" not in given:
+        raise typer.BadParameter("--normalize requires --embed")
     tasks: list[Task] = []
     for model in models:
         try:

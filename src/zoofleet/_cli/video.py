@@ -15,11 +15,13 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, progress, stdout
 from zoofleet._cli.options import (
     Address,
+    Embed,
     FramesPerSecond,
     FrameStep,
     KeyFrames,
     MaxDetections,
     Models,
+    Normalize,
     PrecisionOption,
     ScoreThreshold,
     TopK,
@@ -68,6 +70,8 @@ def video(
     ] = 1.0,
     precision: PrecisionOption = None,
     top_k: TopK = None,
+    embed: Embed = None,
+    normalize: Normalize = None,
     score_threshold: ScoreThreshold = None,
     max_detections: MaxDetections = None,
     annotate: Annotated[bool, typer.Option(help="Write an annotated video (local files only).")] = True,
@@ -85,7 +89,15 @@ def video(
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))
     tasks = in_videos(
-        tasks_of(model, precision, top_k=top_k, score_threshold=score_threshold, max_detections=max_detections),
+        tasks_of(
+            model,
+            precision,
+            top_k=top_k,
+            embed=embed,
+            normalize=normalize,
+            score_threshold=score_threshold,
+            max_detections=max_detections,
+        ),
         frame_step,
         frames_per_second,
         key_frames=key_frames,

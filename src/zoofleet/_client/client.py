@@ -213,6 +213,7 @@ class Client:
     wait_ready = _blocking(AsyncClient.wait_ready)
 
     classify = _blocking(AsyncClient.classify)
+    embed = _blocking(AsyncClient.embed)
     segment = _blocking(AsyncClient.segment)
     detect = _blocking(AsyncClient.detect)
     classify_clip = _blocking(AsyncClient.classify_clip)

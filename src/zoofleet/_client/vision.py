@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable
 from typing import Any, TypeVar
 
+from zoofleet._catalog import builders
 from zoofleet._client.connection import Connection
 from zoofleet._client.items import Item, ItemSource, MediaSource, read_item
 from zoofleet._client.single_calls import SingleCalls
 from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
 from zoofleet._client.vision_stream import VisionStream
-from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
+from zoofleet._values.results import Classification, Detections, Float32, Flow, Outcome, Result, Segmentation
 from zoofleet._values.tasks import (
     Classify,
     ClassifyClip,
@@ -35,7 +36,7 @@ _O = TypeVar("_O", bound=Outcome)
 class VisionCalls(Connection):
     """The calls of the service `Vision`.
 
-    The five methods for one item have docstrings of their own, although parts of them are equal: editors show them as
+    The methods for one item have docstrings of their own, although parts of them are equal: editors show them as
     they stand here. `Client` has no copy of them; its methods take over the docstrings of these.
     """
 
@@ -81,6 +82,45 @@ class VisionCalls(Connection):
             UnavailableError: the server cannot be reached, or no worker can run the model.
         """
         return await self._one(Classify(model, top_k, precision=precision), image, Classification, timeout)
+
+    async def embed(
+        self,
+        media: MediaSource | Item,
+        *,
+        model: str,
+        normalize: bool = False,
+        num_frames: int | None = None,
+        precision: Precision | None = None,
+        timeout: float | None = None,
+    ) -> Float32:
+        """Return the embedding of an image or clip: the input of a classifier's last layer.
+
+        For many items, pass `Classify(model, embed=True)` to `stream` or `create_job`.
+
+        Args:
+            media: a path, encoded bytes or a `Uri`. An image may also be a PIL image or a uint8 array.
+            model: an image or clip classifier, such as `resnet50` or `r3d_18`.
+            normalize: whether to scale the vector to a Euclidean length of 1.
+            num_frames: for a clip, the number of frames that are sampled, 1 to 64. None for 16.
+            precision: how closely the result must follow the reference. None for the operator's choice.
+            timeout: seconds to wait for the result at most. None for no limit.
+
+        Returns:
+            float32 (D,), where D depends on the model: 2048 for `resnet50`.
+
+        Raises:
+            InvalidArgumentError: the model is not a classifier, or an option does not apply or is out of range.
+            UnimplementedError: the worker is too old to return embeddings.
+            ZoofleetError: as for `classify` and `classify_clip`.
+        """
+        info = builders().get(model.partition("@")[0])
+        task: Task = Classify(model, embed=True, normalize=normalize, precision=precision)
+        if num_frames is not None or (info is not None and info.task in TaskKind.CLASSIFY_CLIP.catalog_tasks):
+            task = ClassifyClip(model, num_frames=num_frames, embed=True, normalize=normalize, precision=precision)
+        embedding = (await self._one(task, media, Classification, timeout)).embedding
+        if embedding is None:
+            raise DataLossError(f"{model} returned no embedding")
+        return embedding
 
     async def segment(
         self, image: MediaSource | Item, *, model: str, precision: Precision | None = None, timeout: float | None = None

@@ -40,7 +40,10 @@ def _fields(outcome: Outcome) -> dict[str, Any]:
 
 @_fields.register
 def _(outcome: Classification) -> dict[str, Any]:
-    return {"task": "classify"} | _labelled(outcome)
+    fields = {"task": "classify"} | _labelled(outcome)
+    if outcome.embedding is not None:
+        fields["embedding"] = _lossless(outcome.embedding)
+    return fields
 
 
 @_fields.register
@@ -83,6 +86,13 @@ def _labelled(outcome: Classification | Detections) -> dict[str, Any]:
         "categories": outcome.categories,
         "scores": _rounded(outcome.scores, 6),
     }
+
+
+def _lossless(array: np.ndarray[Any, np.dtype[np.float32]]) -> Any:
+    """Return numbers with the 9 significant digits that identify a float32, not the 17 of its double."""
+    values = np.nan_to_num(array).astype(np.float64)
+    scale = 10.0 ** (8 - np.floor(np.log10(np.abs(values), out=np.zeros_like(values), where=values != 0)))
+    return (np.rint(values * scale) / scale).tolist()
 
 
 def _rounded(array: np.ndarray[Any, np.dtype[np.float32]], digits: int) -> Any:

@@ -17,6 +17,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet._client.pil_images import encode_image
+from zoofleet._media.pixels import from_array
 from zoofleet._media.sources import read_error
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
@@ -137,11 +138,7 @@ def _encoded(media: str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[n
     elif isinstance(media, Image.Image):
         data = encode_image(media)
     elif isinstance(media, np.ndarray):
-        if media.dtype != np.uint8 or not (media.ndim == 2 or (media.ndim == 3 and media.shape[2] in (3, 4))):
-            raise InvalidArgumentError(
-                f"an image array must be uint8 (H, W, 3), (H, W, 4) or (H, W), got {media.dtype} {media.shape}"
-            )
-        data = encode_image(Image.fromarray(media))
+        data = encode_image(from_array(media))
     else:
         raise InvalidArgumentError(
             f"media of type {type(media).__name__}; accepted: a path, bytes, a PIL image, a uint8 array or a Uri"

@@ -12,9 +12,9 @@ import numpy as np
 import numpy.typing as npt
 from PIL import ExifTags, Image
 
-from zoofleet.errors import InvalidMediaError
+from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
-__all__ = ["from_samples", "orientation_of", "to_eight_bits", "to_rgb", "upright"]
+__all__ = ["from_array", "from_samples", "orientation_of", "to_eight_bits", "to_rgb", "upright"]
 
 _UPRIGHT: Final = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -35,6 +35,19 @@ _OVERSHOOT: Final = 0.25
 
 _BAND_SAMPLES: Final = 1 << 22
 """Samples converted at a time, which bounds the size of temporary arrays."""
+
+
+def from_array(array: npt.NDArray[Any]) -> Image.Image:
+    """Return the image of a caller's array.
+
+    Raises:
+        InvalidArgumentError: it is not uint8 (H, W, 3), (H, W, 4) or (H, W).
+    """
+    if array.dtype != np.uint8 or not (array.ndim == 2 or (array.ndim == 3 and array.shape[2] in (3, 4))):
+        raise InvalidArgumentError(
+            f"an image array must be uint8 (H, W, 3), (H, W, 4) or (H, W), got {array.dtype} {array.shape}"
+        )
+    return Image.fromarray(array)
 
 
 def orientation_of(image: Image.Image) -> int:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from dataclasses import dataclass, field
 from functools import singledispatch
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,9 +15,13 @@ from PIL import Image
 
 from zoofleet._media import render, rle
 from zoofleet._media.drawing import Color, colors_by_name
+from zoofleet._media.images import decode_image
+from zoofleet._media.pixels import from_array, orientation_of, to_rgb, upright
+from zoofleet._media.sources import read_error
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
+from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
-__all__ = ["Legend", "annotate"]
+__all__ = ["Legend", "annotate", "open_upright"]
 
 
 @dataclass(slots=True)
@@ -28,6 +35,29 @@ class Legend:
 
     colors: dict[str, Color] = field(default_factory=dict)
     max_norm: float = 1.0
+
+
+def open_upright(source: object) -> Image.Image:
+    """Return a path, encoded bytes, a PIL image or an array as the upright RGB image that a worker sees."""
+    if isinstance(source, str | os.PathLike):
+        path = Path(source)
+        try:
+            source = path.read_bytes()
+        except (OSError, ValueError) as error:
+            raise read_error(path, error) from None
+    if isinstance(source, bytes):
+        return decode_image(source, sys.maxsize)
+    if isinstance(source, np.ndarray):
+        source = from_array(source)
+    if not isinstance(source, Image.Image):
+        raise InvalidArgumentError(
+            f"an image of type {type(source).__name__}; accepted: a path, bytes, a PIL image or a uint8 array"
+        )
+    try:
+        source.load()
+    except (OSError, ValueError, SyntaxError) as error:
+        raise InvalidMediaError(f"cannot load the PIL image: {error}") from None
+    return upright(to_rgb(source), orientation_of(source))
 
 
 @singledispatch

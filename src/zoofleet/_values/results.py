@@ -5,9 +5,10 @@ Shapes: N objects, K keypoints of an object, H x W pixels of the original image.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import ClassVar, Final, TypeAlias
+from dataclasses import dataclass, fields, replace
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -20,14 +21,58 @@ from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, FailedPreconditionError, InvalidMediaError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
 Float32: TypeAlias = npt.NDArray[np.float32]
 Int64: TypeAlias = npt.NDArray[np.int64]
 UInt8: TypeAlias = npt.NDArray[np.uint8]
 Bool: TypeAlias = npt.NDArray[np.bool_]
 
 
+class _Viewable:
+    """The methods that a result and every outcome share. They import their modules late, since those import this."""
+
+    __slots__ = ()
+
+    def draw(self, image: str | os.PathLike[str] | bytes | Image.Image | UInt8) -> Image.Image:
+        """Return an RGB copy of an image with the result drawn on it. Optical flow gives its color coding instead.
+
+        Args:
+            image: the image that the task ran on, at any scale: a path, encoded bytes, a PIL image, or a uint8 array
+                (H, W, 3), (H, W, 4) or (H, W). Its EXIF orientation is applied, as it was for the task.
+
+        Raises:
+            MediaNotFoundError: the path names no file.
+            InvalidMediaError: the image cannot be decoded.
+            InvalidArgumentError: the image has another type or shape.
+            ZoofleetError: the item failed; this is its error.
+        """
+        from zoofleet._values.pictures import annotate, open_upright
+
+        outcome: Any = self.outcome if isinstance(self, Result) else self
+        if isinstance(outcome, ZoofleetError):
+            raise outcome
+        return annotate(outcome, open_upright(image))
+
+    def to_pandas(self) -> DataFrame:
+        """Return a pandas DataFrame with a row per category or object, or for optical flow per pixel.
+
+        Classifications and detections have `label`, `category` and `score`, and detections add `x0`, `y0`, `x1` and
+        `y1`. If present, `embedding`, `track_id`, `area`, `keypoints` and `keypoint_scores` follow. A segmentation has
+        `label`, `category` and `pixels`, and a flow `x`, `y`, `dx` and `dy`. A `Result` adds `item`, `model` and
+        `error`; a failed item is one row.
+
+        Raises:
+            FailedPreconditionError: pandas is not installed.
+        """
+        from zoofleet._values.tables import data_frame
+
+        return data_frame(self)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
-class Classification:
+class Classification(_Viewable):
     """The best categories of an image or clip.
 
     Attributes:
@@ -65,7 +110,7 @@ class Classification:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Segmentation:
+class Segmentation(_Viewable):
     """A label for each pixel.
 
     Attributes:
@@ -97,8 +142,8 @@ class Segmentation:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Detections:
-    """The objects found in an image, best first.
+class Detections(_Viewable):
+    """The objects found in an image, best first. Index it like an array: `found[found.scores > 0.9]`.
 
     Attributes:
         image_size: (H, W) of the original image.
@@ -129,6 +174,24 @@ class Detections:
 
     def __len__(self) -> int:
         return len(self.scores)
+
+    def __getitem__(self, index: int | slice | Sequence[int] | Bool | Int64) -> Detections:
+        """Return the objects that a boolean mask (N,), a slice or positions select: `found[found.scores > 0.9]`.
+
+        Raises:
+            IndexError: the mask has another shape, or a position is out of range.
+        """
+        positions = np.atleast_1d(np.arange(len(self))[index])
+        if positions.ndim != 1:
+            raise IndexError(f"the index selects the shape {positions.shape}; accepted: one dimension")
+        changes: dict[str, Any] = {}
+        for name in {field.name for field in fields(self)} - {"image_size", "keypoint_names"}:
+            values = getattr(self, name)
+            if isinstance(values, np.ndarray):
+                changes[name] = values[positions]
+            elif isinstance(values, tuple):
+                changes[name] = tuple(values[position] for position in positions)
+        return replace(self, **changes)
 
     @property
     def masks(self) -> Bool | None:
@@ -206,7 +269,7 @@ def _mask_rle(mask: vision_pb2.Mask, width: int, height: int) -> bytes:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Flow:
+class Flow(_Viewable):
     """The displacement of each pixel from the first image to the second.
 
     Attributes:
@@ -262,7 +325,7 @@ _OUTCOMES: Final[dict[str, type[Outcome]]] = {
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Result:
+class Result(_Viewable):
     """What a task gave for an item.
 
     Attributes:

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+import tracemalloc
 from pathlib import Path
 from urllib.parse import quote
 
@@ -33,6 +34,32 @@ def inside(tmp_path: Path) -> Path:
 @pytest.fixture
 def storage(inside: Path) -> Storage:
     return Storage([f"file://{inside}", "memory://bucket/in"])
+
+
+def test_a_read_allocates_the_size_of_the_file(inside: Path, storage: Storage) -> None:
+    (inside / "a").write_bytes(b"small")
+    tracemalloc.start()
+    try:
+        assert storage.read(f"file://{inside}/a", 1 << 30) == b"small"
+        assert tracemalloc.get_traced_memory()[1] < 1 << 28
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_file_that_is_longer_than_its_reported_size_is_read_whole() -> None:
+    storage = Storage(["file:///proc"])
+    assert storage.read("file:///proc/version", 10_000) == Path("/proc/version").read_bytes()
+    with pytest.raises(ItemTooLargeError):
+        storage.read("file:///proc/version", 10)
+
+
+def test_a_link_to_a_folder_is_followed_only_within_the_prefixes(inside: Path, storage: Storage) -> None:
+    (inside / "a").write_bytes(b"within")
+    (inside / "here").symlink_to(inside)
+    (inside / "up").symlink_to(inside.parent)
+    assert storage.read(f"file://{inside}/here/a", 100) == b"within"
+    with pytest.raises(PermissionDeniedError):
+        storage.read(f"file://{inside}/up/database", 100)
 
 
 def test_files_are_read_only_within_the_prefixes(inside: Path, storage: Storage) -> None:

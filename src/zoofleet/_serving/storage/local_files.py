@@ -40,20 +40,25 @@ class LocalFiles:
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of a regular file."""
         with self.open(uri) as file:
-            if os.fstat(file.fileno()).st_size > max_bytes:
+            size = os.fstat(file.fileno()).st_size
+            if size > max_bytes:
                 raise too_large(uri, max_bytes)
-            data = file.read(max_bytes + 1)  # the file may have grown
+            data = file.read(size + 1)  # `read` allocates all that it is asked for
+            if len(data) > size:  # the file has grown
+                data += file.read(max_bytes - size)
         if len(data) > max_bytes:
             raise too_large(uri, max_bytes)
         return data
 
     def open(self, uri: str) -> BinaryIO:
         """Open a regular file."""
-        path = self._place(uri, self._path(uri))
-        with _folder(path.parent) as folder:
-            # Neither hangs on a pipe nor follows a link that was put in the file's place meanwhile.
-            flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
-            descriptor = os.open(path.name or ".", flags, dir_fd=folder)
+        path, descriptor = _to_path(uri), None
+        # Most paths have no links, and resolving them takes longer than reading an image.
+        if ".." not in path.parts and any(path.parts[: len(root.parts)] == root.parts for root in self._roots):
+            with suppress(OSError):
+                descriptor = _open_without_links(path)
+        if descriptor is None:
+            descriptor = _open_without_links(self._place(uri, self._path(uri)))
         if not stat.S_ISREG(mode := os.fstat(descriptor).st_mode):
             os.close(descriptor)
             if stat.S_ISDIR(mode):
@@ -122,6 +127,12 @@ class LocalFiles:
         if not any(place.is_relative_to(os.path.realpath(root)) for root in self._roots):
             raise denied(uri)
         return place
+
+
+def _open_without_links(path: Path) -> int:
+    """Open a file for reading, without blocking on a pipe. Raises OSError if any part of the path is a link."""
+    with _folder(path.parent) as folder:
+        return os.open(path.name or ".", os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
 
 
 @contextmanager

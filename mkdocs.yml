@@ -56,6 +56,7 @@ nav:
       - Video:
           - Video jobs: videos.md
           - Video streams and cameras: video-streams.md
+          - Tracking and counting: counting.md
       - Models:
           - Custom weights: custom-weights.md
           - Measuring accuracy: evaluate.md

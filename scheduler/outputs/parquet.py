@@ -58,6 +58,11 @@ def _schema() -> Any:
     numbers = pa.list_(pa.float32())
     texts = pa.list_(pa.string())
     sides = pa.list_(pa.int32())
+    text, count, seconds = pa.string(), pa.int64(), pa.float64()
+
+    def rows(**fields: Any) -> Any:
+        return pa.list_(pa.struct(fields.items()))
+
     return pa.schema(
         [
             ("item", pa.string()),
@@ -85,6 +90,20 @@ def _schema() -> Any:
             ("ticks", pa.int64()),
             ("key_frame", pa.bool_()),
             ("track_ids", pa.list_(pa.int64())),
+            ("events", rows(type=text, name=text, category=text, track_id=count, dwell_seconds=seconds)),
+            ("lines", rows(name=text, category=text, in_count=count, out_count=count)),
+            (
+                "zones",
+                rows(
+                    name=text,
+                    category=text,
+                    occupancy=count,
+                    enter_count=count,
+                    exit_count=count,
+                    total_dwell_seconds=seconds,
+                    current_dwell_seconds=seconds,
+                ),
+            ),
             ("embedding", numbers),
         ]
     )

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from zoofleet._client.items import Item, ItemSource, Manifest, MediaSource, Uri
     from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
     from zoofleet._client.video_segments import Videos
+    from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.resources import (
         DeadLetter,
         Job,
@@ -63,6 +64,8 @@ __all__ = [
     "Classify",
     "ClassifyClip",
     "Client",
+    "CountEvent",
+    "Counts",
     "Credentials",
     "CustomWeights",
     "DeadLetter",
@@ -76,6 +79,8 @@ __all__ = [
     "ItemSource",
     "Job",
     "JobState",
+    "Line",
+    "LineCount",
     "LoadedModel",
     "Manifest",
     "MaskEncoding",
@@ -105,6 +110,8 @@ __all__ = [
     "WeightSet",
     "Worker",
     "WorkerState",
+    "Zone",
+    "ZoneCount",
     "ZoofleetError",
     "errors",
 ]
@@ -143,6 +150,7 @@ _HOMES: Final = {
     ),
     "_client.video_analysis": ("AsyncVideoAnalysis", "VideoSource"),
     "_client.video_segments": ("Videos",),
+    "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
     "_values.weights": ("CustomWeights", "Preprocessing", "Quantization"),
     "_wire.credentials": ("Credentials",),

@@ -41,6 +41,7 @@ def to_supervision(found: Detections) -> supervision.Detections:
     Returns:
         `supervision.Detections`: `xyxy` float32 (N, 4), `confidence` float32 (N,), `class_id` int64 (N,), `mask` bool
         (N, H, W) or None, `tracker_id` int64 (N,) or None, and the categories' names in `data["class_name"]`.
+        Objects without a track have the `tracker_id` -1.
 
     Raises:
         FailedPreconditionError: supervision is not installed.
@@ -56,7 +57,7 @@ def to_supervision(found: Detections) -> supervision.Detections:
         mask=found.masks,
         confidence=found.scores,
         class_id=found.labels,
-        tracker_id=found.track_ids,
+        tracker_id=None if found.track_ids is None else np.where(found.track_ids > 0, found.track_ids, -1),
         data={"class_name": np.array(found.categories, dtype=np.str_)},
     )
 

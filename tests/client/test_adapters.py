@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -46,6 +47,7 @@ def test_supervision_takes_detections() -> None:
     assert (class_id, tracker_id) == (18, 7)
     assert data["class_name"] == "dog" and (mask == MASKS[0]).all()
     assert len(to_supervision(found(0))) == 0
+    assert to_supervision(replace(found(2), track_ids=np.array([0, 8]))).tracker_id.tolist() == [-1, 8]
 
 
 def test_torchvisions_form_of_detections() -> None:

@@ -132,6 +132,7 @@ def test_weights_for_a_mirror(home: tuple[Path, Up]) -> None:
     [
         "README.md",
         "docs/from-celery.md",
+        "docs/counting.md",
         "docs/from-torchvision.md",
         "docs/gpus.md",
         "docs/torchvision-names.md",

@@ -24,6 +24,7 @@ RUN: Final = {
     "docs/adapters.md": "tests/cluster/test_ecosystem.py",
     "docs/air-gapped.md": GUIDES,
     "docs/bulk.md": "tests/docs/test_bulk.py",
+    "docs/counting.md": GUIDES,
     "docs/custom-weights.md": "tests/cluster/test_custom_weights.py",
     "docs/from-celery.md": GUIDES,
     "docs/from-torchvision.md": GUIDES,

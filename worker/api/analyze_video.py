@@ -16,13 +16,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 import grpc.aio
+from google.protobuf.duration_pb2 import Duration
 from PIL import Image
 
 from zoofleet._media.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet._values.tasks import Precision
-from zoofleet._values.tracking import LOW_SCORE, Tracker, follow
+from zoofleet._values.tracking import LOW_SCORE, TrackedTask
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import cut
 from zoofleet._wire.status import to_status
@@ -30,6 +31,7 @@ from zoofleet._wire.traffic import is_bulk
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.video_preview import preview
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.items import DecodedItem, Item, PreparedItem
@@ -48,6 +50,9 @@ _LEAST_MAX_DELAY: Final = 0.05
 _MOST_MAX_DELAY: Final = 60.0
 """Seconds after a live frame's arrival in which its results should come."""
 
+_MAX_TRACK_ID: Final = 4_000_000_000
+"""Above this, a resumed call starts at 1 again, because track ids have 32 bits."""
+
 
 @dataclass(eq=False)
 class TaskState:
@@ -65,7 +70,7 @@ class TaskState:
     task: VisionTask
     window: FrameWindow
     stride: int
-    tracker: Tracker | None
+    tracker: TrackedTask | None
     kept: list[Any] = field(default_factory=list)
     skipped: int = 0
 
@@ -155,7 +160,14 @@ class VideoCall:
             options = [vision_pb2.VideoTaskOptions(frame_step=header.frame_step or 1)] * len(tasks)
         if len(options) != len(tasks):
             raise InvalidArgumentError(f"{len(options)} task_options for {len(tasks)} tasks; accepted: 0 or as many")
-        self._tasks = [task_state(task, each) for task, each in zip(tasks, options, strict=True)]
+        live = header.live
+        resume_from = live.resume_from if live.HasField("resume_from") else None
+        self._tasks = [task_state(task, options[place], resume_from, place) for place, task in enumerate(tasks)]
+        self._reconnection_count = 0
+        self._preview_place = next((place for place, each in enumerate(options) if each.lines or each.zones), 0)
+        self._preview_interval = self._next_preview = 0.0
+        if live.HasField("preview_interval"):
+            self._preview_interval = _seconds("preview_interval", live.preview_interval, 1, 3600)
         self._options = options
         self._uri = header.uri
         if self._uri:
@@ -291,11 +303,16 @@ class VideoCall:
                 results = await asyncio.gather(*work.results)
             finally:
                 work.cancel()
+            if work.frame.reconnection_count != self._reconnection_count:
+                self._reconnection_count = work.frame.reconnection_count
+                for state in self._tasks:
+                    if state.tracker is not None:
+                        state.tracker.interrupt()
             for state, result in zip(work.states, results, strict=True):
                 if state.tracker is not None:
-                    follow(result, state.tracker, state.task.message.detect.score_threshold, work.frame.pts)
+                    state.tracker.follow(result, work.frame.pts)
             if work.frame.index > self._resume_after:
-                await self._write_frame(work.frame, results)
+                await self._write_frame(work.frame, results, await self._preview(work, results))
             frames.finish()
             self._count_drops(frames)
 
@@ -304,9 +321,33 @@ class VideoCall:
         self._pipeline.batcher.measurements.dropped_frames += frames.dropped_count - self._counted_drops
         self._counted_drops = frames.dropped_count
 
-    async def _write_frame(self, frame: TakenFrame, results: Sequence[vision_pb2.Result]) -> None:
+    async def _preview(self, work: _FrameWork, results: Sequence[vision_pb2.Result]) -> bytes:
+        """Return the annotated frame as a JPEG if one is due, otherwise no bytes."""
+        shown = self._tasks[self._preview_place]
+        if not self._preview_interval or time.monotonic() < self._next_preview or shown not in work.states:
+            return b""
+        self._next_preview = time.monotonic() + self._preview_interval
+        arguments = work.frame.image, results[work.states.index(shown)], self._options[self._preview_place]
+        return await asyncio.to_thread(preview, *arguments)
+
+    def _checkpoint(self) -> vision_pb2.Checkpoint | None:
+        """Return what a later call needs to continue after the last frame. None if no task tracks."""
+        trackers = [state.tracker for state in self._tasks]
+        if not any(trackers):
+            return None
+        return vision_pb2.Checkpoint(
+            next_track_id=max(tracker.next_id for tracker in trackers if tracker),
+            counts=[tracker.totals() if tracker else vision_pb2.Counts() for tracker in trackers],
+        )
+
+    async def _write_frame(self, frame: TakenFrame, results: Sequence[vision_pb2.Result], picture: bytes) -> None:
         response = vision_pb2.FrameResults(
-            frame_index=frame.index, results=results, ticks=frame.ticks, key_frame=frame.is_key
+            frame_index=frame.index,
+            results=results,
+            ticks=frame.ticks,
+            key_frame=frame.is_key,
+            checkpoint=None if self._max_delay is None else self._checkpoint(),
+            preview=picture,
         )
         response.pts.FromNanoseconds(int(frame.pts * 1e9))
         if self._max_delay is not None:
@@ -321,11 +362,13 @@ class VideoCall:
 def _max_delay(live: vision_pb2.LiveOptions) -> float:
     if not live.HasField("max_delay"):
         return _DEFAULT_MAX_DELAY
-    seconds = live.max_delay.seconds + live.max_delay.nanos / 1e9
-    if not _LEAST_MAX_DELAY <= seconds <= _MOST_MAX_DELAY:
-        raise InvalidArgumentError(
-            f"max_delay is {seconds:g} s; accepted: {_LEAST_MAX_DELAY:g} to {_MOST_MAX_DELAY:g} s"
-        )
+    return _seconds("max_delay", live.max_delay, _LEAST_MAX_DELAY, _MOST_MAX_DELAY)
+
+
+def _seconds(name: str, duration: Duration, least: float, most: float) -> float:
+    seconds = duration.seconds + duration.nanos / 1e9
+    if not least <= seconds <= most:
+        raise InvalidArgumentError(f"{name} is {seconds:g} s; accepted: {least:g} to {most:g} s")
     return seconds
 
 
@@ -342,8 +385,13 @@ async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int
     return largest
 
 
-def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions) -> TaskState:
-    """Return a task at the start of a video.
+def task_state(
+    task: VisionTask,
+    options: vision_pb2.VideoTaskOptions,
+    resume_from: vision_pb2.Checkpoint | None = None,
+    place: int = 0,
+) -> TaskState:
+    """Return a task at the start of a video, or after a checkpoint in which it has the position `place`.
 
     Raises:
         InvalidArgumentError: an option does not fit the task, or a number is out of range.
@@ -353,7 +401,11 @@ def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions) -> TaskSt
     tracker = None
     if options.track:
         threshold = task.options.score_threshold
-        tracker = Tracker(threshold)
+        next_id, totals = 1, None
+        if resume_from is not None:
+            next_id = resume_from.next_track_id if 0 < resume_from.next_track_id <= _MAX_TRACK_ID else 1
+            totals = resume_from.counts[place] if place < len(resume_from.counts) else None
+        tracker = TrackedTask(threshold, options, next_id, totals)
         low = dataclasses.replace(task.options, score_threshold=min(threshold, LOW_SCORE))
         task = dataclasses.replace(task, options=low)
     stride = options.clip_stride or window.size - window.overlap

@@ -15,7 +15,7 @@ from zoofleet.errors import FailedPreconditionError, InvalidMediaError
 if TYPE_CHECKING:
     from PIL import Image
 
-    from zoofleet import FrameResults
+    from zoofleet import FrameResults, Line, Zone
     from zoofleet._media.sound import SoundCopy
 
 _MAX_WIDTH: Final = 1920
@@ -32,13 +32,16 @@ class AnnotatedVideo:
         source: the video that is analysed. It is decoded a second time here.
         target: the path of the MP4 file to write. An existing file is kept until the first frame is added.
         models: names of the models, in the order of their panels.
+        regions: the lines and zones, drawn in the panels of the models that count.
 
     Raises:
         FailedPreconditionError: PyAV is not installed.
         InvalidMediaError: the video cannot be opened.
     """
 
-    def __init__(self, source: Path, target: Path, models: Sequence[ModelName]) -> None:
+    def __init__(
+        self, source: Path, target: Path, models: Sequence[ModelName], regions: Sequence[Line | Zone] = ()
+    ) -> None:
         try:
             from zoofleet._media.videos import VideoReader
             from zoofleet._values.pictures import Legend
@@ -47,6 +50,7 @@ class AnnotatedVideo:
                 "annotated videos need PyAV: run pip install '.[video]' in a clone, or pass --no-annotate"
             ) from None
         self._path = source
+        self._regions = regions
         self._file = source.open("rb")
         try:
             self._source = VideoReader(self._file)
@@ -124,11 +128,11 @@ class AnnotatedVideo:
 
     def _panel(self, model: str, image: Image.Image, outcome: Any) -> tuple[str, Image.Image]:
         from zoofleet import ZoofleetError
-        from zoofleet._values.pictures import annotate
+        from zoofleet._values.pictures import annotate, annotate_regions
 
         if isinstance(outcome, ZoofleetError):
             return f"{model.partition('@')[0]}: {outcome}", image
-        return model, annotate(outcome, image, self._legend)
+        return model, annotate_regions(outcome, annotate(outcome, image, self._legend), self._regions)
 
     def _open(self, size: tuple[int, int]) -> None:
         import av

@@ -8,11 +8,12 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
+from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
 from zoofleet._cli.video_jobs import AnnotatedVideos, video_record
 
 if TYPE_CHECKING:
-    from zoofleet import Client, Job, Videos
+    from zoofleet import Client, Job, Line, Videos, Zone
     from zoofleet._cli.output import ResultFile, ResultWriter
 
 Failures = Sequence[tuple[str, str]]
@@ -62,6 +63,7 @@ def collect_videos(
     unsent: Failures = (),
     *,
     annotate: bool = False,
+    regions: Sequence[Line | Zone] = (),
     follow: bool = True,
 ) -> bool:
     """Write the results of a video job frame by frame as they arrive, and print a summary.
@@ -73,6 +75,7 @@ def collect_videos(
         videos: the job's videos, if they are on this machine.
         unsent: the files that failed before the upload.
         annotate: write annotated copies of `videos`.
+        regions: the lines and zones to draw in them.
         follow: wait for further results until the job has finished.
 
     Returns:
@@ -83,7 +86,8 @@ def collect_videos(
     total = round(sum(videos.seconds.values()) * len(job.tasks)) if videos else None
     reached: dict[tuple[str, str], float] = {}
     count, done, is_written = 0, 0.0, True
-    annotated = AnnotatedVideos(file.path.parent / "annotated", videos.last_frames if videos and annotate else {})
+    last_frames = videos.last_frames if videos and annotate else {}
+    annotated, totals = AnnotatedVideos(file.path.parent / "annotated", last_frames, regions), Totals()
     with progress() as bars, JobMonitor(client, job) as monitor, closing(annotated):
         bar = Bar(bars, "Results", total, "s of video")
         for count, frame in enumerate(client.read_video_results(job.name, follow=follow), 1):
@@ -97,7 +101,9 @@ def collect_videos(
             if is_written:
                 file.write(video_record(frame))
                 annotated.add(frame)
+                totals.add(frame)
             bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(failures))
+    totals.print()
     counts = f"{counted(count, 'frame')} in {time.monotonic() - started:.1f} s, {counted(len(failures), 'error')}"
     extra = f", {counted(len({video for video, _ in reached}), 'video')}"
     return _report(client.get_job(job.name), file, failures, counts, extra)

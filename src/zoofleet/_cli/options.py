@@ -85,6 +85,23 @@ Track: TypeAlias = Annotated[
     bool,
     typer.Option("--track", help="Track objects across frames: each detection gets a track ID."),
 ]
+Lines: TypeAlias = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--line",
+        metavar="NAME=X,Y,X,Y",
+        help="Count objects that cross a line, given in fractions of the frame: door=0,0.5,1,0.5. Repeatable; "
+        "implies --track.",
+    ),
+]
+Zones: TypeAlias = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--zone",
+        metavar="NAME=X,Y,...",
+        help="Count objects in a polygon and time their stay: left=0,0,0.5,0,0.5,1,0,1. Repeatable; implies --track.",
+    ),
+]
 
 
 def _resolve_job(context: typer.Context, name: str) -> str:

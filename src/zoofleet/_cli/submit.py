@@ -21,6 +21,7 @@ from zoofleet._cli.options import (
     FramesPerSecond,
     FrameStep,
     KeyFrames,
+    Lines,
     MaxDetections,
     Models,
     Normalize,
@@ -28,12 +29,13 @@ from zoofleet._cli.options import (
     ScoreThreshold,
     TopK,
     Track,
+    Zones,
     deadline_at,
     is_uri,
     to_uri,
 )
 from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
-from zoofleet._cli.tasks import in_videos, tasks_of
+from zoofleet._cli.tasks import in_videos, regions_of, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import (
     NotFoundError,
@@ -44,7 +46,7 @@ from zoofleet.errors import (
 )
 
 if TYPE_CHECKING:
-    from zoofleet import Client, Job, Task, Videos, VideoTask
+    from zoofleet import Client, Job, Line, Task, Videos, VideoTask, Zone
     from zoofleet._cli.inputs import Selection
     from zoofleet._cli.output import ResultWriter
 
@@ -115,6 +117,8 @@ def submit(
     frames_per_second: FramesPerSecond = None,
     key_frames: KeyFrames = False,
     track: Track = False,
+    lines: Lines = None,
+    zones: Zones = None,
     tenant: Annotated[str, typer.Option(help="Tenant whose quotas the job counts against.")] = "",
     priority: Annotated[
         int, typer.Option(min=-100, max=100, help="Jobs with a higher priority run first within a tenant.")
@@ -200,7 +204,9 @@ def submit(
         "max_error_share": max_error_share,
         "max_item_retries": retries,
     }
-    sources = map(context.get_parameter_source, ("frame_step", "frames_per_second", "key_frames", "track"))
+    sources = map(
+        context.get_parameter_source, ("frame_step", "frames_per_second", "key_frames", "track", "lines", "zones")
+    )
     sampled = any(source is not None and source.name != "DEFAULT" for source in sources)
     as_clips = all(isinstance(task, ClassifyClip) for task in tasks)
     outputs = [out, *([Path(output_uri.removeprefix("file://")).expanduser()] if output_uri else [])]
@@ -211,7 +217,9 @@ def submit(
     of_videos = bool(found.videos) or (bool(manifest) and (sampled or (names_videos(manifest) and not as_clips)))
     if manifest and of_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
-    video_tasks = in_videos(tasks, frame_step, frames_per_second, key_frames=key_frames, track=track)
+    video_tasks = in_videos(
+        tasks, frame_step, frames_per_second, key_frames=key_frames, track=track, lines=lines, zones=zones
+    )
 
     def picture_of(item_id: str) -> Path | None:
         return Path(found.items[item_id][0]) if item_id in found.items else None
@@ -233,7 +241,10 @@ def submit(
             raise typer.Exit(130) from None
         with interruptible(*(run.job.name for run in runs)):
             succeeded = [
-                _detach(run) if detach else _follow(client, run, writer, annotate=bool(annotate)) for run in runs
+                _detach(run)
+                if detach
+                else _follow(client, run, writer, regions_of(video_tasks), annotate=bool(annotate))
+                for run in runs
             ]
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
@@ -357,7 +368,9 @@ def _detach(run: _Run) -> bool:
     return not run.unsent
 
 
-def _follow(client: Client, run: _Run, writer: ResultWriter | None, *, annotate: bool) -> bool:
+def _follow(
+    client: Client, run: _Run, writer: ResultWriter | None, regions: Sequence[Line | Zone], *, annotate: bool
+) -> bool:
     """Follow a job to its end, and return whether everything succeeded. Without a writer, the job has an output."""
     from zoofleet._cli.collect import await_output, collect, collect_videos
 
@@ -365,7 +378,9 @@ def _follow(client: Client, run: _Run, writer: ResultWriter | None, *, annotate:
         seconds = sum(run.videos.seconds.values()) * len(run.job.tasks) if run.videos else 0.0
         is_whole = await_output(client, run.job, run.unsent, seconds)
     elif run.job.of_videos:
-        is_whole = collect_videos(client, run.job, writer.file, run.videos, run.unsent, annotate=annotate)
+        is_whole = collect_videos(
+            client, run.job, writer.file, run.videos, run.unsent, annotate=annotate, regions=regions
+        )
     else:
         is_whole = collect(client, run.job, writer, run.unsent)
     if run.manifest is not None:

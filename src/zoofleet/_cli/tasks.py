@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import typer
@@ -11,7 +12,7 @@ from zoofleet._cli.options import PrecisionName
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
-    from zoofleet import Task, VideoTask
+    from zoofleet import Line, Task, VideoTask, Zone
 
 _OPTION_USES: Final = {
     "top_k": "classification; none of the models is a classifier",
@@ -58,26 +59,43 @@ def tasks_of(models: Sequence[str], precision: PrecisionName | None = None, **op
 
 
 def in_videos(
-    tasks: Sequence[Task], frame_step: int, frames_per_second: float | None, *, key_frames: bool, track: bool
+    tasks: Sequence[Task],
+    frame_step: int,
+    frames_per_second: float | None,
+    *,
+    key_frames: bool,
+    track: bool,
+    lines: Sequence[str] | None = None,
+    zones: Sequence[str] | None = None,
 ) -> list[VideoTask]:
     """Return tasks with what each does in a video, by the options of the same names.
 
     Raises:
-        BadParameter: the options contradict each other, or there is nothing to track.
+        BadParameter: the options contradict each other, a line or zone is not valid, or there is nothing to track.
     """
-    from zoofleet import Detect, VideoTask
+    from zoofleet import Detect, Line, VideoTask, Zone
+    from zoofleet._wire.regions import check_regions
 
     if (frame_step != 1) + (frames_per_second is not None) + key_frames > 1:
         raise typer.BadParameter("pass only one of --frame-step, --frames-per-second and --key-frames")
-    if track and not any(isinstance(task, Detect) for task in tasks):
-        raise typer.BadParameter("--track is for detection; none of the models is a detector")
-    return [
-        VideoTask(
-            task,
-            frame_step=frame_step,
-            frames_per_second=frames_per_second,
-            key_frames=key_frames,
-            track=track and isinstance(task, Detect),
-        )
+    if (track or lines or zones) and not any(isinstance(task, Detect) for task in tasks):
+        option = "--line" if lines else "--zone" if zones else "--track"
+        raise typer.BadParameter(f"{option} is for detection; none of the models is a detector")
+    sampled = [
+        VideoTask(task, frame_step=frame_step, frames_per_second=frames_per_second, key_frames=key_frames)
         for task in tasks
     ]
+    try:
+        parsed_lines, parsed_zones = list(map(Line.parse, lines or ())), list(map(Zone.parse, zones or ()))
+        for place, each in enumerate(sampled):
+            if isinstance(each.task, Detect):
+                sampled[place] = replace(each, track=track, lines=parsed_lines, zones=parsed_zones)
+                check_regions(sampled[place].to_proto())
+    except (ZoofleetError, ValueError) as error:
+        raise typer.BadParameter(str(error)) from None
+    return sampled
+
+
+def regions_of(tasks: Sequence[VideoTask]) -> list[Line | Zone]:
+    """Return the lines and zones that `in_videos` has given to the detectors."""
+    return next(([*task.lines, *task.zones] for task in tasks if task.track), [])

@@ -13,12 +13,14 @@ import typer
 from zoofleet._cli.annotated_video import AnnotatedVideo
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, progress, stdout
+from zoofleet._cli.counts import Totals
 from zoofleet._cli.options import (
     Address,
     Embed,
     FramesPerSecond,
     FrameStep,
     KeyFrames,
+    Lines,
     MaxDetections,
     Models,
     Normalize,
@@ -26,8 +28,9 @@ from zoofleet._cli.options import (
     ScoreThreshold,
     TopK,
     Track,
+    Zones,
 )
-from zoofleet._cli.tasks import in_videos, tasks_of
+from zoofleet._cli.tasks import in_videos, regions_of, tasks_of
 from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import ZoofleetError
@@ -55,6 +58,8 @@ def video(
     frames_per_second: FramesPerSecond = None,
     key_frames: KeyFrames = False,
     track: Track = False,
+    lines: Lines = None,
+    zones: Zones = None,
     max_frames: Annotated[
         int, typer.Option(min=0, help="Stop after N analyzed frames; 0 for no limit.", metavar="N")
     ] = 0,
@@ -102,6 +107,8 @@ def video(
         frames_per_second,
         key_frames=key_frames,
         track=track,
+        lines=lines,
+        zones=zones,
     )
     file = video if isinstance(video, Path) and video.is_file() else None  # a pipe can be read only once
     with ExitStack() as stack:
@@ -112,16 +119,17 @@ def video(
             if picture.exists() and picture.samefile(file):
                 raise typer.BadParameter(f"--out {out} would overwrite {file}")
             models = [resolved(name, address) for name in model]
-            panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models)))
+            panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models, regions_of(tasks))))
         client = stack.enter_context(connect(address))
         bar = Bar(stack.enter_context(progress()), "Analysed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
-        reached = 0.0
+        reached, totals = 0.0, Totals()
         for frame in analysis:
             records.write(record_of_frame(frame) | ({"source": names.source} if names.source else {}))
             if panels is not None:
                 panels.add(frame)
+            totals.add(frame)
             reached = frame.pts
             total = _seconds_to_come(analysis.info, duration, tasks[0], max_frames) if analysis.info else 0.0
             bar.show(round(reached), total=round(max(total, reached)) if total and not live else None)
@@ -131,6 +139,7 @@ def video(
         dropped = f", {analysis.summary.dropped_frame_count} dropped" if live else ""
         written = f"{records.path}, {picture}" if panels else records.path
         stdout().print(escape(f"{names.short}: {frames}{dropped} → {written}"), soft_wrap=True)
+    totals.print()
 
 
 def _opened(source: str) -> tuple[VideoSource, SourceNames]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +10,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._cli.options import is_uri
 
 if TYPE_CHECKING:
-    from zoofleet import FrameResults
+    from zoofleet import FrameResults, Line, Zone
     from zoofleet._cli.annotated_video import AnnotatedVideo
 
 
@@ -34,12 +34,14 @@ class AnnotatedVideos:
     Args:
         folder: the folder for them.
         last_frames: the last frame that there will be of each video, by its name. Others get no annotated video.
+        regions: the lines and zones to draw.
     """
 
-    def __init__(self, folder: Path, last_frames: Mapping[str, int]) -> None:
+    def __init__(self, folder: Path, last_frames: Mapping[str, int], regions: Sequence[Line | Zone] = ()) -> None:
         from zoofleet._cli.output import FileNames
 
         self._folder = folder
+        self._regions = regions
         self._last_frames = last_frames
         self._open: dict[tuple[str, str], AnnotatedVideo] = {}
         self._done: set[tuple[str, str]] = set()
@@ -58,7 +60,9 @@ class AnnotatedVideos:
             if key not in self._open:
                 self._folder.mkdir(exist_ok=True)
                 target = self._folder / f"{self._names.new(Path(frame.video).name, result.model)}.mp4"
-                self._open[key] = AnnotatedVideo(Path(frame.video), target, [ModelName.parse(result.model)])
+                self._open[key] = AnnotatedVideo(
+                    Path(frame.video), target, [ModelName.parse(result.model)], self._regions
+                )
             self._open[key].add(frame)
             if frame.frame_index >= self._last_frames[frame.video]:
                 self._open.pop(key).close()

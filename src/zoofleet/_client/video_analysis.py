@@ -87,12 +87,14 @@ class AsyncVideoAnalysis:
                             self._backoff.progress()
                             if not is_live:
                                 self._header.resume_after = frame.frame_index
+                            elif frame.HasField("checkpoint"):
+                                self._header.live.resume_from.CopyFrom(frame.checkpoint)
                             yield shift.apply(FrameResults.from_proto(frame))
                 return
             except UnavailableError as error:
                 await self._backoff.pause(error)
                 if is_live:
-                    shift = shift.next()
+                    shift.restart()
 
     async def _attempt(self) -> AsyncGenerator[vision_pb2.FrameResults]:
         with _reader(self._video) as read, called("zoofleet.v1.Vision/AnalyzeVideo") as metadata:
@@ -138,13 +140,19 @@ class AsyncVideoAnalysis:
 class _Shift:
     """Has the frames of a live source go on where another worker begins with it anew."""
 
-    def __init__(self, index: int = 0, pts: float = 0.0, count: int = 0) -> None:
-        self._index, self._pts, self._count = index, pts, count
+    def __init__(self) -> None:
+        self._index, self._pts, self._count = 0, 0.0, 0
         self._last: FrameResults | None = None
-        self._last_time = 0.0
+        self._last_arrival = 0.0
+        self._is_restarted = False
 
     def apply(self, frame: FrameResults) -> FrameResults:
         """Return a frame as seen from the first one that came from any worker."""
+        arrival = time.monotonic() - (frame.latency or 0.0)
+        if self._is_restarted and self._last is not None:
+            self._index, self._count = self._last.frame_index + 1, self._last.reconnection_count + 1
+            self._pts = self._last.pts + max(arrival - self._last_arrival, 0.0) - frame.pts
+        self._is_restarted = False
         if self._count:
             index = frame.frame_index + self._index
             frame = replace(
@@ -154,15 +162,12 @@ class _Shift:
                 reconnection_count=frame.reconnection_count + self._count,
                 results=tuple(replace(result, item_id=str(index)) for result in frame.results),
             )
-        self._last, self._last_time = frame, time.monotonic()
+        self._last, self._last_arrival = frame, arrival
         return frame
 
-    def next(self) -> _Shift:
-        """Return what to do with the frames of the next worker."""
-        if self._last is None:
-            return self
-        pts = self._last.pts + time.monotonic() - self._last_time
-        return _Shift(self._last.frame_index + 1, pts, self._last.reconnection_count + 1)
+    def restart(self) -> None:
+        """Note that the next frame comes from a new call. The gap is measured when it arrives."""
+        self._is_restarted = True
 
 
 async def _send_video(

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from zoofleet._values.results import Result
 from zoofleet._values.segment_items import span_of
+from zoofleet._values.tracking import TrackedTask
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import vision_pb2
-
-if TYPE_CHECKING:
-    from zoofleet._values.tracking import Tracker
 
 __all__ = ["FramesInOrder"]
 
@@ -28,14 +25,12 @@ class _Place:
         pts: the time of the last frame.
         waiting: results that came before their turn, with the frame after each, by their first frame.
         tracker: follows objects. None where nothing is followed.
-        threshold: the least score of an object that belongs to no track.
     """
 
     next_frame: int = 0
     pts: float = 0.0
     waiting: dict[int, tuple[int, vision_pb2.Result]] = field(default_factory=dict)
-    tracker: Tracker | None = None
-    threshold: float = 0.0
+    tracker: TrackedTask | None = None
 
 
 class FramesInOrder:
@@ -87,15 +82,14 @@ class FramesInOrder:
         place = _Place()
         task = self._tasks.get(model)
         if task is not None and task.video.track:
-            from zoofleet._values.tracking import Tracker
-
-            place.threshold = task.detect.score_threshold
-            place.tracker = Tracker(place.threshold)
+            place.tracker = TrackedTask(task.detect.score_threshold, task.video)
         self._places[name, model] = place
         return place
 
     def _frames(self, name: str, place: _Place, start: int) -> Iterator[FrameResults]:
         end, result = place.waiting.pop(start)
+        if place.tracker is not None and (start != place.next_frame or result.HasField("error")):
+            place.tracker.interrupt()
         place.next_frame = end
         if result.HasField("error"):
             yield FrameResults(start, place.pts, (Result.from_proto(result),), video=name)
@@ -104,9 +98,7 @@ class FramesInOrder:
             place.pts = frame.pts.seconds + frame.pts.nanos / 1e9
             for found in frame.results:
                 if place.tracker is not None:
-                    from zoofleet._values.tracking import follow
-
-                    follow(found, place.tracker, place.threshold, place.pts)
+                    place.tracker.follow(found, place.pts)
             yield FrameResults.from_proto(frame, name)
         if result.segment.HasField("error"):
             damage = Result(result.item_id, result.model, from_status(result.segment.error))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import singledispatch
 from pathlib import Path
@@ -17,11 +18,13 @@ from zoofleet._media import render, rle
 from zoofleet._media.drawing import Color, colors_by_name
 from zoofleet._media.images import decode_image
 from zoofleet._media.pixels import from_array, orientation_of, to_rgb, upright
+from zoofleet._media.regions import draw_regions
 from zoofleet._media.sources import read_error
+from zoofleet._values.counts import Line, Zone
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
-__all__ = ["Legend", "annotate", "open_upright"]
+__all__ = ["Legend", "annotate", "annotate_regions", "open_upright"]
 
 
 @dataclass(slots=True)
@@ -115,6 +118,18 @@ def _(outcome: Detections, image: Image.Image, legend: Legend | None = None) -> 
         outcome.track_ids,
         legend.colors if legend else None,
     )
+
+
+def annotate_regions(outcome: Outcome, picture: Image.Image, regions: Sequence[Line | Zone]) -> Image.Image:
+    """Return a picture with the lines and zones and their totals. It is unchanged if the outcome has no counts."""
+    if not isinstance(outcome, Detections) or outcome.counts is None:
+        return picture
+    totals = outcome.counts.summaries()
+    labelled = [
+        (f"{each.name}: {totals.get(each.name, 0)}", each.points if isinstance(each, Zone) else (each.start, each.end))
+        for each in regions
+    ]
+    return draw_regions(picture, labelled)
 
 
 def _sampled(values: npt.NDArray[Any], size: tuple[int, int]) -> npt.NDArray[Any]:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 from functools import singledispatch
 from typing import Any
 
@@ -59,6 +60,8 @@ def _(outcome: Detections) -> dict[str, Any]:
         fields["keypoint_names"] = outcome.keypoint_names
     if outcome.track_ids is not None:
         fields["track_ids"] = outcome.track_ids.tolist()
+    if outcome.counts is not None:
+        fields |= asdict(outcome.counts)
     return fields
 
 

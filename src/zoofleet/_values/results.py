@@ -17,6 +17,7 @@ from PIL import Image
 from zoofleet._media import flows, rle
 from zoofleet._media.palette import voc_palette
 from zoofleet._media.png import decode_png, encode_png
+from zoofleet._values.counts import Counts
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, FailedPreconditionError, InvalidMediaError, ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -157,6 +158,7 @@ class Detections(_Viewable):
         keypoint_names: K names. Empty where the model has no keypoints.
         track_ids: int64 (N,), the track of each object in its video, from 1; 0 where it has none yet. None where
             nothing is tracked.
+        counts: the events and totals of the task's lines and zones. None if it has none.
     """
 
     field: ClassVar = "detections"
@@ -171,6 +173,7 @@ class Detections(_Viewable):
     keypoint_scores: Float32 | None = None
     keypoint_names: tuple[str, ...] = ()
     track_ids: Int64 | None = None
+    counts: Counts | None = None
 
     def __len__(self) -> int:
         return len(self.scores)
@@ -228,6 +231,8 @@ class Detections(_Viewable):
             proto.keypoint_scores.extend(self.keypoint_scores.ravel().tolist())
         if self.track_ids is not None:
             proto.track_ids.extend(self.track_ids.tolist())
+        if self.counts is not None:
+            proto.counts.CopyFrom(self.counts.to_proto())
         return proto
 
     @classmethod
@@ -259,6 +264,7 @@ class Detections(_Viewable):
             keypoint_scores=keypoint_scores if keypoint_count else None,
             keypoint_names=tuple(proto.keypoint_names),
             track_ids=np.array(proto.track_ids, dtype=np.int64) if proto.track_ids else None,
+            counts=Counts.from_proto(proto.counts) if proto.HasField("counts") else None,
         )
 
 

@@ -4,6 +4,9 @@ Boxes of high score are matched with the predicted tracks first, and the tracks 
 which are most often objects half hidden. Source: Zhang et al., ByteTrack: Multi-Object Tracking by Associating Every
 Detection Box, ECCV 2022. A Kalman filter of constant velocity over centre, aspect ratio and height predicts the tracks,
 with the noise of Wojke et al., Simple Online and Realtime Tracking with a Deep Association Metric, ICIP 2017.
+
+The filter advances by the time between frames. Boxes that overlap no track, as happens when frames are far apart, are
+then matched by their Mahalanobis distance.
 """
 
 from __future__ import annotations
@@ -14,17 +17,15 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from zoofleet._values.counting import Counter, Sighting
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["LOW_SCORE", "Tracker", "follow"]
+__all__ = ["LOW_SCORE", "TrackedTask", "Tracker"]
 
 _Array = npt.NDArray[np.float64]
 
 LOW_SCORE: Final = 0.1
 """Least score of a box that can continue a track."""
-
-_NEW_TRACK_MARGIN: Final = 0.1
-"""What the score of a box that begins a track has more than the threshold."""
 
 _LEAST_IOU: Final = 0.2
 _LEAST_LOW_IOU: Final = 0.5
@@ -32,15 +33,23 @@ _LEAST_NEW_IOU: Final = 0.3
 """Least overlap of a box and a predicted track that belong together: for a high score, for a low one, and for a high
 one where the track has had one box only."""
 
-_LOST_SECONDS: Final = 1.0
-"""How long a track without a box may come back: 30 frames of a video with 30 a second."""
+_MAX_DISTANCE: Final = 9.49
+"""Largest squared Mahalanobis distance of a box from its track: the 95% quantile of chi-square with 4 degrees."""
 
+_MAX_JUMP: Final = 1.5
+"""Largest distance of a box from its predicted track, in multiples of its longer side."""
+
+_LOST_SECONDS: Final = 1.0
+_LOST_FRAMES: Final = 2
+"""A track ends when it has had no box for this long and has been missed in this many frames."""
+
+_CONFIRM_SECONDS: Final = 0.5
+"""If frames are at least this far apart, an object gets an id at once, since it may not be seen again."""
+
+_STEPS_PER_SECOND: Final = 25
 _POSITION_NOISE: Final = 1 / 20
 _VELOCITY_NOISE: Final = 1 / 160
-"""Standard deviations as shares of the box's height."""
-
-_STEP: Final = np.eye(8) + np.eye(8, k=4)
-"""Adds the velocities to the positions."""
+"""Standard deviations per step as shares of the box's height."""
 
 
 @dataclass(eq=False)
@@ -48,39 +57,49 @@ class _Track:
     """An object that was seen.
 
     Attributes:
-        track_id: its id, 0 until it was seen twice.
         label: its category.
-        mean: centre x, centre y, width / height, height, and their velocities a frame: (8,).
+        mean: centre x, centre y, width / height, height, and their velocities per step: (8,).
         covariance: (8, 8).
         seen: the time of its last box, in seconds.
+        first_box: x0, y0, x1, y1 where it began.
+        track_id: its id, 0 until it is confirmed.
+        missed: frames since its last box.
     """
 
-    track_id: int
     label: int
     mean: _Array
     covariance: _Array
     seen: float
+    first_box: _Array
+    track_id: int = 0
+    missed: int = 0
 
     @classmethod
-    def begin(cls, track_id: int, label: int, measured: _Array, time: float) -> _Track:
-        """Begin a track at a box: centre x, centre y, width / height, height."""
+    def begin(cls, label: int, box: _Array, measured: _Array, time: float) -> _Track:
+        """Begin a track at a box, given also as centre x, centre y, width / height, height."""
         deviations = _deviations(measured[3], 2, 10)
-        return cls(track_id, label, np.concatenate([measured, np.zeros(4)]), np.diag(deviations**2), time)
+        return cls(label, np.concatenate([measured, np.zeros(4)]), np.diag(deviations**2), time, box)
 
-    def predict(self) -> None:
-        """Move on by a frame."""
-        self.mean = _STEP @ self.mean
-        self.covariance = _STEP @ self.covariance @ _STEP.T + np.diag(_deviations(self.mean[3], 1, 1) ** 2)
+    def predict(self, steps: float) -> None:
+        """Move on to the next frame."""
+        motion = np.eye(8) + steps * np.eye(8, k=4)
+        noise = steps * np.diag(_deviations(self.mean[3], 1, 1) ** 2)
+        self.mean = motion @ self.mean
+        self.covariance = motion @ self.covariance @ motion.T + noise
+        self.missed += 1
+
+    def innovation(self) -> _Array:
+        """Return the covariance of the next box around the prediction: (4, 4)."""
+        position = _POSITION_NOISE * self.mean[3]
+        return self.covariance[:4, :4] + np.diag(np.array([position, position, 0.1, position]) ** 2)
 
     def update(self, measured: _Array, time: float) -> None:
         """Take in the box of the present frame."""
-        height = self.mean[3]
-        noise = np.array([_POSITION_NOISE * height, _POSITION_NOISE * height, 0.1, _POSITION_NOISE * height])
-        innovation = self.covariance[:4, :4] + np.diag(noise**2)
+        innovation = self.innovation()
         gain = np.linalg.solve(innovation, self.covariance[:4]).T  # (8, 4)
         self.mean = self.mean + gain @ (measured - self.mean[:4])
         self.covariance = self.covariance - gain @ innovation @ gain.T
-        self.seen = time
+        self.seen, self.missed = time, 0
 
 
 def _deviations(height: float, position: float, velocity: float) -> _Array:
@@ -94,13 +113,24 @@ class Tracker:
 
     Args:
         score_threshold: boxes of at least this score are matched first, and may begin tracks.
+        next_id: the first id to assign.
+
+    Attributes:
+        next_id: the next id to assign.
+        confirmed: the box and time at which each track began that the last frame confirmed, by id.
     """
 
-    def __init__(self, score_threshold: float) -> None:
+    def __init__(self, score_threshold: float, next_id: int = 1) -> None:
+        self.next_id = next_id
+        self.confirmed: dict[int, tuple[_Array, float]] = {}
         self._threshold = score_threshold
         self._tracks: list[_Track] = []
-        self._count = 0
-        self._is_first = True
+        self._time: float | None = None
+
+    @property
+    def alive(self) -> set[int]:
+        """The ids of the tracks that have not ended."""
+        return {track.track_id for track in self._tracks}
 
     def update(self, boxes: _Array, scores: _Array, labels: npt.NDArray[np.int64], time: float) -> list[int]:
         """Take in the next frame's detections.
@@ -114,44 +144,52 @@ class Tracker:
         Returns:
             The id of each detection's track, from 1; 0 where it belongs to none.
         """
-        self._tracks = [track for track in self._tracks if time - track.seen <= _LOST_SECONDS]
+        elapsed = np.inf if self._time is None else max(time - self._time, 0.0)
+        self._time, self.confirmed = time, {}
+        self._tracks = [
+            track for track in self._tracks if time - track.seen <= _LOST_SECONDS or track.missed < _LOST_FRAMES
+        ]
         for track in self._tracks:
-            track.predict()
+            track.predict(elapsed * _STEPS_PER_SECOND or 1.0)  # some videos repeat timestamps
         ids = [0] * len(scores)
-        high = np.flatnonzero(scores >= self._threshold)
-        low = np.flatnonzero((scores < self._threshold) & (scores >= LOW_SCORE))
-        known = [track for track in self._tracks if track.track_id]
-        latest = max((track.seen for track in self._tracks), default=time)
-        measured = _measured(boxes)
+        usable = np.isfinite(boxes).all(axis=1)
+        high = np.flatnonzero(usable & (scores >= self._threshold))
+        low = np.flatnonzero(usable & (scores < self._threshold) & (scores >= LOW_SCORE))
+        measured = _measured(np.where(usable[:, None], boxes, 0))
 
-        def match(tracks: list[_Track], places: npt.NDArray[np.int64], least: float) -> npt.NDArray[np.int64]:
-            """Give boxes to tracks, and return the places of the boxes that are left."""
-            pairs = _pairs(tracks, boxes[places], labels[places], least)
+        def match(tracks: list[_Track], places: npt.NDArray[np.int64], least: float | None) -> npt.NDArray[np.int64]:
+            """Give boxes to tracks by overlap, or for None by distance. Return the places of the remaining boxes."""
+            if not tracks or not len(places):
+                return places
+            fits = _nearness(tracks, measured[places]) if least is None else _overlaps(tracks, boxes[places], least)
+            fits[np.array([track.label for track in tracks])[:, None] != labels[places]] = 0
+            pairs = _pairs(fits)
             for row, column in pairs:
-                place = places[column]
-                track = tracks[row]
-                track.update(measured[place], time)
+                track, place = tracks[row], places[column]
                 if not track.track_id:
-                    self._count += 1
-                    track.track_id = self._count
+                    self.confirmed[self._assign_id(track)] = track.first_box, track.seen
+                track.update(measured[place], time)
                 ids[place] = track.track_id
             return np.delete(places, [column for _, column in pairs])
 
+        known = [track for track in self._tracks if track.track_id]
         high = match(known, high, _LEAST_IOU)
-        # A track that was lost before does not come back by a box of low score.
-        match([track for track in known if track.seen == latest and track.seen < time], low, _LEAST_LOW_IOU)
-        tentative = [track for track in self._tracks if not track.track_id]
-        high = match(tentative, high, _LEAST_NEW_IOU)
+        # A track that was lost before comes back only by overlap with a box of high score.
+        match([track for track in known if track.missed == 1], low, _LEAST_LOW_IOU)
+        high = match([track for track in self._tracks if not track.track_id], high, _LEAST_NEW_IOU)
+        high = match([track for track in self._tracks if track.missed == 1], high, None)
         self._tracks = [track for track in self._tracks if track.track_id]  # what was seen once was a mistake
         for place in high:
-            if scores[place] >= min(self._threshold + _NEW_TRACK_MARGIN, 1.0):
-                track = _Track.begin(0, int(labels[place]), measured[place], time)
-                if self._is_first:  # there was no frame before in which it could have been seen
-                    self._count += 1
-                    track.track_id = ids[place] = self._count
-                self._tracks.append(track)
-        self._is_first = False
+            track = _Track.begin(int(labels[place]), boxes[place], measured[place], time)
+            if elapsed >= _CONFIRM_SECONDS:
+                ids[place] = self._assign_id(track)
+            self._tracks.append(track)
         return ids
+
+    def _assign_id(self, track: _Track) -> int:
+        track.track_id = self.next_id
+        self.next_id += 1
+        return track.track_id
 
 
 def _measured(boxes: _Array) -> _Array:
@@ -160,21 +198,32 @@ def _measured(boxes: _Array) -> _Array:
     return np.stack([boxes[:, 0] + width / 2, boxes[:, 1] + height / 2, width / height, height], axis=1)
 
 
-def _pairs(tracks: list[_Track], boxes: _Array, labels: npt.NDArray[np.int64], least: float) -> list[tuple[int, int]]:
-    """Return which tracks and boxes belong together, so that their overlaps are largest in all."""
-    if not tracks or not len(boxes):
-        return []
+def _pairs(fits: _Array) -> list[tuple[int, int]]:
+    """Return the tracks (rows) and boxes (columns) that fit best in all. A fit of 0 excludes a pair."""
     # Imported here: it takes a second, which each worker's start would pay.
     from scipy.optimize import linear_sum_assignment
 
+    rows, columns = linear_sum_assignment(fits, maximize=True)
+    return [(row, column) for row, column in zip(rows, columns, strict=True) if fits[row, column] > 0]
+
+
+def _overlaps(tracks: list[_Track], boxes: _Array, least: float) -> _Array:
+    """Return the overlaps of predicted tracks and boxes, 0 where they are below `least`: (T, N)."""
     states = np.array([track.mean[:4] for track in tracks])
     half = np.stack([states[:, 2] * states[:, 3], states[:, 3]], axis=1) / 2
-    predicted = np.concatenate([states[:, :2] - half, states[:, :2] + half], axis=1)  # (T, 4)
-    overlaps = _iou(predicted, boxes)
-    overlaps[np.array([track.label for track in tracks])[:, None] != labels] = 0
-    overlaps[overlaps < least] = 0
-    rows, columns = linear_sum_assignment(overlaps, maximize=True)
-    return [(row, column) for row, column in zip(rows, columns, strict=True) if overlaps[row, column] > 0]
+    overlaps = _iou(np.concatenate([states[:, :2] - half, states[:, :2] + half], axis=1), boxes)
+    return np.where(overlaps >= least, overlaps, 0.0)
+
+
+def _nearness(tracks: list[_Track], measured: _Array) -> _Array:
+    """Return how near boxes are to predicted tracks, 0 where they are too far or of another size: (T, N)."""
+    states = np.array([track.mean[:4] for track in tracks])
+    offsets = measured - states[:, None]  # (T, N, 4)
+    precisions = np.linalg.inv(np.array([track.innovation() for track in tracks]))
+    distances = ((offsets @ precisions) * offsets).sum(axis=2)
+    jumps = np.hypot(offsets[..., 0], offsets[..., 1]) / (measured[:, 3] * np.maximum(measured[:, 2], 1))
+    possible = (distances < _MAX_DISTANCE) & (jumps <= _MAX_JUMP) & (abs(offsets[..., 3]) <= measured[:, 3] / 3)
+    return np.where(possible, _MAX_DISTANCE - distances, 0.0)
 
 
 def _iou(first: _Array, second: _Array) -> Any:
@@ -186,27 +235,71 @@ def _iou(first: _Array, second: _Array) -> Any:
     return common / np.maximum(areas[0][:, None] + areas[1][None] - common, 1e-9)
 
 
-def follow(result: vision_pb2.Result, tracker: Tracker, threshold: float, time: float) -> None:
-    """Give the objects of a result their tracks, and leave out those of low score that belong to none.
+class TrackedTask:
+    """Tracks and counts the detections of one task in one video.
 
     Args:
-        result: the result of the next frame. One that has no detections stays as it is.
-        tracker: has seen the frames before.
         threshold: the least score of an object that need not belong to a track.
-        time: the frame's presentation time in seconds.
+        options: has the lines and zones.
+        next_id: the first track id to assign.
+        totals: the totals of an earlier call that this one continues. None at the start of a video.
     """
-    if not result.HasField("detections"):
-        return
-    found = result.detections
-    boxes = np.array(found.boxes, np.float64).reshape(-1, 4)
-    scores = np.array(found.scores, np.float64)
-    ids = tracker.update(boxes, scores, np.array(found.labels, np.int64), time)
-    # They come best first, so that most often the last ones go.
-    for place in reversed(range(len(ids))):
-        if scores[place] < threshold and not ids[place]:
-            _remove(found, place)
-            del ids[place]
-    found.track_ids.extend(ids)
+
+    def __init__(
+        self,
+        threshold: float,
+        options: vision_pb2.VideoTaskOptions,
+        next_id: int = 1,
+        totals: vision_pb2.Counts | None = None,
+    ) -> None:
+        self._threshold = threshold
+        self._tracker = Tracker(threshold, next_id)
+        self._counter = Counter(options, totals) if options.lines or options.zones else None
+
+    @property
+    def next_id(self) -> int:
+        """The next track id to assign."""
+        return self._tracker.next_id
+
+    def totals(self) -> vision_pb2.Counts:
+        """Return the totals after the last frame, without events."""
+        return self._counter.totals() if self._counter else vision_pb2.Counts()
+
+    def interrupt(self) -> None:
+        """End all tracks at a gap in the video, across which objects cannot be followed."""
+        self._tracker = Tracker(self._threshold, self.next_id)
+        if self._counter:
+            self._counter.interrupt()
+
+    def follow(self, result: vision_pb2.Result, time: float) -> None:
+        """Add tracks and counts to a result, and leave out the objects of low score that belong to no track.
+
+        Args:
+            result: the result of the next frame. One that has no detections stays as it is.
+            time: the frame's presentation time in seconds.
+        """
+        if not result.HasField("detections"):
+            return
+        found = result.detections
+        boxes = np.array(found.boxes, np.float64).reshape(-1, 4)
+        scores = np.array(found.scores, np.float64)
+        ids = self._tracker.update(boxes, scores, np.array(found.labels, np.int64), time)
+        if self._counter:
+            sightings = []
+            for track_id, category, box in sorted(zip(ids, found.categories, boxes.tolist(), strict=True)):
+                if track_id in self._tracker.confirmed:  # it may have crossed a line between its first two frames
+                    first_box, first_time = self._tracker.confirmed[track_id]
+                    sightings.append(Sighting(track_id, category, first_box.tolist(), first_time))
+                if track_id:
+                    sightings.append(Sighting(track_id, category, box, time))
+            size = max(found.width, 1), max(found.height, 1)
+            found.counts.CopyFrom(self._counter.update(sightings, self._tracker.alive, size, time))
+        # They come best first, so that most often the last ones go.
+        for place in reversed(range(len(ids))):
+            if scores[place] < self._threshold and not ids[place]:
+                _remove(found, place)
+                del ids[place]
+        found.track_ids.extend(ids)
 
 
 def _remove(found: vision_pb2.Detections, place: int) -> None:

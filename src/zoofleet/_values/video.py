@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 
 from google.protobuf.duration_pb2 import Duration
 
+from zoofleet._values.counts import Line, Zone
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._wire.status import from_status
@@ -29,6 +31,8 @@ class VideoTask:
             follow each other without an overlap.
         track: for `Detect`, follow objects from frame to frame, and give them `Detections.track_ids`. Detections below
             the task's `score_threshold` come along where they continue a track.
+        lines: for `Detect`, count the objects that cross these lines, in `Detections.counts`. Implies `track`.
+        zones: for `Detect`, count the objects in these zones and time their stay. Implies `track`.
 
     Raises:
         InvalidArgumentError: more than one of `frame_step`, `frames_per_second` and `key_frames` is given.
@@ -40,8 +44,14 @@ class VideoTask:
     key_frames: bool = False
     clip_stride: int = 0
     track: bool = False
+    lines: Sequence[Line] = ()
+    zones: Sequence[Zone] = ()
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "lines", tuple(self.lines))
+        object.__setattr__(self, "zones", tuple(self.zones))
+        if self.lines or self.zones:
+            object.__setattr__(self, "track", True)
         if (self.frame_step != 1) + (self.frames_per_second is not None) + self.key_frames > 1:
             raise InvalidArgumentError(f"{self}; accepted: one of frame_step, frames_per_second and key_frames")
 
@@ -52,6 +62,8 @@ class VideoTask:
             ValueError: a number does not fit its field.
         """
         options = vision_pb2.VideoTaskOptions(clip_stride=self.clip_stride, track=self.track)
+        options.lines.extend(line.to_proto() for line in self.lines)
+        options.zones.extend(zone.to_proto() for zone in self.zones)
         if self.frames_per_second is not None:
             options.frames_per_second = self.frames_per_second
         elif self.key_frames:

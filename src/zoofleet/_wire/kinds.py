@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 from zoofleet._catalog import ModelName
 from zoofleet._wire.extensions import is_extended
 from zoofleet._wire.limits import MAX_TASKS
+from zoofleet._wire.regions import check_regions
 from zoofleet._wire.sampling import rule
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import models_pb2, vision_pb2
@@ -233,6 +234,7 @@ def check_video(options: vision_pb2.VideoTaskOptions, model: ModelName, kind: Ta
         raise InvalidArgumentError(f"clip_stride is {options.clip_stride} for {model}, which is not a video model")
     if options.track and kind is not TaskKind.DETECT:
         raise InvalidArgumentError(f"track is set for {model}, which is not a detector")
+    check_regions(options)
 
 
 def resolve_all(

@@ -7,6 +7,7 @@ import io
 import itertools
 import random
 import socket
+import time
 from collections.abc import AsyncIterator, Iterator
 from unittest.mock import Mock
 
@@ -19,7 +20,7 @@ from tests.support.worker import slow_live
 from tests.support.worker.calls import analyze
 from tests.system.video_soak import soak
 
-from zoofleet import AsyncClient, Classify, FrameResults, Uri, VideoTask
+from zoofleet import AsyncClient, Classify, Detect, FrameResults, Uri, VideoTask
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
@@ -98,13 +99,16 @@ async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) 
         address = f"127.0.0.1:{free.getsockname()[1]}"
     config = WorkerConfig(schedulers=(), device="cpu", threads=1, uri_prefixes=(camera.uri,), address=address)
     client = AsyncClient(address)
-    analysis = client.analyze_video(Uri(camera.uri), [Classify(MODEL)], live=True)
+    task = VideoTask(Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1", score_threshold=0, max_detections=3), track=True)
+    analysis = client.analyze_video(Uri(camera.uri), [task], live=True)
     frames: list[FrameResults] = []
+    arrivals = []
     for connection in range(2):
         worker = Worker(config)
         await worker.start()
         async for frame in analysis:
             frames.append(frame)
+            arrivals.append(time.monotonic() - frame.latency)
             if len(frames) >= 5 and frame.reconnection_count == connection:
                 break
         await worker.stop()
@@ -113,6 +117,9 @@ async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) 
     check_line(frames)
     assert (frames[4].reconnection_count, frames[-1].reconnection_count) == (0, 1)
     assert frames[-1].results[0].item_id == str(frames[-1].frame_index)
+    assert frames[-1].pts - frames[-2].pts > 0.5 * (arrivals[-1] - arrivals[-2])
+    *before, after = (frame.results[0].outcome.track_ids for frame in frames)
+    assert after.min() > max(ids.max() for ids in before) > 0
 
 
 async def test_what_a_slow_model_cannot_follow_is_dropped_and_counted(worker: Worker) -> None:

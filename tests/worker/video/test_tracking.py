@@ -67,6 +67,32 @@ def test_what_is_seen_once_is_no_track_and_categories_do_not_mix() -> None:
     assert tracker.update(np.zeros((0, 4)), np.zeros(0), np.zeros(0, np.int64), 0.2) == []
 
 
+@pytest.mark.parametrize(("threshold", "score"), [(0.0, 0.01), (0.5, 0.5), (0.9, 0.92), (0.99, 0.995), (1.0, 1.0)])
+def test_any_score_above_the_threshold_begins_a_track(threshold, score):
+    tracker, random = Tracker(threshold), np.random.default_rng(0)
+    for frame in range(5):
+        assert tracker.update(boxes_at(frame, random), np.full(4, score), LABELS, frame / 25) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("seconds", [1, 2, 10, 600])
+@pytest.mark.parametrize("step", [1, 9])  # at 9, the first object moves by more than its width
+def test_objects_keep_their_ids_in_frames_that_are_seconds_apart(seconds, step):
+    tracker, random = Tracker(0.5), np.random.default_rng(0)
+    for frame in range(8):
+        places = [0, 2] if frame == 4 else [0, 2, 3]
+        boxes = boxes_at(frame * step, random)[places]
+        assert (
+            tracker.update(boxes, np.full(len(places), 0.9), LABELS[places], frame * seconds)
+            == [1, 2, 3][: len(places)]
+        )
+
+
+def test_an_object_keeps_its_id_across_dropped_frames():
+    tracker, random = Tracker(0.5), np.random.default_rng(0)
+    for frame in [*range(10), 30, 31, 32, 70, 71]:
+        assert tracker.update(boxes_at(frame, random), np.full(4, 0.9), LABELS, frame / 25) == [1, 2, 3, 4]
+
+
 TASK = vision_pb2.Task(model="ssdlite320_mobilenet_v3_large@SHAPES_V1")
 
 

@@ -1,0 +1,42 @@
+"""The totals of lines and zones as text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from zoofleet._cli.console import escape, stdout
+
+if TYPE_CHECKING:
+    from zoofleet import Counts, FrameResults
+
+
+def count_lines(counts: Counts) -> Iterator[str]:
+    """Yield a line of text for each line or zone and category."""
+    for line in counts.lines:
+        yield f"{line.name}, {line.category}: {line.in_count:,} in, {line.out_count:,} out"
+    for zone in counts.zones:
+        dwell = f", mean dwell time {zone.total_dwell_seconds / zone.exit_count:.1f} s" if zone.exit_count else ""
+        yield f"{zone.name}, {zone.category}: {zone.enter_count:,} entered, {zone.occupancy:,} inside{dwell}"
+
+
+class Totals:
+    """Keeps the latest totals of each video and model."""
+
+    def __init__(self) -> None:
+        self._latest: dict[tuple[str, str], Counts] = {}
+
+    def add(self, frame: FrameResults) -> None:
+        """Take the next frame of a video."""
+        for result in frame.results:
+            if (counts := getattr(result.outcome, "counts", None)) is not None:
+                self._latest[frame.video, result.model] = counts
+
+    def print(self) -> None:
+        """Print the totals, under the video's name in a job, and under the model's if there are several."""
+        several = len({model for _, model in self._latest}) > 1
+        for (video, model), counts in sorted(self._latest.items()):
+            if heading := " ".join(filter(None, (video, model if several else ""))):
+                stdout().print(escape(heading), soft_wrap=True)
+            for line in list(count_lines(counts)) or ["no object crossed a line or entered a zone"]:
+                stdout().print(f"  {escape(line)}", soft_wrap=True)

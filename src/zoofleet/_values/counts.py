@@ -1,0 +1,229 @@
+"""Lines and zones, and what they count, as plain dataclasses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Literal, TypeAlias, cast
+
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import vision_pb2
+
+__all__ = ["CountEvent", "Counts", "Line", "LineCount", "Zone", "ZoneCount"]
+
+_Point: TypeAlias = tuple[float, float]
+_EventType: TypeAlias = Literal["in", "out", "enter", "exit"]
+_EVENT_PREFIX = "COUNT_EVENT_TYPE_"
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line segment that counts the objects that cross it. An object's position is the bottom center of its box.
+
+    Looking from `start` to `end`, objects go "in" from left to right: down across a line drawn from left to right.
+
+    Attributes:
+        name: 1 to 64 printable characters, distinct among the task's lines and zones.
+        start: (x, y) in fractions of the frame's width and height; (0, 0) is the top left corner.
+        end: the other end.
+    """
+
+    name: str
+    start: _Point
+    end: _Point
+
+    @classmethod
+    def parse(cls, text: str) -> Line:
+        """Parse `NAME=X0,Y0,X1,Y1`.
+
+        Raises:
+            InvalidArgumentError: the text has another form.
+        """
+        name, points = _parse(text)
+        if len(points) != 2:
+            raise InvalidArgumentError(f"the line is {text!r}; accepted: NAME=X0,Y0,X1,Y1, such as door=0,0.5,1,0.5")
+        return cls(name, *points)
+
+    def to_proto(self) -> vision_pb2.Line:
+        """Return the message of the same name."""
+        return vision_pb2.Line(name=self.name, start=_point(self.start), end=_point(self.end))
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Line) -> Line:
+        """Make one from the message of the same name."""
+        return cls(proto.name, (proto.start.x, proto.start.y), (proto.end.x, proto.end.y))
+
+
+@dataclass(frozen=True, slots=True)
+class Zone:
+    """A polygon that counts the objects in it. An object's position is the bottom center of its box.
+
+    Attributes:
+        name: 1 to 64 printable characters, distinct among the task's lines and zones.
+        points: 3 to 64 corners (x, y) in order, in fractions of the frame's width and height.
+    """
+
+    name: str
+    points: Sequence[_Point]
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "points", tuple(self.points))
+
+    @classmethod
+    def parse(cls, text: str) -> Zone:
+        """Parse `NAME=X0,Y0,X1,Y1,X2,Y2,...`.
+
+        Raises:
+            InvalidArgumentError: the text has another form.
+        """
+        name, points = _parse(text)
+        if len(points) < 3:
+            raise InvalidArgumentError(
+                f"the zone is {text!r}; accepted: NAME=X,Y,X,Y,X,Y,... with 3 or more corners, such as "
+                "left=0,0,0.5,0,0.5,1,0,1"
+            )
+        return cls(name, points)
+
+    def to_proto(self) -> vision_pb2.Zone:
+        """Return the message of the same name."""
+        return vision_pb2.Zone(name=self.name, points=map(_point, self.points))
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Zone) -> Zone:
+        """Make one from the message of the same name."""
+        return cls(proto.name, [(point.x, point.y) for point in proto.points])
+
+
+def _parse(text: str) -> tuple[str, list[_Point]]:
+    """Return the name and points of `NAME=X,Y,...`, without points if it is malformed."""
+    name, _, rest = text.rpartition("=")
+    try:
+        numbers = [float(number) for number in rest.replace(",", " ").split()]
+        return name.strip(), list(zip(numbers[::2], numbers[1::2], strict=True)) if name else []
+    except ValueError:
+        return name, []
+
+
+def _point(point: _Point) -> vision_pb2.Point:
+    try:
+        x, y = point
+        return vision_pb2.Point(x=x, y=y)
+    except (TypeError, ValueError):
+        raise InvalidArgumentError(f"a point is {point!r}; accepted: two numbers (x, y)") from None
+
+
+@dataclass(frozen=True, slots=True)
+class CountEvent:
+    """An object crossed a line, or entered or left a zone.
+
+    Attributes:
+        type: "in" or "out" for a line, "enter" or "exit" for a zone.
+        name: the name of the line or zone.
+        category: the object's category.
+        track_id: the object's track.
+        dwell_seconds: for "exit", how long the object was in the zone. None for other types.
+    """
+
+    type: _EventType
+    name: str
+    category: str
+    track_id: int
+    dwell_seconds: float | None = None
+
+    def to_proto(self) -> vision_pb2.CountEvent:
+        """Return the message of the same name."""
+        return vision_pb2.CountEvent(**asdict(self) | {"type": _EVENT_PREFIX + self.type.upper()})
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.CountEvent) -> CountEvent:
+        """Make one from the message of the same name."""
+        kind = cast("_EventType", vision_pb2.CountEventType.Name(proto.type).removeprefix(_EVENT_PREFIX).lower())
+        return cls(kind, proto.name, proto.category, proto.track_id, proto.dwell_seconds if kind == "exit" else None)
+
+
+@dataclass(frozen=True, slots=True)
+class LineCount:
+    """The crossings of one line by one category.
+
+    Attributes:
+        name: the line's name.
+        category: the category's name.
+        in_count: number of "in" events.
+        out_count: number of "out" events.
+    """
+
+    name: str
+    category: str
+    in_count: int
+    out_count: int
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneCount:
+    """The objects of one category in one zone.
+
+    Attributes:
+        name: the zone's name.
+        category: the category's name.
+        occupancy: number of objects in the zone now.
+        enter_count: number of "enter" events.
+        exit_count: number of "exit" events.
+        total_dwell_seconds: sum of the dwell times of the "exit" events.
+        current_dwell_seconds: the longest time that any of the current objects has been in the zone.
+    """
+
+    name: str
+    category: str
+    occupancy: int
+    enter_count: int
+    exit_count: int
+    total_dwell_seconds: float
+    current_dwell_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """The events of one frame, and the totals since the start of the video or stream.
+
+    Attributes:
+        events: what happened in this frame.
+        lines: the totals of each line and category with a crossing.
+        zones: the totals of each zone and category that has been in it.
+    """
+
+    events: tuple[CountEvent, ...] = ()
+    lines: tuple[LineCount, ...] = ()
+    zones: tuple[ZoneCount, ...] = ()
+
+    def to_proto(self) -> vision_pb2.Counts:
+        """Return the message of the same name."""
+        return vision_pb2.Counts(
+            events=[event.to_proto() for event in self.events],
+            lines=[vision_pb2.LineCount(**asdict(line)) for line in self.lines],
+            zones=[vision_pb2.ZoneCount(**asdict(zone)) for zone in self.zones],
+        )
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Counts) -> Counts:
+        """Make one from the message of the same name."""
+        return cls(
+            tuple(map(CountEvent.from_proto, proto.events)),
+            tuple(LineCount(*_values(line, LineCount)) for line in proto.lines),
+            tuple(ZoneCount(*_values(zone, ZoneCount)) for zone in proto.zones),
+        )
+
+    def summaries(self) -> dict[str, str]:
+        """Return the totals of each line and zone over all categories as text, such as `3 in, 1 out`, by name."""
+        texts = {}
+        for name in dict.fromkeys(line.name for line in self.lines):
+            lines = [line for line in self.lines if line.name == name]
+            texts[name] = f"{sum(each.in_count for each in lines):,} in, {sum(each.out_count for each in lines):,} out"
+        for name in dict.fromkeys(zone.name for zone in self.zones):
+            zones = [zone for zone in self.zones if zone.name == name]
+            inside, entered = sum(each.occupancy for each in zones), sum(each.enter_count for each in zones)
+            texts[name] = f"{inside:,} inside, {entered:,} entered"
+        return texts
+
+
+def _values(proto: object, cls: type[LineCount | ZoneCount]) -> list[Any]:
+    return [getattr(proto, name) for name in cls.__match_args__]

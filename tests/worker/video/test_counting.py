@@ -1,0 +1,307 @@
+"""Lines and zones count exactly what drawn objects do."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import json
+import math
+from collections import Counter
+from dataclasses import replace
+
+import av
+import numpy as np
+import pytest
+from demo import world
+from demo.recipes import HELD_OUT
+from google.protobuf.duration_pb2 import Duration
+from PIL import Image
+from pyarrow import parquet
+from tests.support.worker.calls import analyze
+from tests.worker.video.test_video_segments import run_segments
+
+from zoofleet import (
+    CountEvent,
+    Counts,
+    Detect,
+    FrameResults,
+    Line,
+    LineCount,
+    Result,
+    Videos,
+    VideoTask,
+    Zone,
+    ZoneCount,
+)
+from zoofleet._client.video_segments import SegmentItems, video_tasks
+from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._values.records import record_of
+from zoofleet._values.tracking import TrackedTask
+from zoofleet._wire.kinds import resolve
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.scheduler.outputs.parquet import encode
+from zoofleet.v1 import vision_pb2
+
+DETECT = Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1")
+DOOR = Line("door", (0.1, 0.5), (0.9, 0.5))
+LOWER = Zone("lower", [(0, 0.5), (1, 0.5), (1, 1), (0, 1)])
+SIDE = 1000
+
+
+def path(*points, speed=8):
+    """Positions, one per frame, along straight legs between points."""
+    legs = [
+        np.linspace(a, b, math.ceil(math.dist(a, b) / speed), endpoint=False) for a, b in itertools.pairwise(points)
+    ]
+    return [*np.concatenate(legs).tolist(), list(points[-1])]
+
+
+def jitter(x, y, frames, seed=0):
+    """Positions that flicker by up to a fifth of the box around a point."""
+    return (np.random.default_rng(seed).uniform(-8, 8, (frames, 2)) + np.array([x, y])).tolist()
+
+
+def tracked(*regions, **resumed):
+    lines, zones = ([each for each in regions if isinstance(each, cls)] for cls in (Line, Zone))
+    return TrackedTask(0.5, VideoTask(DETECT, lines=lines, zones=zones).to_proto(), **resumed)
+
+
+def follow(task, paths, step=1, start=0):
+    """The result of each frame for boxes of 40 x 80 pixels that stand on the paths. Odd paths are cars."""
+    results = []
+    for frame in range(0, max(map(len, paths)), step):
+        found = vision_pb2.Detections(width=SIDE, height=SIDE)
+        for number, positions in enumerate(paths):
+            if frame < len(positions) and positions[frame] is not None:
+                x, y = positions[frame]
+                found.boxes.extend(np.clip([x - 20, y - 80, x + 20, y], 0, SIDE))
+                found.scores.append(0.9)
+                found.labels.append(number % 2)
+                found.categories.append(("person", "car")[number % 2])
+        result = vision_pb2.Result(detections=found)
+        task.follow(result, (start + frame) / 25)
+        results.append(Result.from_proto(result))
+    return results
+
+
+def events(results):
+    return [event for result in results for event in result.outcome.counts.events]
+
+
+def types(results):
+    return [event.type for event in events(results)]
+
+
+@pytest.mark.parametrize(
+    ("positions", "expected"),
+    [
+        (path((300, 300), (300, 700)), ["in"]),
+        (path((300, 700), (600, 300)), ["out"]),
+        (path((300, 400), (300, 600), (300, 400), (300, 600), speed=4), ["in", "out", "in"]),
+        (path((300, 400), (300, 500)) + jitter(300, 500, 200) + path((300, 500), (300, 600)), ["in"]),
+        (path((300, 400), (300, 500)) + jitter(300, 500, 200) + path((300, 500), (300, 400)), []),
+        (jitter(300, 500, 200), []),
+        (path((50, 300), (50, 700)), []),
+        (path((300, 400), (50, 400), (50, 600), (300, 600), (300, 400), speed=4), ["out"]),
+        (path((300, 300), (300, 460)) + [None] * 10 + path((300, 548), (300, 700)), ["in"]),
+        ([None] * 3 + path((300, 485), (300, 700), speed=30), ["in"]),
+    ],
+    ids=[
+        "down",
+        "up",
+        "back and forth",
+        "jitters, then crosses",
+        "jitters, then retreats",
+        "only jitters",
+        "beyond the end",
+        "around the end",
+        "hidden on the line",
+        "crosses before it has an id",
+    ],
+)
+def test_a_line_counts_real_crossings_only(positions, expected):
+    assert types(follow(tracked(DOOR), [positions])) == expected
+
+
+def test_lines_near_the_edges_count():
+    bottom, right = Line("bottom", (0, 0.995), (1, 0.995)), Line("right", (0.98, 1), (0.98, 0))
+    assert types(follow(tracked(bottom), [path((300, 900), (300, 1050), speed=4)])) == ["in"]
+    assert types(follow(tracked(bottom), [path((300, 1050), (300, 900), speed=4)])) == ["out"]
+    assert types(follow(tracked(right), [path((900, 500), (1010, 500), speed=2)])) == ["in"]
+
+
+@pytest.mark.parametrize("step", [1, 5, 25])
+def test_a_crowd_is_counted_exactly_by_direction_and_category(step):
+    random, paths, truth = np.random.default_rng(1), [], Counter()
+    for number in range(9):
+        x, (start, end) = 140 + 90 * number, random.choice([350, 650], 2)
+        waiting = jitter(x, 500, random.integers(10, 80), number)
+        paths.append(path((x, start), (x, 500), speed=2) + waiting + path((x, 500), (x, end), speed=2))
+        if start != end:
+            truth[("person", "car")[number % 2], "in" if end > start else "out"] += 1
+    results = follow(tracked(DOOR), paths, step)
+    assert len(truth) >= 3
+    assert Counter((event.category, event.type) for event in events(results)) == truth
+    assert results[-1].outcome.counts.lines == tuple(
+        LineCount("door", name, truth[name, "in"], truth[name, "out"]) for name in ("car", "person")
+    )
+
+
+def test_a_zone_has_occupancy_and_dwell_times():
+    visitor = path((300, 402), (300, 602), (300, 402), speed=4)  # inside for 50 frames
+    parked = [[600, 1000]] * 10 + [None] * 5 + [[600, 1000]] * 11  # cut off by the frame's edge, hidden, then gone
+    results = follow(tracked(LOWER), [visitor, parked])
+    assert events(results) == [
+        CountEvent("enter", "lower", "car", 2),
+        CountEvent("enter", "lower", "person", 1),
+        CountEvent("exit", "lower", "car", 2, 1.0),
+        CountEvent("exit", "lower", "person", 1, 2.0),
+    ]
+    assert results[12].outcome.counts.zones == (ZoneCount("lower", "car", 1, 1, 0, 0, 0.48),)
+    assert results[40].outcome.counts.summaries() == {"lower": "2 inside, 2 entered"}
+    assert results[-1].outcome.counts.zones[1] == ZoneCount("lower", "person", 0, 1, 1, 2.0, 0)
+
+
+@pytest.mark.parametrize(
+    ("zone", "positions", "expected"),
+    [
+        (LOWER, path((300, 400), (300, 500)) + jitter(300, 500, 200) + path((300, 500), (300, 600)), ["enter"]),
+        (LOWER, path((300, 600), (300, 500)) + jitter(300, 500, 200), ["enter"]),
+        (LOWER, [[300, 503]] * 30, ["enter"]),
+        (Zone("all", [(0, 0), (1, 0), (1, 1), (0, 1)]), [[300, 1000]], ["enter"]),
+        (
+            Zone("thin", [(0, 0.5), (1, 0.5), (1, 0.51), (0, 0.51)]),
+            path((300, 450), (300, 550), speed=2),
+            ["enter", "exit"],
+        ),
+        (
+            Zone("u", [(0.1, 0.1), (0.3, 0.1), (0.3, 0.7), (0.6, 0.7), (0.6, 0.1), (0.8, 0.1), (0.8, 0.9), (0.1, 0.9)]),
+            path((40, 400), (900, 400)),
+            ["enter", "exit"] * 2,
+        ),
+    ],
+    ids=["jitters in", "jitters on its way out", "just inside", "whole frame", "thin", "concave"],
+)
+def test_a_zone_counts_real_visits_only(zone, positions, expected):
+    assert types(follow(tracked(zone), [positions])) == expected
+
+
+@pytest.mark.parametrize("other_worker", [False, True])
+def test_wherever_a_gap_falls_nothing_is_counted_twice(other_worker):
+    positions = path((300, 440), (300, 500)) + jitter(300, 500, 6) + path((300, 500), (300, 560))
+    missed = 0
+    for cut in range(1, len(positions)):
+        task = tracked(DOOR, LOWER)
+        before = follow(task, [positions[:cut]])
+        if other_worker:
+            task = tracked(DOOR, LOWER, next_id=task.next_id, totals=task.totals())
+        else:
+            task.interrupt()
+        after = follow(task, [positions[cut:]], start=cut)
+        found, totals = types(before + after), after[-1].outcome.counts
+        assert found.count("in") == sum(line.in_count for line in totals.lines) <= 1
+        assert found.count("enter") == totals.zones[0].enter_count <= 1
+        assert totals.zones[0].occupancy == 1
+        assert after[-1].outcome.track_ids.tolist() == [2]
+        missed += "in" not in found
+    assert missed == 1 + sum(abs(y - 500) <= 10 for _, y in positions)  # only while it is on the line
+
+
+def test_counts_are_in_records_and_parquet():
+    results = follow(tracked(DOOR, LOWER), [path((300, 450), (300, 550), (300, 450), speed=4)])
+    assert all(Counts.from_proto(each.outcome.to_proto().counts) == each.outcome.counts for each in results)
+    records = [record_of(result) for result in results]
+    rows = parquet.read_table(io.BytesIO(encode(records))).to_pylist()
+    for row, record in zip(rows, json.loads(json.dumps(records)), strict=True):
+        assert [row[key] for key in ("events", "lines", "zones")] == [
+            record[key] for key in ("events", "lines", "zones")
+        ]
+    assert rows[-1]["lines"] == [{"name": "door", "category": "person", "in_count": 1, "out_count": 1}]
+
+
+@pytest.mark.parametrize(
+    ("lines", "zones", "message"),
+    [
+        (["door=0,240,640,240"], [], r"\(0, 240\); accepted: fractions .* not pixels"),
+        (["door=0,nan,1,1"], [], "accepted: fractions"),
+        (["0,0,1,1"], [], "accepted: NAME=X0,Y0,X1,Y1"),
+        (["door=0,0,1"], [], "accepted: NAME=X0,Y0,X1,Y1"),
+        (["door=1,1,1,1"], [], "starts where it ends"),
+        (["a\x1b[2J=0,0,1,1"], [], "printable characters"),
+        (["a=0,0,1,1"], ["a=0,0,1,1,0,1"], "distinct names"),
+        ([f"{n}=0,0,1,1" for n in range(33)], [], "at most 32"),
+        ([], ["a=0,0,1,1"], "3 or more corners"),
+        ([], ["a=0,0,1,1,0,1,1,0"], "no area"),
+    ],
+)
+def test_bad_lines_and_zones_are_refused(lines, zones, message):
+    with pytest.raises(InvalidArgumentError, match=message):
+        resolve(video_tasks([VideoTask(DETECT, lines=map(Line.parse, lines), zones=map(Zone.parse, zones))])[0])
+
+
+def crossing_video():
+    """Three shapes at a line at y = 140 of 240: one goes down, one up, and one shakes on it and goes back."""
+    shaking = [140 + 4 * (-1) ** frame for frame in range(10)]
+    bottoms = [
+        [*np.linspace(100, 140, 7), *shaking, *np.linspace(140, 180, 7)],
+        np.linspace(210, 90, 24),
+        [*np.linspace(100, 140, 7), *shaking, *np.linspace(140, 100, 7)],
+    ]
+    scene = world.scene(HELD_OUT, 0, count=(3, 3))
+    circle = world.CATEGORIES.index("circle")
+    buffer = io.BytesIO()
+    with av.open(buffer, "w", format="matroska") as writer:
+        stream = writer.add_stream("libx264", rate=25, options={"crf": "12", "preset": "ultrafast", "g": "6"})
+        stream.width, stream.height, stream.pix_fmt = scene.width, scene.height, "yuv420p"
+        for ys in zip(*bottoms, strict=True):
+            shapes = [
+                replace(shape, category=circle, pose=world.Pose(55 + 105 * place, y - 38, 38, 0))
+                for place, (shape, y) in enumerate(zip(scene.shapes, ys, strict=True))
+            ]
+            image = replace(scene, shapes=tuple(shapes)).frame().image
+            writer.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="rgb24")))
+        writer.mux(stream.encode(None))
+    return buffer.getvalue()
+
+
+DRAWN = VideoTask(
+    DETECT,
+    lines=[Line("middle", (0, 140 / 240), (1, 140 / 240))],
+    zones=[Zone("floor", [(0, 140 / 240), (1, 140 / 240), (1, 1), (0, 1)])],
+)
+
+
+@pytest.mark.slow
+async def test_a_video_and_its_segments_count_the_truth(worker, tmp_path):
+    (tmp_path / "clip.mkv").write_bytes(video := crossing_video())
+    header = vision_pb2.VideoHeader(tasks=[DETECT.to_proto()], task_options=[DRAWN.to_proto()])
+    responses = await analyze(worker.address, header, video)
+    whole = [FrameResults.from_proto(each.frame).results[0] for each in responses if each.HasField("frame")]
+    assert whole[-1].outcome.counts.lines == (LineCount("middle", "circle", 1, 1),)
+    assert Counter(types(whole)) == {"in": 1, "out": 1, "enter": 2, "exit": 1}
+
+    (message,) = video_tasks([DRAWN])
+    items = list(SegmentItems(Videos([tmp_path / "clip.mkv"], segment_frames=6), [message]))
+    ordered = FramesInOrder([resolve(message)[0]])
+    frames = [frame for result in await run_segments(worker.address, message, items) for frame in ordered.add(result)]
+    assert len(items) == 4
+    assert [frame.results[0].outcome.counts for frame in frames] == [result.outcome.counts for result in whole]
+
+    # A live call continues from a checkpoint, whose totals for a line that is gone are dropped.
+    totals = replace(whole[-1].outcome.counts, events=()).to_proto()
+    totals.lines.add(name="removed", category="circle", in_count=5)
+    header.max_frames = 2
+    header.live.resume_from.CopyFrom(vision_pb2.Checkpoint(next_track_id=50, counts=[totals]))
+    header.live.preview_interval.CopyFrom(Duration(seconds=3600))
+    header.live.max_delay.seconds = 60
+    _, first, second, _ = await analyze(worker.address, header, video)
+    found = first.frame.results[0].detections
+    assert sorted(found.track_ids) == [50, 51, 52] and first.frame.checkpoint.next_track_id == 53
+    assert Counts.from_proto(first.frame.checkpoint.counts[0]).summaries() == {
+        "middle": "1 in, 1 out",
+        "floor": "1 inside, 2 entered",
+    }
+    assert not found.counts.events and not second.frame.preview
+    preview = Image.open(io.BytesIO(first.frame.preview))
+    assert (preview.format, preview.size) == ("JPEG", (320, 240))
+    assert np.asarray(preview.convert("L"))[138:141, 200:220].max(axis=0).min() > 200  # the line

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.detection._kept import Kept
 from zoofleet.models.detection.image_list import ImageList
+from zoofleet.models.ops._cuda import upload
 
 __all__ = ["AnchorGenerator", "DefaultBoxGenerator", "by_anchor"]
 
@@ -132,7 +133,7 @@ class AnchorGenerator(_Generator):
         y = torch.arange(rows, device=device) * (height // rows)
         corner_y, corner_x = torch.meshgrid(y, x, indexing="ij")
         corners = torch.stack((corner_x, corner_y, corner_x, corner_y), dim=-1)  # (H, W, 4)
-        return corners[:, :, None] + self._around_origin(index).to(device)  # (H, W, K, 4)
+        return corners[:, :, None] + upload(self._around_origin(index), device)  # (H, W, K, 4)
 
     def _around_origin(self, index: int) -> Tensor:
         """Return a cell's anchors around (0, 0), rounded to pixels: float32 (K, 4)."""

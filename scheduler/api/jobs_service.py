@@ -19,7 +19,7 @@ from zoofleet._wire.names import parse_job_name
 from zoofleet._wire.parts import completed, cut
 from zoofleet._wire.splice import splice, string_field
 from zoofleet._wire.uploads import STAGED_KEY
-from zoofleet.errors import InvalidArgumentError, UnavailableError
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 from zoofleet.scheduler.api.job_stream import JobStream
 from zoofleet.scheduler.api.tenancy import chosen_tenant, own_request_id, own_tenant, sees, tenant_of_job
 from zoofleet.scheduler.config import SchedulerConfig
@@ -271,8 +271,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                 after = pages.decode_number("cursor", scope, request.cursor) if request.cursor else 0
                 with self._following(job_id) as change:  # before the state is read, so that no change is missed
                     while True:
-                        job, results = await self._queue.read_results(job_id, after)
-                        _check_own(job)
+                        job, results = await self._read(job_id, after)
                         for response in _responses(results, scope, "", in_batches=request.accepts_batches):
                             yield response
                         after = results[-1].position if results else after
@@ -284,6 +283,16 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             if job.state in (jobs_pb2.Job.STATE_CANCELLED, jobs_pb2.Job.STATE_FAILED):
                 async for response in self._read_missing(job_id, cursor, in_batches=request.accepts_batches):
                     yield response
+
+    async def _read(self, job_id: str, after: int) -> tuple[JobRecord, list[StoredResult]]:
+        """Return a job that the caller sees, and its next results."""
+        try:
+            job, results = await self._queue.read_results(job_id, after)
+        except FailedPreconditionError:
+            await self._get(job_id)  # the message names the job's output
+            raise
+        _check_own(job)
+        return job, results
 
     async def _read_missing(self, job_id: str, cursor: str, *, in_batches: bool) -> AsyncIterator[Any]:
         scope = f"results {job_id}"

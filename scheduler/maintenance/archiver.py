@@ -109,8 +109,9 @@ class Archive:
     async def _archive_job(self, job_id: str, score: bytes) -> None:
         with suppress(JobNotFoundError):
             job = await self._queue.get(job_id)
-            while has_moved := await self._archive_segment(job):
-                pass
+            has_moved: bool | None = job.output is None or not job.output.drops  # the output takes those results
+            while has_moved:
+                has_moved = await self._archive_segment(job)
             if has_moved is None:
                 return
         await self._store.run("done", "due", job_id, score)

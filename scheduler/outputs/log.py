@@ -37,6 +37,11 @@ class Slice:
     complete: bool
     last: bool = False
 
+    @property
+    def is_stored(self) -> bool:
+        """Whether it ends in the log, and not among the results that a job never got."""
+        return not self.cursor.startswith(_MISSING_PREFIX)
+
 
 async def read_slice(queue: Queue, job: JobRecord, cursor: str, rule: PartRule) -> Slice:
     """Read the next part of a job's results, or what there is of it.

@@ -84,7 +84,10 @@ class OutputWriter:
         try:
             if part.results or (frames is not None and frames.is_waiting):
                 entry = await self._in_thread(lambda: self._write_part(job, output, part, frames))
-                is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry)
+                # A job that fits into one part stays readable.
+                drops = output.drops and part.is_stored and bool(output.parts or not part.last)
+                dropped = sum(map(len, part.results)) if drops else 0
+                is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped)
                 if frames is not None and is_done:
                     self._videos.keep(job, output.parts + 1, frames)
             else:

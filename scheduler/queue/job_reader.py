@@ -10,7 +10,7 @@ from google.rpc import status_pb2
 
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import error_result, from_status
-from zoofleet.errors import CancelledError, DataLossError, JobNotFoundError, NotFoundError
+from zoofleet.errors import CancelledError, DataLossError, FailedPreconditionError, JobNotFoundError, NotFoundError
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.records import JobRecord, StoredResult
 from zoofleet.scheduler.store import keys
@@ -88,6 +88,7 @@ class JobReader:
 
         Raises:
             JobNotFoundError: there is no such job, or it has expired.
+            FailedPreconditionError: the next result is only in the job's output.
         """
         if not after and (ended := self._ended.pop(job_id, None)) is not None:
             fields, data = ended
@@ -97,6 +98,11 @@ class JobReader:
             job, held = await self._read(job_id, after, _READ_RESULTS, _READ_BYTES)
             if not isinstance(held, bytes):
                 return job, results + held
+            if job.output is not None and after < job.output.dropped:
+                raise FailedPreconditionError(
+                    f"the first {job.output.dropped} results of {job_name(job_id)} are only in its output, "
+                    f"{job.spec.output.uri}: embeddings that fill more than one part are not kept once written"
+                )
             results += [result for result in await self._get_segment(job, held.decode()) if result.position > after]
             if not reach_end(results):
                 return job, results

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -11,12 +11,19 @@ from google.rpc import status_pb2
 
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
-from zoofleet.v1 import jobs_pb2
+from zoofleet.v1 import jobs_pb2, vision_pb2
 
 PART_RESULTS: Final = 10_000
 """Most results in a part."""
+
+_UNWRITTEN_PARTS: Final = 4
+"""A job whose written results are dropped waits while this many parts are unwritten."""
+
+_QUOTA_PARTS: Final = 16
+"""The parts of such a job are small enough that this many fit into the quotas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +50,19 @@ class PartRule:
         return cls(int(results), int(size))
 
 
+def limits_of(tasks: Sequence[vision_pb2.Task], config: SchedulerConfig) -> tuple[int, int]:
+    """Return the bytes of a part, and the bytes of results that may be unwritten: 0 if written results stay in Redis.
+
+    Embeddings are too large to keep a second time. Tracking needs them kept: a takeover replays the whole log.
+    """
+    embeds = any(t.classify.embed or t.classify_clip.embed or t.detect.crop_task.classify.embed for t in tasks)
+    if not embeds or any(task.video.track for task in tasks):
+        return config.output_part_bytes, 0
+    quota = min(config.max_tenant_bytes, config.max_stored_bytes)
+    part = min(config.output_part_bytes, quota // _QUOTA_PARTS + 1)
+    return part, _UNWRITTEN_PARTS * part
+
+
 @dataclass(frozen=True, slots=True)
 class OutputRecord:
     """How far the output of a job is.
@@ -54,6 +74,8 @@ class OutputRecord:
         written: the number of results in them.
         end: when writing ended, in milliseconds since the epoch; 0 before.
         error: why the last attempt failed; None where it did not.
+        drops: whether results leave Redis once their part is written.
+        dropped: the position of the last result that is only in the output; 0 for none.
     """
 
     rule: PartRule
@@ -62,6 +84,8 @@ class OutputRecord:
     written: int
     end: int
     error: status_pb2.Status | None
+    drops: bool = False
+    dropped: int = 0
 
     @classmethod
     def parse(cls, fields: Mapping[bytes, bytes]) -> OutputRecord | None:
@@ -76,6 +100,8 @@ class OutputRecord:
             written=int(fields.get(b"output:written", 0)),
             end=int(fields.get(b"output:end", 0)),
             error=status_pb2.Status.FromString(error) if error else None,
+            drops=b"output:room" in fields,
+            dropped=int(fields.get(b"output:dropped", 0)),
         )
 
     def add_to(self, output: jobs_pb2.Output) -> None:
@@ -126,7 +152,9 @@ class Progress:
         """Renew a claim, and return whether it still held."""
         return bool(await self._store.run("output_renew", claim.job_id, claim.token, self._lock_ms))
 
-    async def finish_part(self, claim: Claim, cursor: str, results: int, entry: Mapping[str, Any]) -> bool:
+    async def finish_part(
+        self, claim: Claim, cursor: str, results: int, entry: Mapping[str, Any], dropped_bytes: int = 0
+    ) -> bool:
         """Move an output on by a part whose files are complete, and end the claim.
 
         Args:
@@ -134,11 +162,13 @@ class Progress:
             cursor: where the next part begins.
             results: the number of results in the part.
             entry: what the manifest says of the part.
+            dropped_bytes: the size of the part's results if they are to leave Redis, else 0.
 
         Returns:
             Whether the claim still held. If not, another replica writes the same part.
         """
-        return bool(await self._store.run("output_part", claim.job_id, claim.token, cursor, results, json.dumps(entry)))
+        fields = (cursor, results, json.dumps(entry), dropped_bytes)
+        return bool(await self._store.run("output_part", claim.job_id, claim.token, *fields))
 
     async def wait_for(self, claim: Claim, results: int) -> None:
         """End a claim, and let nobody have the next until so many results are there or the job has finished."""

@@ -110,6 +110,7 @@ class JobRecord:
         hindrance: what keeps its manifest from being read on; None where nothing does.
         paused: whether nothing of it is leased until it is resumed.
         output: how far its output is; None where it has none.
+        waits_for_output: whether nothing of it is leased until more of its results are written.
         skipped: `Job.skipped` up to its last item, as JSON; empty unless it has items from a filtered folder manifest.
     """
 
@@ -133,6 +134,7 @@ class JobRecord:
     hindrance: status_pb2.Status | None
     paused: bool
     output: OutputRecord | None = None
+    waits_for_output: bool = False
     skipped: str = ""
 
     @classmethod
@@ -162,7 +164,8 @@ class JobRecord:
             tail=fields.get(b"tail", b"").decode(),
             last=fields.get(b"last", b"").decode(),
             hindrance=status_pb2.Status.FromString(hindrance) if hindrance else None,
-            paused=b"paused" in fields,
+            paused=fields.get(b"paused", b"output") != b"output",
+            waits_for_output=fields.get(b"paused") == b"output",
             output=OutputRecord.parse(fields),
             skipped=fields.get(b"skipped", b"").decode(),
         )

@@ -18,7 +18,7 @@ from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
 from zoofleet.scheduler.queue.job_policy import to_argument, weight_of
 from zoofleet.scheduler.queue.job_reader import to_hash
-from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule
+from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule, limits_of
 from zoofleet.scheduler.queue.quotas import too_many_bytes, too_many_items, too_many_jobs
 from zoofleet.scheduler.queue.records import (
     JobRecord,
@@ -202,7 +202,8 @@ class Submission(JobControl):
     ) -> tuple[bytes, *tuple[Any, ...]]:
         """Return what `publish.lua` says."""
         spec, config = job.spec, self._config
-        rule = PartRule(PART_RESULTS // weight_of(spec.tasks[0]), config.output_part_bytes)
+        part_bytes, room = limits_of(spec.tasks, config)
+        rule = PartRule(PART_RESULTS // weight_of(spec.tasks[0]), part_bytes)
         letters = [keys.letter(letter_id) for letter_id in job.letters]
         arguments = [
             job.job_id,
@@ -216,7 +217,7 @@ class Submission(JobControl):
             "" if job.item_count is None else job.item_count,
             job.data_count,
             f"{to_argument(spec, config)} {job.trace}",
-            f"{rule} {spec.output.uri}" if spec.HasField("output") else "",
+            f"{rule} {room} {spec.output.uri}" if spec.HasField("output") else "",
             taker.worker_id,
             taker.instance,
             f"{taker.window} {milliseconds(config.lease)} {config.max_tenant_running} {taker.is_full:d} {taker.cost}",

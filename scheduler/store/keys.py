@@ -27,7 +27,10 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 begins), output:parts, output:written (results in
                                 them), output:wanted (results for which it waits),
                                 output:token (of who writes), output:error (Status),
-                                output:since (of the first failure), output:end
+                                output:since (of the first failure), output:end;
+                                if written results are dropped: output:room (bytes
+                                that may still be committed before `paused` becomes
+                                `output`), output:dropped (last dropped position)
     job:{j}:items       hash    item index -> serialized Item, without its id where     job finished, upload expired
                                 it is large or the job is from a manifest; or a 0, its
                                 bytes, `:` and its file in the blob store

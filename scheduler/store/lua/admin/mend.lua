@@ -101,7 +101,9 @@ local function mend_job(job)
     redis.call('ZADD', key('blobs', 'due'), 'NX', now_ms(), job)
   end
   if has_output_to_come(job) then
-    redis.call('ZADD', key('outputs'), 'NX', now_ms(), job)
+    if not redis.call('ZSCORE', key('outputs'), job) then
+      schedule_output(job, now_ms())
+    end
     redis.call('HSETNX', key('outputs', 'folders'), redis.call('HGET', name, 'output:folder'), job)
   end
   if not is_active(job) then

@@ -67,3 +67,31 @@ local function dequeue(lane, model, entry)
   redis.call('ZREM', key('lane', lane, model), entry)
   note_head(lane, model)
 end
+
+-- Takes a job's entries out of the lanes. `reason` is 1 for a client's request, or 'output'.
+local function pause_job(job, reason)
+  local name = key('job', job)
+  redis.call('HSET', name, 'paused', reason)
+  for _, member in ipairs(redis.call('SMEMBERS', name .. ':entries')) do
+    local lane, model, entry = unpack(split(member, ' '))
+    redis.call('ZADD', name .. ':parked', redis.call('ZSCORE', key('lane', lane, model), entry), member)
+    dequeue(lane, model, entry)
+  end
+  tell('job ' .. job)
+end
+
+local function resume_job(job)
+  local name = key('job', job)
+  if redis.call('HDEL', name, 'paused') == 0 then
+    return
+  end
+  local parked = redis.call('ZRANGE', name .. ':parked', 0, -1, 'WITHSCORES')
+  redis.call('DEL', name .. ':parked')
+  for place = 1, #parked, 2 do
+    local lane, model, entry = unpack(split(parked[place], ' '))
+    local _, task, first, count = unpack(split(entry, ':'))
+    enqueue(lane, job, model, parked[place + 1], task, first, count)
+  end
+  tell('job ' .. job)
+  tell('work')
+end

@@ -12,13 +12,5 @@ end
 if not is_active(job) then
   return 'FINISHED'
 end
-if redis.call('HSETNX', name, 'paused', 1) == 0 then
-  return 'OK'
-end
-for _, member in ipairs(redis.call('SMEMBERS', name .. ':entries')) do
-  local lane, model, entry = unpack(split(member, ' '))
-  redis.call('ZADD', name .. ':parked', redis.call('ZSCORE', key('lane', lane, model), entry), member)
-  dequeue(lane, model, entry)
-end
-tell('job ' .. job)
+pause_job(job, 1)
 return 'OK'

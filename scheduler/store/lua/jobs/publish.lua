@@ -15,7 +15,8 @@
 -- ARGV[10]  those of them that have data
 -- ARGV[11]  deadline in milliseconds since the epoch, or 0; max_error_share, or -; max_item_retries; most items in a
 --           tenant's unfinished jobs; for how many plain items each item is taken; the context of its trace, if it has one
--- ARGV[12]  the rule for the parts of its output, a space, and the output's folder; '' where it has none
+-- ARGV[12]  the rule for the parts of its output; the bytes of results that may be unwritten, or 0 if written results
+--           stay in Redis; the output's folder. '' where it has none
 -- ARGV[13]  a worker that would take the whole job at once, which has one task, data for each item, and neither a
 --           deadline nor an output; '' where there is none
 -- ARGV[14]  instance id of that worker's process
@@ -80,7 +81,7 @@ end
 if queued + items > tonumber(max_items) then
   return {'ITEMS', queued}
 end
-local rule, folder = string.match(ARGV[12], '^(%S+) (.*)$')
+local rule, room, folder = string.match(ARGV[12], '^(%S+) (%d+) (.*)$')
 if rule then
   local owner = redis.call('HGET', key('outputs', 'folders'), folder)
   if owner and has_output_to_come(owner) then
@@ -172,7 +173,9 @@ end
 if rule then
   set('output:rule', rule)
   set('output:folder', folder)
-  redis.call('ZADD', key('outputs'), now, job)
+  if room ~= '0' then
+    set('output:room', room)
+  end
 end
 if expanding then
   set('expanding', 1)
@@ -185,6 +188,9 @@ for task = 0, tasks - 1 do
   set('left:' .. task, items)
 end
 redis.call('HSET', name, unpack(fields))
+if rule then
+  schedule_output(job, now)
+end
 if items > 0 then
   redis.call('HINCRBY', key('queued'), tenant, items)
 end

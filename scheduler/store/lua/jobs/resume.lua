@@ -12,16 +12,5 @@ end
 if not is_active(job) then
   return 'FINISHED'
 end
-if redis.call('HDEL', name, 'paused') == 0 then
-  return 'OK'
-end
-local parked = redis.call('ZRANGE', name .. ':parked', 0, -1, 'WITHSCORES')
-redis.call('DEL', name .. ':parked')
-for place = 1, #parked, 2 do
-  local lane, model, entry = unpack(split(parked[place], ' '))
-  local _, task, first, count = unpack(split(entry, ':'))
-  enqueue(lane, job, model, parked[place + 1], task, first, count)
-end
-tell('job ' .. job)
-tell('work')
+resume_job(job)
 return 'OK'

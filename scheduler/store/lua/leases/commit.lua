@@ -14,7 +14,7 @@ if not lease then
   return 'GONE'
 end
 local job, task, first, count = lease.job, lease.task, lease.first, lease.count
-local tasks, tenant = unpack(redis.call('HMGET', key('job', job), 'tasks', 'tenant'))
+local tasks, tenant, room, paused = unpack(redis.call('HMGET', key('job', job), 'tasks', 'tenant', 'output:room', 'paused'))
 if not tasks then
   drop_lease(job, lease.token)
   return 'GONE'
@@ -46,6 +46,10 @@ else
   count_answered(lease.token, stored)
 end
 local goes_on, results = count_results(job, task, stored, failed, bytes, latest)
+-- `bytes` includes the one-letter field name of each result, which the writer does not see.
+if room and redis.call('HINCRBY', key('job', job), 'output:room', stored - bytes) <= 0 and goes_on and not paused then
+  pause_job(job, 'output')
+end
 if goes_on then
   return exceeded(tenant, 0, ARGV[5], ARGV[6]) or 'OK'
 end

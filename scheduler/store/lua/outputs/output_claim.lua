@@ -11,20 +11,28 @@ local LIMIT = 100
 -- Milliseconds after which an output without enough results for a part is looked at again.
 local PAUSE = 1000
 
-local due = redis.call('ZRANGEBYSCORE', key('outputs'), '-inf', now_ms(), 'LIMIT', 0, LIMIT)
+local due, since = {}, {}
+for _, offset in ipairs({0, EXTENDED_OUTPUT}) do
+  local found =
+    redis.call('ZRANGEBYSCORE', key('outputs'), whole(offset), whole(offset + now_ms()), 'WITHSCORES', 'LIMIT', 0, LIMIT)
+  for place = 1, #found, 2 do
+    due[#due + 1], since[found[place]] = found[place], found[place + 1] - offset
+  end
+end
+table.sort(due, function(one, other) return since[one] < since[other] end)
 for _, job in ipairs(due) do
   local rule, committed, written, wanted =
     unpack(redis.call('HMGET', key('job', job), 'output:rule', 'committed', 'output:written', 'output:wanted'))
   if not rule then
     redis.call('ZREM', key('outputs'), job) -- deleted by a scheduler that knows no outputs
-  elseif is_active(job) and committed - (written or 0) < tonumber(wanted or 1) then
-    redis.call('ZADD', key('outputs'), now_ms() + PAUSE, job)
+  elseif is_active(job) and committed - (written or 0) < tonumber(wanted or 1) and not waits_for_output(job) then
+    schedule_output(job, now_ms() + PAUSE)
   else
     -- The time, so that no token is given twice, not even where Redis has lost data.
     local token = whole(now_us())
     redis.call('HSET', key('job', job), 'output:token', token)
-    redis.call('ZADD', key('outputs'), now_ms() + tonumber(ARGV[1]), job)
+    schedule_output(job, now_ms() + tonumber(ARGV[1]))
     return {job, token}
   end
 end
-return #due == LIMIT and {''} or nil
+return #due >= LIMIT and {''} or nil

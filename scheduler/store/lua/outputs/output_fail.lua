@@ -23,6 +23,6 @@ if now - since >= tonumber(ARGV[4]) then
   return 'GIVEN_UP'
 end
 redis.call('HDEL', name, 'output:token')
-redis.call('ZADD', key('outputs'), now + math.min(math.max((now - since) / 2, SHORTEST), LONGEST), ARGV[1])
+schedule_output(ARGV[1], now + math.min(math.max((now - since) / 2, SHORTEST), LONGEST))
 tell('job ' .. ARGV[1])
 return 'OK'

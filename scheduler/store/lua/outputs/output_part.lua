@@ -5,6 +5,7 @@
 -- ARGV[3]  cursor after the part's last result
 -- ARGV[4]  number of results in the part
 -- ARGV[5]  what the manifest says of the part
+-- ARGV[6]  bytes of the part's results if they are to be dropped from Redis, else 0
 --
 -- Returns 1, or 0 where another replica has taken over, which then writes the same part.
 
@@ -18,6 +19,19 @@ redis.call('HSET', name, 'output:cursor', ARGV[3], 'output:wanted', ARGV[4])
 redis.call('HINCRBY', name, 'output:parts', 1)
 redis.call('HINCRBY', name, 'output:written', ARGV[4])
 redis.call('HDEL', name, 'output:token', 'output:error', 'output:since')
-redis.call('ZADD', key('outputs'), now_ms(), ARGV[1])
+schedule_output(ARGV[1], now_ms())
+if ARGV[6] ~= '0' then
+  local last, bytes = tonumber(ARGV[3]), tonumber(ARGV[6])
+  local tenant, archived, held = unpack(redis.call('HMGET', name, 'tenant', 'archived', 'result_bytes'))
+  local freed = math.min(bytes, tonumber(held))
+  -- A segment without a file: an older scheduler then reports these results as lost, instead of misreading the log.
+  redis.call('ZADD', name .. ':segments', last, 'output')
+  redis.call('HSET', name, 'output:dropped', last, 'archived', math.max(last, archived or 0), 'result_bytes', whole(held - freed))
+  redis.call('XTRIM', name .. ':results', 'MINID', (last + 1) .. '-0')
+  count_bytes(tenant, 0 - freed)
+  if redis.call('HINCRBY', name, 'output:room', bytes) > 0 and waits_for_output(ARGV[1]) then
+    resume_job(ARGV[1])
+  end
+end
 tell('job ' .. ARGV[1])
 return 1

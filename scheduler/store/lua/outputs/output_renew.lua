@@ -10,5 +10,5 @@ run_when_full()
 if not writes_output(ARGV[1], ARGV[2]) then
   return 0
 end
-redis.call('ZADD', key('outputs'), now_ms() + tonumber(ARGV[3]), ARGV[1])
+schedule_output(ARGV[1], now_ms() + tonumber(ARGV[3]))
 return 1

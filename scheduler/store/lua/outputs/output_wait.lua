@@ -12,5 +12,8 @@ if not writes_output(ARGV[1], ARGV[2]) then
 end
 redis.call('HSET', key('job', ARGV[1]), 'output:wanted', ARGV[3])
 redis.call('HDEL', key('job', ARGV[1]), 'output:token')
-redis.call('ZADD', key('outputs'), now_ms(), ARGV[1])
+schedule_output(ARGV[1], now_ms())
+if waits_for_output(ARGV[1]) then -- neither may wait for the other
+  resume_job(ARGV[1])
+end
 return 1

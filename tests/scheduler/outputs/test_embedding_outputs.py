@@ -1,0 +1,148 @@
+"""A job with embeddings and an output keeps only a few parts in Redis."""
+
+import json
+import uuid
+from dataclasses import replace
+
+import pytest
+from tests.support.scheduler.background import output_in, running
+from tests.support.scheduler.invariants import read_dump, violations
+from tests.support.scheduler.queue_steps import MODEL, spec_of, stored_bytes, try_claim
+from tests.support.waiting import until
+
+from zoofleet import Classify
+from zoofleet._wire.kinds import resolve
+from zoofleet.errors import FailedPreconditionError
+from zoofleet.scheduler.outputs.writer import OutputWriter
+from zoofleet.scheduler.queue.output_state import limits_of
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import NewJob, ReadyResult, StagedItem
+from zoofleet.scheduler.store import keys
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+QUOTA = 64_000
+SIZE = 250
+"""Numbers in a vector: four results make a part, and the quota holds 60."""
+
+
+@pytest.fixture
+def small(config):
+    return replace(config, max_tenant_bytes=QUOTA, lease=60.0, sweep_interval=0.01)
+
+
+@pytest.fixture
+def queue(store, small):
+    return Queue(store, small)
+
+
+async def put(queue, count, folder):
+    task, _, _ = resolve(Classify(MODEL, embed=True).to_proto())
+    job_id = uuid.uuid4().hex
+    await queue.stage(job_id, 0, 1, [StagedItem(str(index), b"data") for index in range(count)])
+    await queue.publish(NewJob(job_id, spec_of(task, output=output_in(folder)), "", "", count, count))
+    return job_id
+
+
+async def work(queue):
+    """Answer items until none can be leased, and return how many."""
+    count = 0
+    while lease := await try_claim(queue, builders=["+resnet50"]):
+        ready = []
+        for item in lease.items:
+            result = vision_pb2.Result(item_id=item.item_id, model=MODEL)
+            result.classification.embedding.extend([item.index] * SIZE)
+            ready.append(ReadyResult(item.index, False, result.SerializeToString()))
+        await queue.commit(lease, ready)
+        count += len(ready)
+    return count
+
+
+async def finish(store, queue, config, *job_ids):
+    async def written():
+        await work(queue)
+        return all([(await queue.get(job_id)).output.end for job_id in job_ids])
+
+    async with running(OutputWriter(queue, store, config).run()):
+        await until(written)
+    assert not violations(await read_dump(store.call))
+
+
+def records(folder):
+    return [json.loads(line) for part in sorted(folder.glob("out/part-*")) for line in part.read_text().splitlines()]
+
+
+async def test_jobs_write_more_than_the_quota_holds(store, queue, small, tmp_path):
+    jobs = {await put(queue, 90, tmp_path / name): tmp_path / name for name in ("a", "b")}
+    assert await work(queue) == 32  # four parts each, while nobody writes
+    for job_id in jobs:
+        job = await queue.get(job_id)
+        assert job.waits_for_output and not job.to_proto().paused
+    await finish(store, queue, small, *jobs)
+    for job_id, folder in jobs.items():
+        assert (await queue.get(job_id)).state == jobs_pb2.Job.STATE_SUCCEEDED
+        assert [(each["item"], each["embedding"]) for each in records(folder)] == [
+            (str(index), [index] * SIZE) for index in range(90)
+        ]
+        with pytest.raises(FailedPreconditionError, match=f"first 90 results .* {folder.as_uri()}/out"):
+            await queue.read_results(job_id, 0)
+        assert not await store.call("XLEN", f"{keys.job(job_id)}:results")
+    assert await stored_bytes(store) < 1000
+    for job_id in jobs:
+        await queue.delete(job_id)
+    assert await stored_bytes(store) == 0
+
+
+async def test_a_job_of_one_part_stays_readable(store, queue, small, tmp_path):
+    job_id = await put(queue, 3, tmp_path)
+    await work(queue)
+    await finish(store, queue, small, job_id)
+    assert len((await queue.read_results(job_id, 0))[1]) == len(records(tmp_path)) == 3
+
+
+async def test_writing_does_not_resume_a_job_that_a_client_paused(store, queue, small, tmp_path):
+    job_id = await put(queue, 40, tmp_path)
+    await work(queue)
+    await store.run("pause", job_id)
+
+    async def caught_up():
+        return (await queue.get(job_id)).output.written == 16
+
+    async with running(OutputWriter(queue, store, small).run()):
+        await until(caught_up)
+    assert (await queue.get(job_id)).paused and not await work(queue)
+    await store.run("resume", job_id)
+    await finish(store, queue, small, job_id)
+    assert len(records(tmp_path)) == 40
+
+
+async def test_a_cancelled_job_has_every_item_in_its_output(store, queue, small, tmp_path):
+    job_id = await put(queue, 40, tmp_path)
+    await work(queue)
+    await queue.cancel(job_id)
+    await finish(store, queue, small, job_id)
+    assert ["error" in each for each in records(tmp_path)] == [False] * 16 + [True] * 24
+
+
+async def test_a_job_whose_output_is_given_up_goes_on_and_keeps_its_results(store, queue, small, tmp_path):
+    job_id = await put(queue, 40, tmp_path)
+    (tmp_path / "out").write_text("not a folder")
+    await finish(store, queue, replace(small, output_timeout=0.01), job_id)
+    await work(queue)
+    job, results = await queue.read_results(job_id, 0)
+    assert job.output.error is not None and len(results) == 40
+
+
+async def test_older_schedulers_never_find_the_output_due(store, queue, tmp_path):
+    await put(queue, 3, tmp_path)
+    seconds, _ = await store.call("TIME")
+    assert await store.call("ZCARD", f"{keys.ROOT}:outputs") == 1
+    assert not await store.call("ZRANGEBYSCORE", f"{keys.ROOT}:outputs", "-inf", (int(seconds) + 10**9) * 1000)
+
+
+def test_only_embeddings_without_tracking_are_dropped(small):
+    embedding = Classify(MODEL, embed=True).to_proto()
+    crops = vision_pb2.Task(detect=vision_pb2.DetectOptions(crop_task=embedding))
+    tracked = vision_pb2.Task(video=vision_pb2.VideoTaskOptions(track=True))
+    plain = Classify(MODEL).to_proto()
+    for tasks, drops in (([plain], False), ([plain, embedding], True), ([crops], True), ([embedding, tracked], False)):
+        assert bool(limits_of(tasks, small)[1]) is drops

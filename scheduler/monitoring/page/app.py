@@ -29,6 +29,7 @@ from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.faults import fault
 from zoofleet._serving.handlers import Refusals
 from zoofleet._wire.credentials import is_loopback
+from zoofleet._wire.names import job_name, parse_job_name
 from zoofleet.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -94,6 +95,7 @@ def make_app(config: SchedulerConfig, views: Views, ending: asyncio.Event, *, is
         routes=[
             Route("/", page.show),
             Route("/events", page.follow),
+            Route("/errors", page.errors),
             Route("/pictures/{name}.jpg", page.picture),
             Route("/login", page.log_in, methods=["GET", "POST"]),
             Route("/logout", page.log_out, methods=["POST"]),
@@ -162,6 +164,15 @@ class _Page:
     async def follow(self, request: Request) -> Response:
         """Answer with a stream of the sections that have changed, as server-sent events."""
         return _Events(self._views, await self._tenant_of(request), self._ending)
+
+    async def errors(self, request: Request) -> Response:
+        """Answer with a page of a job's errors."""
+        tenant = await self._tenant_of(request)
+        job_id = parse_job_name(job_name(request.query_params.get("job", "")))
+        after = request.query_params.get("after", "0")
+        if not (after.isascii() and after.isdecimal() and len(after) < 14):
+            raise InvalidArgumentError(f"after is {after[:80]!r}; accepted: the position of a result")
+        return HTMLResponse(await self._views.errors(tenant, job_id, int(after)))
 
     async def picture(self, request: Request) -> Response:
         """Answer with a result drawn on its item."""

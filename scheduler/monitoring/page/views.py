@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.jobs.dead_letters import DeadLetters
 from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
+from zoofleet.scheduler.monitoring.page.job_errors import read_errors
 from zoofleet.scheduler.monitoring.page.pictures import Pictures
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
 from zoofleet.scheduler.queue.queue import Queue
@@ -43,7 +45,35 @@ _LETTERS: Final = 10
 _LEASES: Final = 100
 """Newest leases among which older jobs are looked for that run now."""
 
+_PACE_SECONDS: Final = 60.0
+"""The time over which a job's rate is measured."""
+
 _SECTIONS: Final = ("summary", "problems", "jobs", "results", "queue", "workers", "dead_letters")
+
+
+class _Paces:
+    """The recent rates of running jobs. A job that has just come into view has its average since its start."""
+
+    def __init__(self) -> None:
+        self._samples: dict[str, deque[tuple[float, int]]] = {}
+
+    def measure(self, jobs: Iterable[jobs_pb2.Job], now: float) -> dict[str, float]:
+        """Return the results per second of the jobs that make progress, by name. `now` is in epoch seconds."""
+        before, self._samples, rates = self._samples, {}, {}
+        for job in jobs:
+            if job.state != jobs_pb2.Job.STATE_RUNNING:
+                continue
+            samples = before.get(job.name) or deque([(job.start_time.ToMilliseconds() / 1000, 0)])
+            if job.paused or job.HasField("wait_reason"):
+                samples.clear()  # the wait says nothing about the rate after it
+            samples.append((now, job.committed_count))
+            while len(samples) > 2 and now - samples[1][0] >= _PACE_SECONDS:
+                samples.popleft()
+            self._samples[job.name] = samples
+            since, count = samples[0]
+            if now > since and job.committed_count > count:
+                rates[job.name] = (job.committed_count - count) / (now - since)
+        return rates
 
 
 @dataclass(slots=True)
@@ -53,6 +83,7 @@ class _View:
     made: float = -float("inf")
     sections: Mapping[str, str] = field(default_factory=dict)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    paces: _Paces = field(default_factory=_Paces)
 
 
 class Views:
@@ -100,11 +131,15 @@ class Views:
             view = self._views[tenant] = _View(now)
         async with view.lock:
             if not view.sections or time.monotonic() - view.made >= _FRESH_SECONDS:
-                view.sections = {**view.sections, **await self._make(tenant)}
+                view.sections = {**view.sections, **await self._make(tenant, view.paces)}
                 view.made = time.monotonic()
         return view.sections
 
-    async def _make(self, tenant: str) -> dict[str, str]:
+    async def errors(self, tenant: str, job_id: str, after: int) -> str:
+        """Return the page of a job's errors after a position in its results, as HTML."""
+        return render("job_errors.html", page=await read_errors(self._queue, tenant, job_id, after))
+
+    async def _make(self, tenant: str, paces: _Paces) -> dict[str, str]:
         workers = list(self._fleet.view.values())
         self._rates.note(workers)
         values: dict[str, Any] = {
@@ -117,6 +152,7 @@ class Views:
         sections: tuple[str, ...] = _SECTIONS
         try:
             values |= await self._read(tenant)
+            values["paces"] = paces.measure(values["jobs"], time.time())
             if values["waiting_count"] and not workers:
                 problems.append("items are queued, but no worker is registered")
             if self._store.trouble is not None:
@@ -213,6 +249,13 @@ def _span(seconds: float) -> str:
     return "< 1 min"
 
 
+def _left(seconds: float) -> str:
+    """Return a remaining time with a second unit, so that 1 h 50 min is not shown as 1 h."""
+    rest = seconds % (86_400 if seconds >= 86_400 else 3_600)
+    is_shown = seconds >= 3_600 and rest >= (3_600 if seconds >= 86_400 else 60)
+    return f"{_span(seconds)} {_span(rest)} left" if is_shown else f"{_span(seconds)} left"
+
+
 def _ago(when: Timestamp) -> str:
     seconds = time.time() - when.ToMilliseconds() / 1000
     return f"{_span(seconds)} ago" if seconds >= 60 else "just now"
@@ -226,5 +269,5 @@ _templates: Final = jinja2.Environment(
     undefined=jinja2.StrictUndefined,
     auto_reload=False,
 )
-_templates.filters |= {"count": _count, "size": _size, "span": _span, "ago": _ago}
+_templates.filters |= {"count": _count, "size": _size, "span": _span, "left": _left, "ago": _ago}
 _templates.globals |= {"version": metadata.version("zoofleet"), "JobState": jobs_pb2.Job, "PlanState": models_pb2.Plan}

@@ -30,8 +30,8 @@ from tests.support.waiting import until
 
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.monitoring.page import PageServer, Views, app, server
-from zoofleet.v1 import vision_pb2
+from zoofleet.scheduler.monitoring.page import PageServer, Views, app, job_errors, server, views
+from zoofleet.v1 import jobs_pb2, vision_pb2
 
 HOSTILE: Final = "<script>alert(1)</script>"
 CERTIFICATE: Final = "viewer.acme"
@@ -111,6 +111,46 @@ async def test_all_schedulers_show_the_same_and_run_no_clients_scripts(
     await read(http, pages[1] + picture, 404)
 
 
+async def test_a_partly_failed_job_links_to_its_errors(cluster, http, monkeypatch):
+    monkeypatch.setattr(job_errors, "_ROWS", 2)
+    url = await start(cluster)
+    await cluster.start_worker("w")
+    bad = [vision_pb2.Item(item_id=f"{HOSTILE}{n}", media=[vision_pb2.Media(data=b"bad")]) for n in range(3)]
+    for items in ([b"fine"], [*bad, b"fine"]):
+        await cluster.client.results(await cluster.client.create(items))
+    page = await read(http, url)
+    assert re.findall(r'class="state (succeeded|partial)">([^<]+)', page) == [
+        ("partial", "partly failed"),
+        ("succeeded", "succeeded"),
+    ]
+    shown = []
+    while links := re.findall(r'href="(errors[^"]+)"', page):
+        (link,) = links
+        page = await read(http, url + link.replace("&amp;", "&"))
+        assert "3 of 4 results failed" in page and "InvalidMediaError" in page and "<script>" not in page
+        shown.append(re.findall(r"&lt;/script&gt;(\d)", page))
+    assert list(map(len, shown)) == [2, 1] and sorted(shown[0] + shown[1]) == ["0", "1", "2"]
+    for query, status in (("", 400), (f"job={'0' * 32}", 404), (f"job={'0' * 32}&after=-1", 400)):
+        await read(http, f"{url}errors?{query}", status)
+
+
+def test_the_time_left_follows_the_recent_rate():
+    paces = views._Paces()
+
+    def progress(now, committed, state=jobs_pb2.Job.STATE_RUNNING, **fields):
+        job = jobs_pb2.Job(name="jobs/a", state=state, result_count=100_000, committed_count=committed, **fields)
+        page = views.render("jobs.html", jobs=[job], paces=paces.measure([job], now), tenant="", fleet=[])
+        return "".join(re.findall("</progress><small>([^<]+)", page))
+
+    assert progress(1, 0) == ""
+    assert progress(1000, 1000) == "1 d 3 h left"
+    assert progress(1100, 2500) == "1 h 48 min left"
+    assert progress(1200, 2500) == progress(5000, 2500, paused=True) == ""
+    assert progress(5010, 12_500) == "1 min left"
+    assert progress(5020, 22_500, expanding=True) == "1,000/s, still listing"
+    assert progress(5030, 100_000, jobs_pb2.Job.STATE_SUCCEEDED) == ""
+
+
 async def test_a_stream_tells_what_has_changed(cluster: Cluster, http: aiohttp.ClientSession) -> None:
     url = await start(cluster)
     async with http.get(url + "events") as answer:
@@ -135,13 +175,15 @@ async def test_everybody_sees_what_they_may(cluster: Cluster, http: aiohttp.Clie
         (await cluster.client.create([b"x"], tenant=tenant)).removeprefix("jobs/") for tenant in ("acme", "other")
     ]
     url = await start(cluster, tokens_file=tokens_file)
-    for path in ("", "events", "pictures/x.jpg"):
+    for path in ("", "events", "pictures/x.jpg", f"errors?job={mine}"):
         assert "token-of" not in await read(http, url + path, 401)
         await read(http, url + path, 401, headers=bearer("nobody"))
         await read(http, url + path, 403, headers=bearer("cluster"))
     assert 'name="token"' in await read(http, url, 401)
     page = await read(http, url, headers=bearer("acme"))
     assert mine in page and theirs not in page and ">other<" not in page
+    await read(http, f"{url}errors?job={mine}", headers=bearer("acme"))
+    await read(http, f"{url}errors?job={theirs}", 404, headers=bearer("acme"))
     page = await read(http, url, headers=bearer("operator"))
     assert mine in page and theirs in page
 

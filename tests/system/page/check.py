@@ -21,10 +21,10 @@ _LOOK = Path(__file__).parent / "look.mjs"
 _HOSTILE = "<script>alert(1)</script><img src=x onerror=alert(2)>"
 
 
-async def _look(address: str, name: str, folder: Path) -> bool:
+async def _look(address: str, name: str, folder: Path, path: str = "") -> bool:
     """Return whether all is well with the page."""
     print(f"==> {name}", flush=True)
-    node = await asyncio.create_subprocess_exec("node", _LOOK, f"http://{address}/", name, folder)
+    node = await asyncio.create_subprocess_exec("node", _LOOK, f"http://{address}/{path}", name, folder)
     return await node.wait() == 0
 
 
@@ -55,10 +55,12 @@ async def _has_results(client: AsyncClient, job: str) -> bool:
     return (await client.get_job(job)).committed_count > 8
 
 
-async def _break(cluster: Cluster) -> None:
-    """Give a cluster what goes wrong, under a name that is meant to."""
+async def _break(cluster: Cluster) -> str:
+    """Give a cluster what goes wrong, under a name that is meant to. Return the id of a partly failed job."""
     await cluster.start_worker("steady")
-    await cluster.client.results(await cluster.client.create([b"bad", b"bad", b"fine"], tenant="acme"))
+    bad = vision_pb2.Item(item_id=_HOSTILE, media=[vision_pb2.Media(data=b"bad")])
+    partly_failed = await cluster.client.create([bad, b"bad", b"fine"], tenant="acme")
+    await cluster.client.results(partly_failed)
     await cluster.client.create([b"x"], "vgg11", tenant="acme")
     poison = vision_pb2.Item(item_id=_HOSTILE, media=[vision_pb2.Media(data=b"poison")])
     await cluster.client.create([poison], tenant="acme")
@@ -67,6 +69,7 @@ async def _break(cluster: Cluster) -> None:
         worker = await cluster.start_worker(f"fragile-{(number := number + 1)}")
         await asyncio.to_thread(worker.wait, 60)
         await asyncio.sleep(2)
+    return partly_failed.removeprefix("jobs/")
 
 
 async def _look_at_all(redis: RedisServer, made: Path, folder: Path) -> list[bool]:
@@ -88,7 +91,8 @@ async def _look_at_all(redis: RedisServer, made: Path, folder: Path) -> list[boo
         good.append(await _look(pages[1], "work", folder))
         worker.terminate()
         await worker.wait()
-        await _break(cluster)
+        job_id = await _break(cluster)
+        good.append(await _look(pages[1], "errors", folder, f"errors?job={job_id}"))
         return [*good, await _look(pages[1], "trouble", folder)]
     finally:
         if worker is not None and worker.returncode is None:

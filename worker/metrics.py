@@ -71,6 +71,12 @@ class WorkerMetrics:
             "Frames of streamed videos that were analyzed.",
             pipeline.batcher.measurements.video_frames,
         )
+        yield counter(
+            "zoofleet_worker_subimages_total",
+            "Parts of images that ran through a model, by kind: tile or crop. Each also counts as an item.",
+            pipeline.batcher.measurements.subimages,
+            "kind",
+        )
         yield gauge("zoofleet_worker_inflight_items", "Items in flight.", pipeline.inflight_count)
         yield gauge("zoofleet_worker_streams", "Open streams, of items and of videos.", self._vision.stream_count)
         yield counter(

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.detection._inputs import check_images, check_targets
-from zoofleet.models.detection._selection import Limits, within
+from zoofleet.models.detection._selection import Limits
 from zoofleet.models.detection.image_list import ImageList
 from zoofleet.models.detection.transform import Detection, GeneralizedRCNNTransform, Target
 
@@ -79,7 +79,7 @@ class Detector(nn.Module):
             raise InvalidArgumentError(f"limits for {len(limits)} images; there are {len(images)}")
         batch, _ = self.transform(images)
         features = self._features(batch)
-        detections = self._detect(batch, features) if limits is None else self._detect_within(batch, features, limits)
+        detections = self._detect(batch, features, limits)
         originals = [(image.shape[-2], image.shape[-1]) for image in images]
         return self.transform.postprocess(detections, batch.image_sizes, originals, paste_masks=paste_masks)
 
@@ -129,14 +129,10 @@ class Detector(nn.Module):
         """Check that targets have what a family learns from besides boxes and labels; most learn from nothing else."""
 
     @abstractmethod
-    def _detect(self, batch: ImageList, features: dict[str, Tensor]) -> list[Detection]:
-        """Return what is found in each image, in coordinates of the batch."""
-
-    def _detect_within(
-        self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits]
+    def _detect(
+        self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
     ) -> list[Detection]:
-        """Return what `_detect` does, but only the detections that each image needs."""
-        return within(self._detect(batch, features), limits)
+        """Return what is found in each image within its limits, in coordinates of the batch."""
 
     @abstractmethod
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:

@@ -6,6 +6,7 @@ K candidates of all images.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from zoofleet.models.detection._kept import constant
 from zoofleet.models.detection.transform import Detection
 from zoofleet.models.ops._kernels import padded_nms
 
-__all__ = ["Candidates", "Limits", "best_of_classes", "best_of_maps", "choose", "within"]
+__all__ = ["Candidates", "Limits", "best_of_classes", "best_of_maps", "choose", "of_wanted_labels", "within"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +29,13 @@ class Limits:
     Attributes:
         score_threshold: least score, in [0, 1].
         max_detections: greatest number, at least 0; those of the highest scores are taken.
+        labels: the wanted labels; None for all. Others are dropped before any limit on the number applies, including
+            the detector's own.
     """
 
     score_threshold: float = 0.0
     max_detections: int = sys.maxsize
+    labels: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,13 +96,31 @@ def choose(
     return [{"boxes": clipped[index], "labels": candidates.labels[index], "scores": scores[index]} for index in best]
 
 
-def within(detections: Sequence[Detection], limits: Sequence[Limits]) -> list[Detection]:
+def of_wanted_labels(values: Tensor, limits: Sequence[Limits] | None, images: Tensor | None = None) -> Tensor:
+    """Return scores or logits with -inf for the classes that an image's limits exclude.
+
+    Args:
+        values: (N, A, C), or (K, C) with `images`.
+        limits: the limits of each image; None for none.
+        images: int64 (K,), the position of each row's image in the batch.
+    """
+    if limits is None or all(limit.labels is None for limit in limits):
+        return values
+    classes = range(values.shape[-1])
+    wanted = (classes if limit.labels is None else set(limit.labels) for limit in limits)
+    bias = torch.stack([constant([0 if c in labels else -math.inf for c in classes], values) for labels in wanted])
+    return values + (bias[:, None] if images is None else bias[images])
+
+
+def within(detections: Sequence[Detection], limits: Sequence[Limits] | None) -> list[Detection]:
     """Return the detections of each image that its limits let through, in new dicts.
 
     Args:
         detections: `scores` (N,) by descending value, and other tensors (N, ...), of each image.
-        limits: the limits of each image.
+        limits: the limits of each image; None for none.
     """
+    if limits is None:
+        return list(detections)
     above = [(d["scores"] >= limit.score_threshold).sum() for d, limit in zip(detections, limits, strict=True)]
     counts = torch.stack(above).tolist()  # one transfer for all images
     return [

@@ -34,7 +34,7 @@ from zoofleet.models.detection._options import (
     out_channels,
     positive,
 )
-from zoofleet.models.detection._selection import Candidates, best_of_maps, choose
+from zoofleet.models.detection._selection import Candidates, Limits, best_of_maps, choose, of_wanted_labels, within
 from zoofleet.models.detection.anchor_utils import AnchorGenerator, by_anchor
 from zoofleet.models.detection.backbone_utils import resnet50_fpn
 from zoofleet.models.detection.image_list import ImageList
@@ -230,20 +230,26 @@ class FCOS(Detector):
         self.topk_candidates = topk_candidates
         self.box_coder = LinearBoxCoder()
 
-    def _detect(self, batch: ImageList, features: dict[str, Tensor]) -> list[Detection]:
+    def _detect(
+        self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
+    ) -> list[Detection]:
         maps = list(features.values())
         logits, codes, centredness = self.head(maps)
         anchors = self.anchor_generator(batch, maps)[0]
         image, anchor, label, score = best_of_maps(
-            logits, centredness, count=self.topk_candidates, threshold=self.score_thresh
+            [of_wanted_labels(each, limits) for each in logits],
+            centredness,
+            count=self.topk_candidates,
+            threshold=self.score_thresh,
         )
         boxes = self.box_coder.decode(torch.cat(codes, dim=1)[image, anchor], anchors[anchor])
-        return choose(
+        found = choose(
             Candidates(boxes, score, label, image),
             batch.image_sizes,
             iou_threshold=self.nms_thresh,
             limit=self.detections_per_img,
         )
+        return within(found, limits)
 
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:
         maps = list(features.values())

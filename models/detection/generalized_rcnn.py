@@ -34,16 +34,12 @@ class GeneralizedRCNN(Detector):
         self.rpn = rpn
         self.roi_heads = roi_heads
 
-    def _detect(self, batch: ImageList, features: dict[str, Tensor]) -> list[Detection]:
-        proposals, _ = self.rpn(batch, features, None)
-        found: list[Detection] = self.roi_heads(features, proposals, batch.image_sizes, None)[0]
-        return found
-
-    def _detect_within(
-        self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits]
+    def _detect(
+        self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
     ) -> list[Detection]:
         proposals, _ = self.rpn(batch, features, None)
-        found: list[Detection] = self.roi_heads(features, proposals, batch.image_sizes, None, limits)[0]
+        extra = () if limits is None else (limits,)  # a user's own heads need not take limits
+        found: list[Detection] = self.roi_heads(features, proposals, batch.image_sizes, None, *extra)[0]
         return found
 
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:

@@ -23,7 +23,7 @@ from zoofleet.models.detection._inputs import check_labels
 from zoofleet.models.detection._keypoints import keypoint_loss, locate_keypoints
 from zoofleet.models.detection._masks import mask_loss, mask_probabilities
 from zoofleet.models.detection._options import check_counts, check_fractions
-from zoofleet.models.detection._selection import Candidates, Limits, choose, within
+from zoofleet.models.detection._selection import Candidates, Limits, choose, of_wanted_labels, within
 from zoofleet.models.detection.transform import Detection, Target
 from zoofleet.models.ops import box_iou
 
@@ -207,9 +207,7 @@ class RoIHeads(nn.Module):
             (N, 1, M, M) over their boxes.
         """
         logits, codes = self._classify(features, proposals, sizes)
-        found = self._choose(logits.softmax(dim=-1), codes, proposals, sizes)
-        if limits is not None:
-            found = within(found, limits)
+        found = within(self._choose(logits.softmax(dim=-1), codes, proposals, sizes, limits), limits)
         kept = [d["boxes"] for d in found]
         counts = [len(b) for b in kept]
         if self.has_mask():
@@ -279,11 +277,18 @@ class RoIHeads(nn.Module):
         logits: Tensor = self.keypoint_predictor(self.keypoint_head(pooled))
         return logits
 
-    def _choose(self, scores: Tensor, codes: Tensor, proposals: Sequence[Tensor], sizes: Sizes) -> list[Detection]:
+    def _choose(
+        self,
+        scores: Tensor,
+        codes: Tensor,
+        proposals: Sequence[Tensor],
+        sizes: Sizes,
+        limits: Sequence[Limits] | None = None,
+    ) -> list[Detection]:
         """Return the best of the boxes that codes (R, classes, 4) make of proposals, by their scores (R, classes)."""
-        region, label = torch.where(scores[:, 1:] > self.score_thresh)
-        label = label + 1  # 0 is background
         image = torch.cat([torch.full_like(p[:, 0], i, dtype=torch.int64) for i, p in enumerate(proposals)])  # (R,)
+        region, label = torch.where(of_wanted_labels(scores, limits, image)[:, 1:] > self.score_thresh)
+        label = label + 1  # 0 is background
         boxes = self.box_coder.decode(codes[region, label], torch.cat(list(proposals))[region])
         return choose(
             Candidates(boxes, scores[region, label], label, image[region]),

@@ -30,7 +30,7 @@ from zoofleet.models.detection._options import (
     check_names,
     positive,
 )
-from zoofleet.models.detection._selection import Candidates, best_of_classes, choose
+from zoofleet.models.detection._selection import Candidates, Limits, best_of_classes, choose, of_wanted_labels, within
 from zoofleet.models.detection._utils import retrieve_out_channels
 from zoofleet.models.detection.anchor_utils import DefaultBoxGenerator, by_anchor
 from zoofleet.models.detection.backbone_utils import freeze_first, num_trainable_layers
@@ -197,18 +197,22 @@ class SSD(Detector):
         # 1 over what SSD's published code calls the variances of default boxes, 0.1 and 0.2.
         self.box_coder = BoxCoder((10.0, 10.0, 5.0, 5.0))
 
-    def _detect(self, batch: ImageList, features: dict[str, Tensor]) -> list[Detection]:
+    def _detect(
+        self, batch: ImageList, features: dict[str, Tensor], limits: Sequence[Limits] | None = None
+    ) -> list[Detection]:
         logits, codes, anchors = self._scores(batch, features)
+        scores = of_wanted_labels(logits.softmax(dim=-1), limits)
         image, anchor, label, score = best_of_classes(
-            logits.softmax(dim=-1)[:, :, 1:], count=self.topk_candidates, threshold=self.score_thresh
+            scores[:, :, 1:], count=self.topk_candidates, threshold=self.score_thresh
         )
         boxes = self.box_coder.decode(codes[image, anchor], anchors[anchor])
-        return choose(
+        found = choose(
             Candidates(boxes, score, label + 1, image),  # 0 is background
             batch.image_sizes,
             iou_threshold=self.nms_thresh,
             limit=self.detections_per_img,
         )
+        return within(found, limits)
 
     def _losses(self, batch: ImageList, features: dict[str, Tensor], targets: Sequence[Target]) -> dict[str, Tensor]:
         logits, codes, anchors = self._scores(batch, features)

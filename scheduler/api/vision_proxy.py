@@ -22,7 +22,7 @@ from zoofleet._wire.status import DETAILS_KEY
 from zoofleet.errors import InvalidArgumentError, UnavailableError
 from zoofleet.scheduler.api.fanout import Context, SpreadStream
 from zoofleet.scheduler.api.tenancy import worker_metadata
-from zoofleet.scheduler.api.weights_service import pinned
+from zoofleet.scheduler.api.weights_service import pin_tasks
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import unknown_here
 from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
@@ -79,10 +79,10 @@ async def _complete(
     tasks: Sequence[vision_pb2.Task], weights: WeightsRegistry, precision: vision_pb2.Precision.ValueType
 ) -> list[ModelName]:
     """Pin the tasks' custom weights, set their precision (workers may have another default), and return the models."""
-    models = [await pinned(weights, model) for _, model, _ in kinds.resolve_all(tasks)]
-    for task, model in zip(tasks, models, strict=True):
+    for task, (_, model, _) in zip(tasks, kinds.resolve_all(tasks), strict=True):
         task.model, task.precision = str(model), task.precision or precision
-    return models
+    await pin_tasks(weights, tasks)
+    return [ModelName.parse(task.model) for task in tasks]
 
 
 async def _serve_items(

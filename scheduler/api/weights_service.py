@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
@@ -31,7 +31,7 @@ from zoofleet.scheduler.jobs.validation import check_tenant
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
-from zoofleet.v1 import models_pb2, models_pb2_grpc
+from zoofleet.v1 import models_pb2, models_pb2_grpc, vision_pb2
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _Response = models_pb2.AddWeightsResponse
@@ -59,6 +59,11 @@ async def callers_weights(registry: WeightsRegistry, model: ModelName, tenant: s
 async def pinned(registry: WeightsRegistry, model: ModelName) -> ModelName:
     """Return the name that workers know a caller's model by: the digest of custom weights, otherwise the name."""
     return ModelName.parse((await callers_weights(registry, model)).pinned_model) if model.is_custom else model
+
+
+async def pin_tasks(registry: WeightsRegistry, tasks: Sequence[vision_pb2.Task]) -> None:
+    """Replace the names of the caller's custom weights in tasks by their digests."""
+    await registry.pin(tasks, _tenant(), any_tenant=not own_tenant())
 
 
 class WeightsService(models_pb2_grpc.WeightsServicer):

@@ -120,7 +120,7 @@ class Expander:
                     if job.expanding:
                         storage = self._storage.of(job.spec.tenant)
                         weight = weight_of(job.spec.tasks[0])
-                        if weight > 1:
+                        if job.spec.tasks[0].HasField("video"):
                             reader: ManifestReader = VideoReader(storage, job, self._config, self._reading, self._fleet)
                         else:
                             reader = ManifestReader(storage, job, self._config, self._reading)

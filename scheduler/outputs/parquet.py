@@ -105,5 +105,10 @@ def _schema() -> Any:
                 ),
             ),
             ("embedding", numbers),
+            ("crop_model", pa.string()),
+            ("crop_labels", pa.list_(pa.list_(pa.int64()))),
+            ("crop_categories", pa.list_(texts)),
+            ("crop_scores", pa.list_(numbers)),
+            ("crop_embeddings", pa.list_(numbers)),
         ]
     )

@@ -16,6 +16,7 @@ from typing import Final
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import check_format
+from zoofleet._catalog.labels import labels_of
 from zoofleet._wire.limits import MAX_TASKS
 from zoofleet.errors import (
     AbortedError,
@@ -75,11 +76,17 @@ class WeightsRegistry:
         found[0].model = "" if model.digest else str(model)
         return found[0]
 
-    async def pin(self, tasks: Sequence[vision_pb2.Task], tenant: str) -> None:
-        """Replace the names of custom weights in tasks by their digests. Raises what `get` raises."""
-        for task in tasks:
+    async def pin(self, tasks: Sequence[vision_pb2.Task], tenant: str, *, any_tenant: bool = False) -> None:
+        """Replace the names of custom weights in tasks and their crop tasks by digests. Raises what `get` raises.
+
+        Raises:
+            InvalidArgumentError: a task asks for a category that its custom weights lack.
+        """
+        for task in (*tasks, *(task.detect.crop_task for task in tasks if task.detect.HasField("crop_task"))):
             if (model := ModelName.parse(task.model)).is_custom:
-                task.model = (await self.get(model, tenant)).pinned_model
+                weights = await self.get(model, tenant, any_tenant=any_tenant)
+                labels_of(task.detect.categories, weights.categories, task.model)
+                task.model = weights.pinned_model
 
     async def names(self, tenant: str) -> dict[str, str]:
         """Return a tenant's digests by name."""
@@ -195,7 +202,7 @@ class WeightsRegistry:
         tenant = (await self._store.call("HGET", keys.weights(digest.decode()), "tenant") or b"").decode()
         # Jobs first: an item may become a dead letter meanwhile. The other way, requeuing looks the weights up.
         jobs = await self._store.call("SMEMBERS", keys.tenant_active(tenant))
-        fields = [f"model:{task}" for task in range(MAX_TASKS)]
+        fields = [f"task:{task}" for task in range(MAX_TASKS)]
         if await self._mention([("HMGET", keys.job(job.decode()), *fields) for job in jobs], digest):
             return True
         letters = await self._store.call("ZRANGE", keys.tenant_letters(tenant), 0, -1)

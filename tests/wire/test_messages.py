@@ -54,6 +54,8 @@ TASKS = [
     Segment("lraspp_mobilenet_v3_large"),
     Detect("maskrcnn_resnet50_fpn", score_threshold=0.0),
     Detect("maskrcnn_resnet50_fpn", score_threshold=0.25, max_detections=7),
+    Detect("ssd300_vgg16", categories=["person", "dog"], tile_size=512, tile_overlap=0.0),
+    Detect("ssd300_vgg16", crop_task=Classify("resnet50", embed=True), crop_margin=0.25),
     ClassifyClip("r3d_18", num_frames=8),
     EstimateFlow("raft_small", num_flow_updates=4),
     *(Detect("maskrcnn_resnet50_fpn", mask_encoding=encoding) for encoding in MaskEncoding),
@@ -77,7 +79,7 @@ def test_without_options_a_task_sends_none() -> None:
 def test_every_kind_of_task_and_every_encoding_of_the_contract_can_be_asked_for() -> None:
     assert set(tasks.TASK_CLASSES) == set(TaskName)
     for kind, cls in tasks.TASK_CLASSES.items():
-        assert set(tasks.option_names(cls)) == {option.name for option in kind.options}
+        assert set(tasks.option_names(cls)) == set(getattr(vision_pb2.Task(), kind.field).DESCRIPTOR.fields_by_name)
     assert {kind.name for kind in models_command._Kind} == {kind.name for kind in TaskName}
     assert {name.name for name in options.PrecisionName} == {precision.name for precision in Precision}
     assert {name.name for name in submit_command._MaskEncoding} == {encoding.name for encoding in MaskEncoding}

@@ -78,7 +78,9 @@ def test_a_kind_fits_the_contract() -> None:
         assert methods[kind.method].input_type is kind.request.DESCRIPTOR
         assert methods[kind.method].output_type is kind.response.DESCRIPTOR
         options = task.fields_by_name[kind.field].message_type
-        assert options is not None and {option.name for option in kind.options} == {*options.fields_by_name}
+        without_default = {"categories", "tile_size", "tile_overlap", "crop_task", "crop_margin"}
+        assert options is not None
+        assert {option.name for option in kind.options} == {*options.fields_by_name} - without_default
         for option in kind.options:
             option.check(option.default)
             if isinstance(option, EnumOption):

@@ -376,7 +376,7 @@ async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int
     """Return the shorter side down to which frames may be scaled for all tasks. None if any needs full size."""
     largest = 0
     for task in tasks:
-        if task.precision is not Precision.FAST:
+        if task.precision is not Precision.FAST or task.subimages is not None:
             return None
         async with residency.use(task.model) as runner:
             if runner.min_side is None:

@@ -12,7 +12,7 @@ from typing import Any
 from zoofleet._catalog import ModelName
 from zoofleet._values.results import Classification, Detections, Outcome, Segmentation
 from zoofleet._values.tasks import Precision
-from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet._wire.status import error_result
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -20,6 +20,7 @@ from zoofleet.worker.api.custom_weights import check_usable
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.pipeline import Pipeline, Spec, Work
+from zoofleet.worker.engine.subimages import Subimages
 from zoofleet.worker.runtime.task_runners import runner_type
 
 __all__ = ["VisionTask"]
@@ -36,6 +37,7 @@ class VisionTask:
         precision: what the client asks for.
         bulk: whether its items yield to those of other streams.
         message: the task as a message, for the encodings that results travel in.
+        subimages: its tiles and crops, which need images at full size; None if it has neither.
     """
 
     model: ModelName
@@ -44,6 +46,7 @@ class VisionTask:
     precision: Precision
     bulk: bool
     message: vision_pb2.Task
+    subimages: Subimages | None
 
     @classmethod
     def from_resolved(
@@ -54,7 +57,9 @@ class VisionTask:
         given = getattr(message, kind.field)
         options = runner_type(model).options
         values = {field.name: getattr(given, field.name) for field in dataclasses.fields(options)}
-        return cls(model, kind, options(**values), Precision(message.precision), bulk, message)
+        return cls(
+            model, kind, options(**values), Precision(message.precision), bulk, message, _subimages(message.detect)
+        )
 
     async def run(
         self,
@@ -75,12 +80,14 @@ class VisionTask:
         """
         encode = functools.partial(self._result, item_id, time.monotonic())
         spec = Spec(self.model, self.options, self.precision, self.bulk, deadline, observe)
+        if self.subimages is not None:
+            return await self.subimages.run(pipeline, spec, item, encode)
         return await pipeline.run(spec, item, encode)
 
     async def post(
         self, pipeline: Pipeline, item_id: str, item: Item, ended: Callable[[vision_pb2.Result | None], object]
     ) -> Work[vision_pb2.Result] | None:
-        """Run the task on one item without a task of asyncio's, as `Pipeline.post` says.
+        """Run the task on one item without a task of asyncio's, as `Pipeline.post` says. Tiles and crops need `run`.
 
         Args:
             pipeline: does the work.
@@ -88,6 +95,8 @@ class VisionTask:
             item: what to run the task on.
             ended: called with the result, which may carry an error, or with None where the work was cancelled before.
         """
+        if self.subimages is not None:
+            return None
         encode = functools.partial(self._result, item_id, time.monotonic())
         spec = Spec(self.model, self.options, self.precision, self.bulk)
         return await pipeline.post(spec, item, encode, ended)
@@ -125,3 +134,13 @@ class VisionTask:
             result.detections.CopyFrom(outcome.to_proto(self.message.detect.mask_encoding))
         else:
             result.flow.CopyFrom(outcome.to_proto(self.message.estimate_flow.flow_encoding))
+
+
+def _subimages(options: vision_pb2.DetectOptions) -> Subimages | None:
+    crops = None
+    if options.HasField("crop_task"):
+        task = VisionTask.from_resolved(*resolve(options.crop_task))
+        crops = Spec(task.model, task.options, task.precision)
+    elif not options.tile_size:
+        return None
+    return Subimages(options.tile_size, options.tile_overlap, crops, options.crop_margin)

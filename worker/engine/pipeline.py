@@ -22,6 +22,7 @@ from zoofleet.errors import CancelledError, ResourceExhaustedError, ZoofleetErro
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
+from zoofleet.worker.engine.full_images import FullImages
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.postprocess_pool import Encoders
 from zoofleet.worker.engine.preprocess_pool import Decoders
@@ -179,6 +180,8 @@ class Pipeline:
             threads, functools.partial(use_threads, 1), lambda: self.batcher.has_bulk_room
         )
         """The threads that decode, for the decoding of whole videos too."""
+        self.full_images = {bulk: FullImages(config, self.decoders) for bulk in (False, True)}
+        """For tiles and crops, by whether an item is bulk: interactive ones must not wait behind those."""
         residency.activations.at_once = self.batcher.lane_count
         slots = config.resolved_inflight_items()
         self._slots = asyncio.Semaphore(slots)

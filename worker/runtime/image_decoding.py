@@ -13,12 +13,12 @@ from zoofleet._media.images import decode_image
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.worker.config import WorkerConfig
 
-__all__ = ["decode_bounded"]
+__all__ = ["FULL_SIZE_PIXELS", "REDUCED_PIXELS", "decode_bounded", "decode_full"]
 
-_FULL_SIZE_PIXELS: Final = 50_000_000
+FULL_SIZE_PIXELS: Final = 50_000_000
 """Images up to this size reach a model's own preprocessing unchanged. A detector takes 12 bytes for each pixel."""
 
-_REDUCED_PIXELS: Final = 16_000_000
+REDUCED_PIXELS: Final = 16_000_000
 """Larger images are reduced to at most this size, which is still many times what any model resizes them to."""
 
 _large_images: Final = ThreadPoolExecutor(1, "decode_large")
@@ -35,10 +35,29 @@ def decode_bounded(data: bytes, config: WorkerConfig, min_side: int | None = Non
     limit = config.resolved_image_pixels()
     decode = functools.partial(decode_image, data, drop_alpha=config.drop_alpha, min_side=min_side)
     try:
-        if limit <= _FULL_SIZE_PIXELS:
+        if limit <= FULL_SIZE_PIXELS:
             return decode(limit)
         with suppress(ItemTooLargeError):  # raised from the header, before anything is decoded
-            return decode(_FULL_SIZE_PIXELS)
-        return _large_images.submit(decode, limit, reduce_to=_REDUCED_PIXELS).result()
+            return decode(FULL_SIZE_PIXELS)
+        return _large_images.submit(decode, limit, reduce_to=REDUCED_PIXELS).result()
     except ItemTooLargeError as error:
-        raise ItemTooLargeError(f"{error} (worker setting --max-pixels or ZOOFLEET_MAX_PIXELS)") from None
+        raise _with_setting(error) from None
+
+
+def decode_full(data: bytes, config: WorkerConfig, *, large: bool) -> Image.Image:
+    """Decode an image without any reduction. Unless `large` is set, the limit is at most `FULL_SIZE_PIXELS`.
+
+    Raises:
+        InvalidMediaError: the image cannot be decoded.
+        ItemTooLargeError: the image exceeds the limit.
+    """
+    limit = config.resolved_image_pixels()
+    decode = functools.partial(decode_image, data, drop_alpha=config.drop_alpha)
+    try:
+        return _large_images.submit(decode, limit).result() if large else decode(min(limit, FULL_SIZE_PIXELS))
+    except ItemTooLargeError as error:
+        raise _with_setting(error) from None
+
+
+def _with_setting(error: ItemTooLargeError) -> ItemTooLargeError:
+    return ItemTooLargeError(f"{error} (worker setting --max-pixels or ZOOFLEET_MAX_PIXELS)")

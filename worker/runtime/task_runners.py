@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._catalog.labels import labels_of
 from zoofleet._media.reduction import original_size
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation, categories_of
 from zoofleet._wire.kinds import TaskKind, kind_of
@@ -67,6 +68,7 @@ class _SegmentOptions:
 class _DetectOptions:
     score_threshold: float
     max_detections: int
+    categories: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,8 +216,8 @@ class _DetectRunner(Runner[_DetectOptions]):
     """Finds objects.
 
     Detectors themselves drop what is below their own score threshold (0.05, or 0.001 for SSDlite) and keep a fixed
-    number of detections (100, or 300 for SSDlite), as the reference does. The task's options choose among those, before
-    masks and keypoints are computed.
+    number of detections (100, or 300 for SSDlite), as the reference does. The task's categories apply before that. Its
+    other options choose among those, before masks and keypoints are computed.
     """
 
     options = _DetectOptions
@@ -239,7 +241,8 @@ class _DetectRunner(Runner[_DetectOptions]):
         size = _size(picture)  # the preset leaves it as it is
         # An image that is padded further than it would be alone has other features near its edges.
         key = self.module.batch_key(*size)
-        limits = Limits(options.score_threshold, options.max_detections)
+        labels = labels_of(options.categories, self.categories, str(self.name)) if options.categories else None
+        limits = Limits(options.score_threshold, options.max_detections, labels)
         return Prepared((picture,), size, key, self._batch_size, limits, table)
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:

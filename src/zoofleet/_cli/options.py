@@ -71,7 +71,34 @@ ScoreThreshold: TypeAlias = Annotated[
 ]
 MaxDetections: TypeAlias = Annotated[
     int | None,
-    typer.Option(min=1, max=1000, help="Maximum detections per image, highest scores first. 100 by default."),
+    typer.Option(
+        min=1,
+        max=10_000,
+        help="Maximum detections per image, highest scores first. 100 by default and at most 1000; ten times as many "
+        "with --tile-size.",
+    ),
+]
+Categories: TypeAlias = Annotated[
+    list[str] | None,
+    typer.Option("--category", metavar="NAME", help="Detect only this category, such as person. Repeatable."),
+]
+TileSize: TypeAlias = Annotated[
+    int | None,
+    typer.Option(min=64, max=4096, metavar="PIXELS", help="Also detect in tiles of this size, to find small objects."),
+]
+TileOverlap: TypeAlias = Annotated[
+    float | None, typer.Option(min=0, max=0.75, help="Minimum overlap of tiles, as a fraction. 0.2 by default.")
+]
+CropModel: TypeAlias = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        autocompletion=complete_model,
+        help="Run this classifier on each detected box. --top-k, --embed and --normalize apply to it.",
+    ),
+]
+CropMargin: TypeAlias = Annotated[
+    float | None, typer.Option(min=0, max=2, help="Enlarge each crop on every side by this fraction of its box.")
 ]
 FrameStep: TypeAlias = Annotated[
     int, typer.Option(min=1, help="Analyze every Nth frame of a video, starting with the first.", metavar="N")

@@ -17,6 +17,9 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, counted, escape, progress, stderr, stdout
 from zoofleet._cli.options import (
     Address,
+    Categories,
+    CropMargin,
+    CropModel,
     Embed,
     FramesPerSecond,
     FrameStep,
@@ -27,6 +30,8 @@ from zoofleet._cli.options import (
     Normalize,
     PrecisionOption,
     ScoreThreshold,
+    TileOverlap,
+    TileSize,
     TopK,
     Track,
     Zones,
@@ -102,6 +107,11 @@ def submit(
     normalize: Normalize = None,
     score_threshold: ScoreThreshold = None,
     max_detections: MaxDetections = None,
+    categories: Categories = None,
+    tile_size: TileSize = None,
+    tile_overlap: TileOverlap = None,
+    crop_model: CropModel = None,
+    crop_margin: CropMargin = None,
     mask_encoding: Annotated[
         _MaskEncoding | None,
         typer.Option(help="Wire format of masks: coco-rle (default) or png. Both are lossless."),
@@ -193,6 +203,11 @@ def submit(
         normalize=normalize,
         score_threshold=score_threshold,
         max_detections=max_detections,
+        categories=categories,
+        tile_size=tile_size,
+        tile_overlap=tile_overlap,
+        crop_model=crop_model,
+        crop_margin=crop_margin,
         mask_encoding=MaskEncoding[mask_encoding.name] if mask_encoding else None,
         flow_encoding=FlowEncoding[flow_encoding.name] if flow_encoding else None,
     )

@@ -21,41 +21,66 @@ _OPTION_USES: Final = {
     "score_threshold": "detection; none of the models is a detector",
     "max_detections": "detection; none of the models is a detector",
     "mask_encoding": "detection; none of the models is a detector",
+    "categories": "detection; none of the models is a detector",
+    "tile_size": "detection; none of the models is a detector",
+    "tile_overlap": "detection; none of the models is a detector",
+    "crop_task": "detection; none of the models is a detector",
+    "crop_margin": "detection; none of the models is a detector",
     "flow_encoding": "optical flow; none of the models estimates it",
 }
 
+_FLAGS: Final = {"categories": "--category", "crop_task": "--crop-model"}
+"""The flags that are not named as their options."""
 
-def tasks_of(models: Sequence[str], precision: PrecisionName | None = None, **options: Any) -> list[Task]:
+_REQUIRED: Final = {"normalize": "embed", "tile_overlap": "tile_size", "crop_margin": "crop_task"}
+
+
+def tasks_of(
+    models: Sequence[str], precision: PrecisionName | None = None, *, crop_model: str | None = None, **options: Any
+) -> list[Task]:
     """Return a task for each model, with those of the options that its kind of task has.
 
     Args:
         models: the models' names.
         precision: the precision of all tasks. None for the operator's choice.
+        crop_model: the classifier that detectors run on their boxes. It takes the options of classification.
         options: options of any kind of task by name, such as `top_k`. None where the user has not given one.
 
     Raises:
-        BadParameter: there is no such model or weight set, or none of the models has an option that was given.
+        BadParameter: a model, weight set or category is unknown, or none of the models has an option that was given.
     """
     from zoofleet._catalog import ModelName
     from zoofleet._values.tasks import TASK_CLASSES, Precision, option_names
-    from zoofleet._wire.kinds import kind_of
+    from zoofleet._wire.kinds import kind_of, resolve
 
     wanted = Precision[precision.name] if precision else None
     given = {name: value for name, value in options.items() if value is not None}
-    if "normalize" in given and "embed" not in given:
-        raise typer.BadParameter("--normalize requires --embed")
-    tasks: list[Task] = []
-    for model in models:
-        try:
-            cls = TASK_CLASSES[kind_of(ModelName.parse(model))]
-        except ZoofleetError as error:
-            raise typer.BadParameter(str(error)) from None
+    used: set[str] = set()
+
+    def task_of(model: str) -> Task:
+        cls = TASK_CLASSES[kind_of(ModelName.parse(model))]
         values = {name: given[name] for name in option_names(cls) if name in given}
-        tasks.append(cls(model, precision=wanted, **values))
-    for name in given:
-        if not any(name in option_names(type(task)) for task in tasks):
-            raise typer.BadParameter(f"--{name.replace('_', '-')} is for {_OPTION_USES[name]}")
+        used.update(values)
+        return cls(model, precision=wanted, **values)
+
+    try:
+        if crop_model is not None:
+            given["crop_task"] = task_of(crop_model)
+        tasks = [task_of(model) for model in models]
+        for name in given:
+            if name in _REQUIRED and _REQUIRED[name] not in given:
+                raise typer.BadParameter(f"{_flag(name)} requires {_flag(_REQUIRED[name])}")
+            if name not in used:
+                raise typer.BadParameter(f"{_flag(name)} is for {_OPTION_USES[name]}")
+        for task in tasks:
+            resolve(task.to_proto())
+    except ZoofleetError as error:
+        raise typer.BadParameter(str(error)) from None
     return tasks
+
+
+def _flag(option: str) -> str:
+    return _FLAGS.get(option, f"--{option.replace('_', '-')}")
 
 
 def in_videos(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from zoofleet._catalog import builders
@@ -156,6 +156,11 @@ class VisionCalls(Connection):
         score_threshold: float | None = None,
         max_detections: int | None = None,
         mask_encoding: MaskEncoding | None = None,
+        categories: Sequence[str] | None = None,
+        tile_size: int | None = None,
+        tile_overlap: float | None = None,
+        crop_task: Classify | None = None,
+        crop_margin: float | None = None,
         precision: Precision | None = None,
         timeout: float | None = None,
     ) -> Detections:
@@ -165,8 +170,14 @@ class VisionCalls(Connection):
             image: a path, encoded bytes, a PIL image, a uint8 array (H, W, 3) or (H, W), or a `Uri`.
             model: the model's name, such as `maskrcnn_resnet50_fpn`.
             score_threshold: lowest score of a detection that is returned, 0 to 1. None for 0.5.
-            max_detections: number of detections to return at most, best first, 1 to 1000. None for 100.
+            max_detections: number of detections to return at most, best first, 1 to 1000. None for 100. With tiles it
+                is 1000 by default, and up to 10000 unless there is a `crop_task`.
             mask_encoding: how masks travel; the result is the same. None for COCO's run lengths.
+            categories: the names of the categories to return, filtered before `max_detections`. None for all.
+            tile_size: also detect in square tiles of this many pixels, 64 to 4096, to find small objects.
+            tile_overlap: the fraction by which tiles overlap at least, 0 to 0.75. None for 0.2.
+            crop_task: a `Classify` task to run on each detected box, which gives `Detections.crops`.
+            crop_margin: the fraction of a box's width and height to add on every side of its crop, 0 to 2.
             precision: how closely the result must follow the reference. None for the operator's choice.
             timeout: seconds to wait for the result at most. None for no limit.
 
@@ -183,7 +194,18 @@ class VisionCalls(Connection):
             DeadlineExceededError: there was no result within `timeout` seconds.
             UnavailableError: the server cannot be reached, or no worker can run the model.
         """
-        task = Detect(model, score_threshold, max_detections, mask_encoding, precision=precision)
+        task = Detect(
+            model,
+            score_threshold,
+            max_detections,
+            mask_encoding,
+            categories,
+            tile_size,
+            tile_overlap,
+            crop_task,
+            crop_margin,
+            precision=precision,
+        )
         return await self._one(task, image, Detections, timeout)
 
     async def classify_clip(

@@ -6,7 +6,7 @@ sizes follow the image's size. Shapes: N objects, K keypoints of an object, H x 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -47,11 +47,12 @@ def draw_detections(
     boxes: Float32,
     labels: Sequence[str],
     scores: Float32,
-    masks: Bool | None = None,
+    masks: Bool | Callable[[int], Bool] | None = None,
     keypoints: Float32 | None = None,
     keypoint_scores: Float32 | None = None,
     track_ids: npt.NDArray[np.int64] | None = None,
     known_colors: Mapping[str, Color] | None = None,
+    notes: Sequence[str] = (),
 ) -> Image.Image:
     """Draw objects, the surest on top. Each category has a colour that depends on its name.
 
@@ -60,16 +61,18 @@ def draw_detections(
         boxes: float32 (N, 4), x0, y0, x1, y1 in pixels. Boxes that are not finite are left out.
         labels: N category names.
         scores: float32 (N,), 0 to 1.
-        masks: bool (N, H, W), painted translucent with an outline.
+        masks: bool (N, H, W), painted translucent with an outline. For many large masks, a function that returns
+            one by its index.
         keypoints: float32 (N, K, 3), x, y in pixels and visibility. 17 keypoints are joined to COCO's person skeleton.
         keypoint_scores: float32 (N, K), logits. Keypoints with a score of 0 or less are left out.
         track_ids: int64 (N,), shown as `#7` before the category's name; 0 where an object has none.
         known_colors: colours of categories in other pictures, for frames of a video.
+        notes: N texts to show after the scores, or none.
 
     Raises:
         InvalidArgumentError: the shapes do not fit together.
     """
-    _check_detections(image, boxes, labels, scores, masks, keypoints, keypoint_scores)
+    _check_detections(image, boxes, labels, scores, None if callable(masks) else masks, keypoints, keypoint_scores)
     finite = np.flatnonzero(np.isfinite(boxes).all(axis=1)).tolist()
     best_first: list[int] = sorted(finite, key=lambda i: -scores[i])
     colors = colors_by_name(labels, known_colors)
@@ -78,7 +81,7 @@ def draw_detections(
     canvas = to_rgb(image).copy()
     if masks is not None:
         for i in reversed(best_first):
-            paint_mask(canvas, masks[i], colors[labels[i]], outline=style.line)
+            paint_mask(canvas, masks(i) if callable(masks) else masks[i], colors[labels[i]], outline=style.line)
     draw = ImageDraw.Draw(canvas)
     corners = {i: corners_of(boxes[i], image.size) for i in best_first}
     for i in reversed(best_first):
@@ -92,7 +95,8 @@ def draw_detections(
     taken: list[tuple[int, int, int, int]] = []
     for i in best_first:
         track = f"#{track_ids[i]} " if track_ids is not None and track_ids[i] else ""
-        draw_tag(draw, f"{track}{labels[i]} {scores[i]:.0%}", corners[i], colors[labels[i]], style, taken)
+        note = f": {notes[i]}" if notes else ""
+        draw_tag(draw, f"{track}{labels[i]} {scores[i]:.0%}{note}", corners[i], colors[labels[i]], style, taken)
     return canvas
 
 

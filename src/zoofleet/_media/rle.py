@@ -8,12 +8,14 @@ groups follow. Bit 4 of the last group is the sign (rleToString in cocoapi's mas
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import numpy.typing as npt
 
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["area", "decode", "encode", "runs_of"]
+__all__ = ["area", "decode", "encode", "runs_of", "union"]
 
 _MAX_GROUPS = 7
 """Characters that a number may take: 35 bits hold every 32-bit run length and every difference of two."""
@@ -35,7 +37,30 @@ def encode(mask: npt.NDArray[np.bool_] | npt.NDArray[np.uint8]) -> bytes:
     flat = (mask != 0).ravel(order="F")
     changes = np.flatnonzero(flat[1:] != flat[:-1]) + 1
     first = [0, 0] if flat[:1].any() else [0]
-    edges: npt.NDArray[np.int64] = np.concatenate([first, changes, [flat.size]])
+    return _counts(np.concatenate([first, changes, [flat.size]]))
+
+
+def union(parts: Sequence[tuple[bytes, tuple[int, int, int, int]]], height: int, width: int) -> bytes:
+    """Return the `counts` of an image's mask from the masks of parts of it, without making a mask of the image's size.
+
+    Args:
+        parts: the `counts` of each part, and its x0, y0, x1, y1 in the image. They may overlap.
+        height: the image's height in pixels.
+        width: the image's width in pixels.
+    """
+    windows = np.array([window for _, window in parts])
+    (left, top), (right, bottom) = windows[:, :2].min(axis=0), windows[:, 2:].max(axis=0)
+    columns = np.zeros((right - left, bottom - top + 2), np.bool_)  # with an empty row above and below
+    for counts, (x0, y0, x1, y1) in parts:
+        columns[x0 - left : x1 - left, 1 + y0 - top : 1 + y1 - top] |= decode(counts, y1 - y0, x1 - x0).T
+    x, y = np.nonzero(columns[:, 1:] != columns[:, :-1])
+    # A run that ends with one column and goes on in the next has the same edge twice, which is no edge.
+    changes, times = np.unique((x + left) * height + y + top, return_counts=True)
+    return _counts(np.concatenate([[0], changes[(times == 1) & (changes < height * width)], [height * width]]))
+
+
+def _counts(edges: npt.NDArray[np.int64]) -> bytes:
+    """Encode the runs between consecutive positions, the first of which is a run of zeros."""
     numbers = edges[1:] - edges[:-1]
     numbers[3:] -= numbers[1:-2].copy()
 

@@ -100,11 +100,7 @@ def _(outcome: Detections, image: Image.Image, legend: Legend | None = None) -> 
         legend.colors = colors_by_name(outcome.categories, legend.colors)
     height, width = outcome.image_size
     scale = np.array([image.width / max(width, 1), image.height / max(height, 1)], np.float32)
-    masks = keypoints = None
-    if outcome.rles is not None:
-        masks = np.zeros((len(outcome), image.height, image.width), np.bool_)
-        for mask, counts in zip(masks, outcome.rles, strict=True):
-            mask[:] = _sampled(rle.decode(counts, height, width), image.size)
+    rles, keypoints = outcome.rles, None
     if outcome.keypoints is not None:
         keypoints = outcome.keypoints * np.append(scale, np.float32(1))
     return render.draw_detections(
@@ -112,11 +108,12 @@ def _(outcome: Detections, image: Image.Image, legend: Legend | None = None) -> 
         outcome.boxes * np.tile(scale, 2),
         outcome.categories,
         outcome.scores,
-        masks,
+        (lambda index: _sampled(rle.decode(rles[index], height, width), image.size)) if rles else None,
         keypoints,
         outcome.keypoint_scores,
         outcome.track_ids,
         legend.colors if legend else None,
+        [f"{crop.categories[0]} {crop.scores[0]:.0%}" for crop in outcome.crops or ()],
     )
 
 

@@ -58,6 +58,12 @@ def _(outcome: Detections) -> dict[str, Any]:
         fields["keypoints"] = _rounded(outcome.keypoints, 2)
         fields["keypoint_scores"] = _rounded(outcome.keypoint_scores, 4)
         fields["keypoint_names"] = outcome.keypoint_names
+    if outcome.crops is not None:
+        crops = [_labelled(crop) for crop in outcome.crops]
+        fields["crop_model"] = outcome.crop_model
+        fields |= {f"crop_{name}": [crop[name] for crop in crops] for name in ("labels", "categories", "scores")}
+        if embeddings := [_lossless(crop.embedding) for crop in outcome.crops if crop.embedding is not None]:
+            fields["crop_embeddings"] = embeddings
     if outcome.track_ids is not None:
         fields["track_ids"] = outcome.track_ids.tolist()
     if outcome.counts is not None:

@@ -60,9 +60,9 @@ class _Viewable:
         """Return a pandas DataFrame with a row per category or object, or for optical flow per pixel.
 
         Classifications and detections have `label`, `category` and `score`, and detections add `x0`, `y0`, `x1` and
-        `y1`. If present, `embedding`, `track_id`, `area`, `keypoints` and `keypoint_scores` follow. A segmentation has
-        `label`, `category` and `pixels`, and a flow `x`, `y`, `dx` and `dy`. A `Result` adds `item`, `model` and
-        `error`; a failed item is one row.
+        `y1`. If present, `embedding`, `track_id`, `crop_category`, `crop_score`, `crop_embedding`, `area`, `keypoints`
+        and `keypoint_scores` follow. A segmentation has `label`, `category` and `pixels`, and a flow `x`, `y`, `dx` and
+        `dy`. A `Result` adds `item`, `model` and `error`; a failed item is one row.
 
         Raises:
             FailedPreconditionError: pandas is not installed.
@@ -159,6 +159,8 @@ class Detections(_Viewable):
         track_ids: int64 (N,), the track of each object in its video, from 1; 0 where it has none yet. None where
             nothing is tracked.
         counts: the events and totals of the task's lines and zones. None if it has none.
+        crops: N results of the task's `crop_task`, one for each box. None without such a task.
+        crop_model: the model of `crops`, with its weights resolved. Empty without such a task.
     """
 
     field: ClassVar = "detections"
@@ -174,6 +176,8 @@ class Detections(_Viewable):
     keypoint_names: tuple[str, ...] = ()
     track_ids: Int64 | None = None
     counts: Counts | None = None
+    crops: tuple[Classification, ...] | None = None
+    crop_model: str = ""
 
     def __len__(self) -> int:
         return len(self.scores)
@@ -220,6 +224,8 @@ class Detections(_Viewable):
             labels=self.labels.tolist(),
             categories=self.categories,
             keypoint_names=self.keypoint_names,
+            crops=[crop.to_proto() for crop in self.crops or ()],
+            crop_model=self.crop_model,
         )
         for counts in self.rles or ():
             if mask_encoding == vision_pb2.MASK_ENCODING_PNG:
@@ -251,6 +257,8 @@ class Detections(_Viewable):
             raise DataLossError(f"{count} detections have {len(proto.masks)} masks")
         if len(proto.track_ids) not in (0, count):
             raise DataLossError(f"{count} detections have {len(proto.track_ids)} tracks")
+        if proto.crop_model and len(proto.crops) != count:
+            raise DataLossError(f"{count} detections have {len(proto.crops)} crops")
         shape = (count, keypoint_count)
         keypoint_scores = np.array(proto.keypoint_scores, dtype=np.float32).reshape(shape)
         return cls(
@@ -265,6 +273,8 @@ class Detections(_Viewable):
             keypoint_names=tuple(proto.keypoint_names),
             track_ids=np.array(proto.track_ids, dtype=np.int64) if proto.track_ids else None,
             counts=Counts.from_proto(proto.counts) if proto.HasField("counts") else None,
+            crops=tuple(map(Classification.from_proto, proto.crops)) if proto.crop_model else None,
+            crop_model=proto.crop_model,
         )
 
 

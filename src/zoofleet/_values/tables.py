@@ -53,6 +53,11 @@ def _(outcome: Detections) -> dict[str, Any]:
     columns = _ranked(outcome) | dict(zip(("x0", "y0", "x1", "y1"), outcome.boxes.T, strict=True))
     if outcome.track_ids is not None:
         columns["track_id"] = outcome.track_ids
+    if outcome.crops is not None:
+        columns["crop_category"] = np.array([crop.categories[0] for crop in outcome.crops], np.str_)
+        columns["crop_score"] = np.array([crop.scores[0] for crop in outcome.crops], np.float32)
+        if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
+            columns["crop_embedding"] = embeddings
     if outcome.rles is not None:
         columns["area"] = np.array([area(rle) for rle in outcome.rles], np.int64)
     if outcome.keypoints is not None and outcome.keypoint_scores is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import ClassVar, Final
@@ -84,10 +84,8 @@ class Task:
             if self.kind is not None:
                 options = getattr(task, self.kind.field)
                 options.SetInParent()
-                for name in option_names(type(self)):
-                    value = getattr(self, name)
-                    if value is not None:
-                        setattr(options, name, value.value if isinstance(value, Enum) else value)
+                given = {name: _field_value(getattr(self, name)) for name in option_names(type(self))}
+                options.MergeFrom(type(options)(**given))
         except (TypeError, ValueError) as error:
             raise InvalidArgumentError(f"{self}: {error}") from None
         return task
@@ -107,12 +105,20 @@ class Task:
         for name, enum in _ENUMS.items():
             if name in given:
                 given[name] = member(enum, given[name])
+        if "crop_task" in given:
+            given["crop_task"] = Task.from_proto(given["crop_task"])
         options = {name: given[name] for name in option_names(cls) if name in given}
         return cls(proto.model, precision=precision, **options)
 
 
 _ENUMS: Final[Mapping[str, type[Enum]]] = {"mask_encoding": MaskEncoding, "flow_encoding": FlowEncoding}
 """The options whose values are an enum's."""
+
+
+def _field_value(value: object) -> object:
+    if isinstance(value, Task):
+        return value.to_proto()
+    return value.value if isinstance(value, Enum) else value
 
 
 def option_names(cls: type[Task]) -> list[str]:
@@ -157,8 +163,14 @@ class Detect(Task):
         model: `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `maskrcnn_resnet50_fpn`.
         score_threshold: lowest score of a detection that is returned, 0 to 1. None for the server's default, 0.5.
         max_detections: number of detections to return at most, best first, 1 to 1000. None for the server's default,
-            100.
+            100. With tiles it is 1000 by default, and up to 10000 unless there is a `crop_task`.
         mask_encoding: how masks travel; the result is the same. None for the server's default, `COCO_RLE`.
+        categories: the names of the categories to return, filtered before `max_detections`. None or empty for all.
+        tile_size: also detect in square tiles of this many pixels, 64 to 4096, to find small objects. None for no
+            tiles.
+        tile_overlap: the fraction by which tiles overlap at least, 0 to 0.75. None for the server's default, 0.2.
+        crop_task: a `Classify` task to run on each detected box, which gives `Detections.crops`.
+        crop_margin: the fraction of a box's width and height to add on every side of its crop, 0 to 2. None for 0.
     """
 
     kind: ClassVar = TaskKind.DETECT
@@ -166,6 +178,16 @@ class Detect(Task):
     score_threshold: float | None = None
     max_detections: int | None = None
     mask_encoding: MaskEncoding | None = None
+    categories: Sequence[str] | None = None
+    tile_size: int | None = None
+    tile_overlap: float | None = None
+    crop_task: Classify | None = None
+    crop_margin: float | None = None
+
+    def __post_init__(self) -> None:
+        if isinstance(self.categories, Iterable):  # a tuple keeps the task hashable
+            names = (self.categories,) if isinstance(self.categories, str) else tuple(self.categories)
+            object.__setattr__(self, "categories", names)
 
 
 @dataclass(frozen=True, slots=True)

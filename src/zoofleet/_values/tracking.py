@@ -311,6 +311,7 @@ def _remove(found: vision_pb2.Detections, place: int) -> None:
         (found.labels, 1),
         (found.categories, 1),
         (found.masks, 1),
+        (found.crops, 1),
         (found.keypoints, 3 * points),
         (found.keypoint_scores, points),
     ):

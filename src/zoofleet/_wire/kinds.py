@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Self
 
-from zoofleet._catalog import ModelName
+from zoofleet._catalog import ModelName, categories
+from zoofleet._catalog.labels import labels_of
 from zoofleet._wire.extensions import is_extended
-from zoofleet._wire.limits import MAX_TASKS
+from zoofleet._wire.limits import MAX_CROPS, MAX_TASKS
 from zoofleet._wire.regions import check_regions
 from zoofleet._wire.sampling import rule
 from zoofleet.errors import InvalidArgumentError
@@ -79,6 +80,8 @@ class FlagOption:
 
 _TOP_K: Final = NumberOption("top_k", 5, 1, 1000)
 _EMBEDDING: Final = (FlagOption("embed"), FlagOption("normalize"))
+_TILING: Final = (NumberOption("tile_size", 0, 64, 4096), NumberOption("tile_overlap", 0.2, 0, 0.75))
+_CROP_MARGIN: Final = NumberOption("crop_margin", 0, 0, 2)
 _PRECISION: Final = EnumOption("precision", vision_pb2.PRECISION_EXACT, vision_pb2.Precision)
 
 
@@ -88,7 +91,7 @@ class TaskKind(Enum):
     Attributes:
         method: name of its method in `Vision`, such as `ClassifyClip`.
         catalog_tasks: the `task` of the builders in the catalog that serve it.
-        options: its options, all of them.
+        options: its options that have defaults. Detection also has categories, tiles and crops.
         media_count: how many media one of its items has.
     """
 
@@ -214,17 +217,49 @@ def resolve(
     options.SetInParent()
     options.CopyFrom(getattr(task, kind.field))
     set_names = {field.name for field, _ in options.ListFields()}
-    for option in kind.options:
+    for option in _detection_options(options) if kind is TaskKind.DETECT else kind.options:
         if option.name not in set_names:
             setattr(options, option.name, option.default)
         option.check(getattr(options, option.name))
     if "normalize" in set_names and "embed" not in set_names:
         raise InvalidArgumentError("normalize is set without embed; accepted: both, or embed alone", "normalize")
+    if kind is TaskKind.DETECT:
+        _resolve_detection(resolved, model)
     if task.HasField("video"):
         check_video(task.video, model, kind)
         resolved.video.CopyFrom(task.video)
     resolved.extended = is_extended(resolved)
     return resolved, model, kind
+
+
+def _detection_options(given: vision_pb2.DetectOptions) -> list[NumberOption | EnumOption | FlagOption]:
+    """Return the options that apply to a detection task, some of which come with tiles or crops."""
+    options = {option.name: option for option in TaskKind.DETECT.options}
+    has_crops = given.HasField("crop_task")
+    if given.tile_size:
+        most = NumberOption("max_detections", 1000, 1, MAX_CROPS if has_crops else 10_000)
+        options |= {option.name: option for option in (most, *_TILING)}
+    elif given.HasField("tile_overlap"):
+        raise InvalidArgumentError("tile_overlap is set without tile_size; set both or neither", "tile_overlap")
+    if given.crop_margin and not has_crops:
+        raise InvalidArgumentError("crop_margin is set without crop_task; set both or neither", "crop_margin")
+    return [*options.values(), _CROP_MARGIN]
+
+
+def _resolve_detection(task: vision_pb2.Task, model: ModelName) -> None:
+    """Check and normalize a detection task's categories and crop task, in place."""
+    options = task.detect
+    if options.categories:
+        options.categories[:] = sorted(set(options.categories))
+        if not model.is_custom:  # the scheduler checks those when it looks the weights up
+            labels_of(options.categories, categories(model), str(model))
+    if options.HasField("crop_task"):
+        second = ModelName.parse(options.crop_task.model)
+        if kind_of(second) is not TaskKind.CLASSIFY or options.crop_task.HasField("video"):
+            raise InvalidArgumentError(
+                f"crop_task runs {second}; accepted: an image classifier without video options", "crop_task"
+            )
+        options.crop_task.CopyFrom(resolve(options.crop_task, task.precision)[0])
 
 
 def check_video(options: vision_pb2.VideoTaskOptions, model: ModelName, kind: TaskKind) -> None:

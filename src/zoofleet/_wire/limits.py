@@ -9,6 +9,12 @@ from zoofleet.errors import ItemTooLargeError
 MAX_TASKS: Final = 8
 """Most tasks of a job or a video."""
 
+MAX_TILES: Final = 4096
+"""Maximum tiles of one image."""
+
+MAX_CROPS: Final = 1000
+"""Maximum crops of one image."""
+
 MAX_ITEM_ID_BYTES: Final = 256
 """Most bytes of an item's id in UTF-8."""
 

@@ -267,8 +267,9 @@ class DetectOptions(message.Message):
     mask_encoding: MaskEncoding.ValueType
     """How masks travel. COCO_RLE where unspecified."""
     tile_size: builtins.int
-    """Also detects in square tiles of this size in pixels, and merges the detections. 64 to 8192; no tiles if 0.
-    An image may have at most 4096 tiles. With tiles, `max_detections` defaults to 1000.
+    """Also detects in square tiles of this size in pixels, and merges the detections. 64 to 4096; no tiles if 0.
+    An image may have at most 4096 tiles. With tiles, `max_detections` defaults to 1000, and may be up to 10000
+    unless there is a `crop_task`.
     """
     tile_overlap: builtins.float
     """The fraction by which neighboring tiles overlap at least. 0 to 0.75; 0.2 if unset. Needs `tile_size`."""

@@ -1,0 +1,42 @@
+"""Looks up a model's labels by their category names."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from zoofleet.errors import InvalidArgumentError
+
+__all__ = ["labels_of"]
+
+_PLACEHOLDERS: Final = ("__background__", "N/A")
+_LISTED: Final = 20
+
+
+def labels_of(wanted: Collection[str], names: Sequence[str], model: str) -> tuple[int, ...]:
+    """Return the labels that have one of the wanted names, in ascending order.
+
+    Args:
+        wanted: category names.
+        names: the model's category names, by label.
+        model: the model's name, for the error.
+
+    Raises:
+        InvalidArgumentError: the model has no such category. The message suggests similar names.
+    """
+    chosen = set(wanted)
+    if unknown := chosen.difference(names):
+        name = min(unknown)[:80]
+        raise InvalidArgumentError(f"{model} has no category {name!r}; {_hint(name, names)}", "categories")
+    return tuple(label for label, name in enumerate(names) if name in chosen)
+
+
+def _hint(unknown: str, names: Sequence[str]) -> str:
+    by_folded = {name.casefold(): name for name in names if name not in _PLACEHOLDERS}
+    text = unknown.casefold()
+    sharing_words = [name for name in by_folded if set(name.split()) & set(text.replace(",", " ").split())]
+    if near := list(dict.fromkeys([*sharing_words, *difflib.get_close_matches(text, by_folded)]))[:3]:
+        return f"did you mean {' or '.join(repr(by_folded[name]) for name in near)}?"
+    listed = ", ".join(map(repr, list(by_folded.values())[:_LISTED]))
+    return f"accepted: {listed}" + (f" and {len(by_folded) - _LISTED} more" if len(by_folded) > _LISTED else "")

@@ -58,6 +58,7 @@ nav:
           - Video streams and cameras: video-streams.md
           - Tracking and counting: counting.md
       - Models:
+          - Embeddings: embeddings.md
           - Custom weights: custom-weights.md
           - Measuring accuracy: evaluate.md
           - Tuning: tuning.md

@@ -72,6 +72,8 @@ def worker(settings: dict[str, Any]) -> None:
             return [{"scores": scores}] * len(batch)
 
         def finish(self, prepared: Any, raw: Any, options: Any) -> Any:
+            if options.embed:
+                return super().finish(prepared, {**raw, "embedding": torch.rand(2048)}, options)
             if not answers:  # what there is to be made of scores is the model's work, too
                 answers.append(super().finish(prepared, raw, options))
             return answers[0]

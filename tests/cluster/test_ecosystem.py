@@ -234,7 +234,7 @@ def test_data_for_other_libraries(
     for program in blocks("adapters.md", "python"):
         exec(program, {})
         printed.append(capsys.readouterr().out)
-    assert (tmp_path / "annotated.png").stat().st_size
-    assert "MediaNotFoundError" in printed[2]
+    assert (tmp_path / "annotated.png").stat().st_size and (tmp_path / "confident.png").stat().st_size
+    assert "MediaNotFoundError" in printed[3]
     parts = json.loads((tmp_path / "detections" / "part-00000.json").read_text())
     assert {row["image_id"] for row in parts} == {42}

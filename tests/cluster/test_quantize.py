@@ -64,6 +64,8 @@ def test_every_result_comes_from_int8(up, client, home):
     exact, int8 = log_scores(FLOAT), log_scores(INT8)
     assert 1e-3 < np.linalg.norm(int8 - exact) / np.linalg.norm(exact - exact.mean()) < 0.2
     np.testing.assert_array_equal(log_scores(INT8, Precision.FAST), int8)
+    vectors = [client.embed(home / "photos" / "0.png", model=model, normalize=True) for model in (FLOAT, INT8)]
+    assert vectors[0] @ vectors[1] > 0.98 and not np.array_equal(*vectors)
     assert "building the INT8 engine" not in up.log.read_text()  # calibration has cached it
     block_until(loaded, "a heartbeat")
     assert [plan.name for plan in loaded()[0].plans] == ["onnx int8"]

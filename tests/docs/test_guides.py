@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from google.rpc import code_pb2
+from PIL import Image, ImageDraw
 from tests.support.client.up import Up
 from tests.support.worker.calls import small_clip
 
@@ -147,6 +148,22 @@ def test_pages_that_need_no_check_of_their_own(home: tuple[Path, Up], page: str)
 @pytest.mark.cluster
 def test_an_output(home: tuple[Path, Up]) -> None:  # test_output_formats.py runs the rest of the page
     assert run("docs/outputs.md", *home, most=1) == "1 None\n"
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_near_duplicates(home: tuple[Path, Up]) -> None:
+    archive = home[0] / "archive"
+    archive.mkdir()
+    for shape in ("ellipse", "rectangle"):
+        image = Image.new("RGB", (400, 400), "white")
+        getattr(ImageDraw.Draw(image), shape)((110, 110, 290, 290), fill="red")
+        image.save(archive / f"{shape}.png")
+    image.resize((250, 250)).save(archive / "small.jpg")
+    vector, *lines = run("docs/embeddings.md", *home).splitlines()
+    assert vector.split()[0] == "(1024,)" and float(vector.split()[1]) == pytest.approx(1)
+    pairs = [line.split()[1:] for line in lines if re.match(r"\d\.\d{3} ", line)]
+    assert pairs == [["archive/rectangle.png", "archive/small.jpg"]]
 
 
 @pytest.mark.cluster

@@ -27,13 +27,15 @@ with pytest.MonkeyPatch.context() as patch:
 MEDIA = Path(__file__).parent / "data" / "media"
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Let tests interrupt what they start, and start it soon."""
     # What a shell runs in the background ignores Ctrl-C, and so would all processes that tests start and interrupt.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     os.environ["ZOOFLEET_EXACT_ENGINE"] = "eager"  # or results would depend on the plan cache and the load
+    if hasattr(config, "workerinput"):
+        os.environ.pop("GLIBC_TUNABLES", None)  # see scripts/test
     forked.install()
 
 

@@ -225,10 +225,26 @@ class WorkerConfig(LimitSettings):
     )
     device_sharers: int = setting(
         1,
-        "Number of workers, including this one, that start together on this device or CPU. The default memory budget "
-        "is divided by it. 'zoofleet up' sets it.",
+        "Number of workers, including this one, that share this device or CPU. The default memory budget is divided "
+        "by it, and on a GPU each worker is limited to its share of the total memory. 'zoofleet up' sets it.",
         unit="workers",
         minimum=1,
+        panel=_DEVICE,
+    )
+    host_offload_bytes: int | None = setting(
+        None,
+        "Maximum pinned host memory for models that were evicted from a GPU. With 0, they are reloaded from disk.",
+        unit="bytes",
+        minimum=0,
+        unset="30 % of the host memory free at startup, divided by the number of visible GPUs and by device_sharers",
+        panel=_DEVICE,
+    )
+    hardware_decoding: str = setting(
+        "yes",
+        "Let a GPU worker decode up to four AnalyzeVideo files at once on its GPU.",
+        metavar="YES|NO",
+        matches=re.compile("yes|no").fullmatch,
+        accepts="yes or no",
         panel=_DEVICE,
     )
     default_precision: str = setting(

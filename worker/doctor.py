@@ -22,10 +22,8 @@ _CODECS: Final = ("h264", "hevc", "vp9", "av1", "mpeg4")
 
 def look_at_devices() -> Iterator[Finding]:
     """Yield what is to be said of the devices, the kernels, FFmpeg and the weight files of this machine."""
-    yield _cuda()
-    devices = [torch.device("cpu"), *(torch.device("cuda", index) for index in range(torch.cuda.device_count()))]
-    for device in devices:
-        yield _kernels(device)
+    yield _kernels(torch.device("cpu"))
+    yield from _gpus()
     missing = [codec for codec in _CODECS if codec not in av.codecs_available]
     if missing:
         text = f"FFmpeg of PyAV {av.__version__} cannot decode {', '.join(missing)}"
@@ -35,19 +33,20 @@ def look_at_devices() -> Iterator[Finding]:
     yield _weights()
 
 
-def _cuda() -> Finding:
+def _gpus() -> Iterator[Finding]:
     count = torch.cuda.device_count()
-    if count:
-        names = ", ".join(torch.cuda.get_device_name(index) for index in range(count))
-        return Finding("CUDA", Verdict.GOOD, f"torch {torch.__version__} sees {names}")
-    if shutil.which("nvidia-smi") is None:
-        return Finding("CUDA", Verdict.ABSENT, "no GPU; workers run on the CPU")
-    if torch.version.cuda is None:
-        text = f"the NVIDIA driver is installed, but torch {torch.__version__} was built without CUDA"
-        return Finding("CUDA", Verdict.BROKEN, text, "install a CUDA wheel of torch: https://pytorch.org")
-    text = f"the NVIDIA driver is installed, but torch {torch.__version__} sees no GPU"
-    remedy = f"check nvidia-smi; the driver must support CUDA {torch.version.cuda}"
-    return Finding("CUDA", Verdict.BROKEN, text, remedy)
+    if not count and shutil.which("nvidia-smi") is None:
+        yield Finding("CUDA", Verdict.ABSENT, "no GPU; workers run on the CPU")
+        return
+    try:
+        from zoofleet.worker.runtime.gpu_probe import probe
+    except KernelLibraryError:  # reported for the CPU
+        return
+    findings = [probe(index) for index in range(count or 1)]
+    yield from dict.fromkeys(findings)  # a driver's problem is the same for all GPUs
+    for index, finding in enumerate(findings):
+        if finding.verdict is Verdict.GOOD:
+            yield _kernels(torch.device("cuda", index))
 
 
 def _kernels(device: torch.device) -> Finding:

@@ -46,8 +46,9 @@ from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.registration import Registration
-from zoofleet.worker.runtime.devices import default_memory_budget, device_memory, find_device, free_memory, runs_on
+from zoofleet.worker.runtime.devices import device_memory, divide_memory, find_device, free_memory, runs_on
 from zoofleet.worker.runtime.host_offload import HostTier
+from zoofleet.worker.runtime.memory import trim_pinned
 from zoofleet.worker.runtime.model_cache import Residency
 
 if TYPE_CHECKING:
@@ -62,6 +63,9 @@ _LAST_WORDS_SECONDS: Final = 0.5
 
 _WATCH_SECONDS: Final = 1.0
 """How often the device is looked at; it is looked at more often where `hang_timeout` is below 10 s."""
+
+_TRIM_SECONDS: Final = 2.0
+"""How often a GPU worker checks how much unused pinned memory torch keeps."""
 
 HUNG_EXIT_CODE: Final = os.EX_SOFTWARE
 """The exit code of a worker whose device hung, 70."""
@@ -87,6 +91,7 @@ class Worker:
 
     Raises:
         InvalidArgumentError: the device is not there, or the address is a wildcard and there is none to advertise.
+        FailedPreconditionError: torch cannot use the GPU.
         InternalError: the device does not compute what a CPU does.
     """
 
@@ -102,12 +107,8 @@ class Worker:
         self.name = worker_name(config.name or f"{_host_id()}-{os.getpid()}-{secrets.token_hex(3)}")
         self._instance_id = secrets.token_hex(16)
         self._draining = asyncio.Event()  # set once no further work is taken
-        free = free_memory(self._device)
-        budget = config.memory_budget_bytes or default_memory_budget(free, config.device_sharers)
-        spare = free // config.device_sharers - budget
-        tier = None
-        if self._device.type == "cuda":
-            tier = HostTier.of_free(free_memory(torch.device("cpu")), config.device_sharers)
+        budget, spare = divide_memory(self._device, config.memory_budget_bytes, config.device_sharers)
+        tier = _host_tier(config) if config.on_cuda else None
         self._residency = Residency(self._device, budget, config, spare=spare, tier=tier)
         self._pipeline = Pipeline(config, self._residency, self._end_poisoned)
         self._health = health.aio.HealthServicer()
@@ -158,6 +159,8 @@ class Worker:
             await self._server.stop(None)
             raise
         self._parts.start("release of free memory", keep_returning(self._pipeline.idle_seconds))
+        if self._config.on_cuda:
+            self._parts.start("release of pinned memory", self._keep_trimming())
         self._parts.start("device watchdog", self._watch_device())
         for registration in self._registrations:
             self._parts.start(f"registration with {registration.scheduler}", registration.run())
@@ -195,7 +198,11 @@ class Worker:
 
     def status(self) -> fleet_pb2.WorkerStatus:
         """Return what a heartbeat says: the loaded models, and the items in flight and answered."""
-        memory = device_memory(self._device)
+        try:
+            memory = device_memory(self._device)
+        except RuntimeError as error:
+            self._pipeline.check_device(error)
+            raise
         status = fleet_pb2.WorkerStatus(
             loaded_models=[loaded_model(resident, self.name) for resident in self._residency.residents],
             inflight_items=self._pipeline.inflight_count,
@@ -257,6 +264,15 @@ class Worker:
         for registration in self._registrations:
             registration.beat()
 
+    async def _keep_trimming(self) -> None:
+        while True:
+            await asyncio.sleep(_TRIM_SECONDS)
+            try:
+                await asyncio.to_thread(trim_pinned, self._device, 2 * self._config.max_prepared_bytes)
+            except RuntimeError as error:
+                self._pipeline.check_device(error)
+                raise
+
     async def _watch_device(self) -> None:
         """End all streams, and raise the error, as soon as nothing can be expected of the device any more."""
         error = await self._device_failure()
@@ -310,6 +326,12 @@ class Worker:
         )
 
 
+def _host_tier(config: WorkerConfig) -> HostTier:
+    if config.host_offload_bytes is not None:
+        return HostTier(config.host_offload_bytes)
+    return HostTier.of_free(free_memory(torch.device("cpu")), torch.cuda.device_count() * config.device_sharers)
+
+
 def _host_id() -> str:
     name = "".join(c if c.isascii() and c.isalnum() else "-" for c in socket.gethostname().lower())
     return name[:40] or "host"
@@ -322,7 +344,8 @@ async def serve(config: WorkerConfig) -> None:
         InvalidArgumentError: the device is not there, or the address is a wildcard and there is none to advertise.
         UnavailableError: the address is taken, or is not this machine's.
     """
-    if find_device(config.device).type == "cpu":
+    config = dataclasses.replace(config, device=str(find_device(config.device)))
+    if not config.on_cuda:
         reuse_large_blocks()
     try:
         await serve_until_signal(Worker(config))

@@ -28,6 +28,7 @@ __all__ = [
     "built_ahead",
     "compiled_here",
     "describe",
+    "driver_version",
     "kernels",
     "lacks_kernels",
     "on_host",
@@ -87,11 +88,16 @@ class _Driver:
         """
         if result == 0:
             return
-        text, version = c_char_p(), c_int()
+        text = c_char_p()
         self.library.cuGetErrorString(result, ctypes.byref(text))
-        self.library.cuDriverGetVersion(ctypes.byref(version))
-        supported = f"{version.value // 1000}.{version.value % 1000 // 10}"
+        supported = ".".join(map(str, self.version()))
         raise KernelLibraryError(f"CUDA error {result}: {(text.value or b'').decode()} (driver for CUDA {supported})")
+
+    def version(self) -> tuple[int, int]:
+        """Return the newest CUDA version that it supports."""
+        version = c_int()
+        self.library.cuDriverGetVersion(ctypes.byref(version))
+        return version.value // 1000, version.value % 1000 // 10
 
     def load(self, code: bytes, origin: str, index: int) -> Kernels:
         """Load code for the device, a cubin, PTX or both, onto one of its devices.
@@ -128,6 +134,14 @@ class _Driver:
 
 
 _driver: Final = cache(_Driver)
+
+
+def driver_version() -> tuple[int, int] | None:
+    """Return the newest CUDA version that the driver supports, such as (12, 4). None if no driver starts."""
+    try:
+        return _driver().version()
+    except KernelLibraryError:
+        return None
 
 
 def built_ahead(index: int) -> Kernels:

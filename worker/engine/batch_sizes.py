@@ -24,6 +24,10 @@ _TRIALS: Final = 5
 _RETRY_BATCHES: Final = 256
 """Full batches after which a larger size is tried once more, since what else the machine did may have misled."""
 
+_FIRST_PAUSE: Final = 16
+_MAX_PAUSE: Final = 4096
+"""Batches for which an out-of-memory error limits the batch size. The number doubles while the error recurs."""
+
 _GROUPS: Final = 1024
 """Most groups whose sizes are remembered. Pictures of all sizes make many."""
 
@@ -39,6 +43,9 @@ class _Size:
         rates: the least and the most items a second at each size that was judged in this search.
         settled: whether the search has ended.
         ceiling: most items that the memory takes, None while it has taken all.
+        left: batches until the ceiling expires.
+        pause: batches for which the last ceiling held; 0 once a batch has run that did not fit before.
+        failed: items in the smallest batch that did not fit then.
     """
 
     most: int = 1
@@ -47,6 +54,17 @@ class _Size:
     rates: dict[int, tuple[float, float]] = field(default_factory=dict)
     settled: bool = False
     ceiling: int | None = None
+    left: int = 0
+    pause: int = 0
+    failed: int = 0
+
+    def fitted(self, count: int) -> None:
+        """Note that a batch did not run out of memory."""
+        if self.ceiling is not None:
+            self.left -= 1
+            self.ceiling = self.ceiling if self.left else None
+        elif count >= self.failed:
+            self.pause = 0
 
     def turn_to(self, most: int) -> None:
         """Go on with another size."""
@@ -74,8 +92,8 @@ class BatchSizes:
     A group begins with one item. Its batch doubles while that raises the items a second, and once more, since one step
     gains little where several gain much, and less than other work on the machine takes. The smallest size stays that
     at its slowest comes within 5 % of the larger ones at their fastest, so that noise does not keep batches small.
-    Another key of the same model and plan begins where the last one stands. What did not fit into memory is not tried
-    again.
+    Another key of the same model and plan begins where the last one stands. An out-of-memory error lowers the size
+    for a while only, since its cause is often transient.
     """
 
     def __init__(self) -> None:
@@ -84,7 +102,8 @@ class BatchSizes:
 
     def most(self, group: Group) -> int:
         """Return how many items of a group may run at once."""
-        return self._size(group).most
+        size = self._size(group)
+        return min(size.most, size.ceiling or size.most)
 
     def ran(self, group: Group, count: int, limit: int, seconds: float) -> None:
         """Learn from a batch that has run.
@@ -96,6 +115,7 @@ class BatchSizes:
             seconds: how long it took.
         """
         size = self._size(group)
+        size.fitted(count)
         if count != size.most:  # not full: the larger batch would have been as empty
             return
         size.count += 1
@@ -110,20 +130,20 @@ class BatchSizes:
         if size.count < _TRIALS:
             return
         good = size.judge()
-        larger = min(2 * size.most, limit, size.ceiling or limit)
+        larger = min(2 * size.most, limit)
         size.settled = larger <= size.most or size.most >= (2 if size.is_long else 4) * good
         size.turn_to(good if size.settled else larger)
         if size.settled:
             self._settled[group[0], group[1]] = size.most
 
     def exhausted(self, group: Group, count: int) -> int:
-        """Learn that a batch of so many items did not fit into memory, and return how many may run from now on."""
+        """Learn that a batch of so many items did not fit into memory, and return how many may run for now."""
         size = self._size(group)
+        if size.ceiling is None:
+            size.pause = min(2 * size.pause or _FIRST_PAUSE, _MAX_PAUSE)
         size.ceiling = min(max(count // 2, 1), size.ceiling or count)
-        size.settled = True
-        if size.most > size.ceiling:
-            size.turn_to(size.ceiling)
-        return size.most
+        size.left, size.failed = size.pause, count
+        return self.most(group)
 
     def _size(self, group: Group) -> _Size:
         size = self._sizes.get(group)

@@ -8,6 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
@@ -22,7 +23,8 @@ from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.costs import ItemCosts
 from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
 from zoofleet.worker.engine.measurements import Measurements
-from zoofleet.worker.engine.recovery import Recovery, drop, recover
+from zoofleet.worker.engine.recovery import Recovery, drop
+from zoofleet.worker.runtime import overflow
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.plan import Plan
 from zoofleet.worker.runtime.runner import Raw
@@ -95,6 +97,15 @@ class _Lane:
     bulk_seconds: float = 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """A function that waits to run in the device's thread, on behalf of a model."""
+
+    model: ModelName
+    function: Callable[[], None]
+    future: Future[None] = field(default_factory=Future)
+
+
 def _unmeasured(*_: object) -> AbstractContextManager[None]:
     return contextlib.nullcontext()
 
@@ -105,8 +116,9 @@ class Batcher:
     As soon as the device is idle it takes what is there, up to a full batch. It waits briefly only for bulk items that
     are being decoded: an idle device means that the host is the bottleneck, and each batch costs the host GIL time.
     Items of one model, plan and key share a batch whichever streams they come from; `Turns` says who goes next, and
-    `BatchSizes` how many of them. Where the device can, the next batch is given to it before the last one is waited
-    for. A batch that fails is run again in halves, so that only the item at fault ends in an error.
+    `BatchSizes` how many of them. On a GPU, the next batch of the same model is launched before the last one is waited
+    for, unless the model's forward pass waits for the device. A batch that fails is run again in halves, so that only
+    the item at fault ends in an error.
 
     Two CPU threads compute a batch each where more wait than one: together on one batch, they would wait for each other
     after each operator, and for the Python between them. A batch that is alone, with no other item on its way, gets
@@ -124,6 +136,7 @@ class Batcher:
         has_taken: called in a device's thread whenever `has_bulk_room` may have become true.
         expects_more: says whether further items are being prepared, for which a batch leaves a thread.
         measured: makes the context of each forward pass from its model, plan, key and number of items.
+        evict_idle: evicts an idle model other than the given one, and returns whether there was one.
     """
 
     def __init__(
@@ -137,6 +150,7 @@ class Batcher:
         has_taken: Callable[[], object] = lambda: None,
         expects_more: Callable[[], bool] = lambda: False,
         measured: Callable[[ModelName, Plan, tuple[int, ...], int], AbstractContextManager[None]] = _unmeasured,
+        evict_idle: Callable[[ModelName], bool] = lambda _: False,
     ) -> None:
         self._has_taken = has_taken
         self._expects_more = expects_more
@@ -150,7 +164,8 @@ class Batcher:
         self._threads = threads
         self._max_bytes = max_bytes
         self._transfer = transfer
-        self._recovery = Recovery(transfer, lost, self._shrink)
+        self._recovery = Recovery(transfer, lost, self._shrink, evict_idle)
+        self._calls: deque[_Call] = deque()
         self._clock = clock
         self._device_time = 0.0
         self._seen = clock()  # when the device's time was looked at last
@@ -207,6 +222,21 @@ class Batcher:
             if is_first or not self._is_filling():
                 self._wake()
 
+    def between_batches(self, model: ModelName, function: Callable[[], None]) -> Future[None]:
+        """Call a function in the device's thread while no batch is in flight. Calls and batches alternate.
+
+        Raises:
+            UnavailableError: the batcher is closed.
+        """
+        call = _Call(model, function)
+        call.future.set_running_or_notify_cancel()
+        with self._lock:
+            if self._closed:
+                raise UnavailableError("the worker is shutting down")
+            self._calls.append(call)
+            self._lanes[0].work.notify()
+        return call.future
+
     def close(self) -> None:
         """Drop what waits. Blocks until the device is done with what it runs, unless it has been abandoned."""
         self._refuse()
@@ -225,9 +255,12 @@ class Batcher:
             for lane in self._all:
                 lane.work.notify()
             self._room.notify_all()
+            while self._calls:
+                self._calls.popleft().future.set_exception(UnavailableError("the worker is shutting down"))
         self._has_taken()
 
     def _run(self, lane: _Lane) -> None:
+        self._transfer.attach()
         threads = 0
         while True:
             with self._lock:
@@ -239,27 +272,53 @@ class Batcher:
                     left = self._turns.clear() if lane is self._lanes[0] else []
                     break
                 taken = self._take(lane) if self._turns else None
-            if threads != lane.threads:
-                threads = lane.threads
-                use_threads(threads)
+                call = self._calls.popleft() if self._has_call(lane) else None
             if taken is not None:
+                if threads != lane.threads:
+                    threads = lane.threads
+                    use_threads(threads)
                 self._has_taken()
                 drop(taken.dropped)
-                if taken.batch:
-                    self._launch(lane, taken)
-            if lane.flights and (taken is None or len(lane.flights) >= self._transfer.depth):
-                self._land(lane)
-            del taken  # not to hold the inputs, and the model, until the next batch
-        while lane.flights:
-            self._land(lane)
+            if taken is not None and taken.batch:
+                self._overlap(lane, taken)
+            else:
+                self._land_all(lane)
+            if call is not None:
+                self._call(lane, call)
+            del taken, call  # not to hold the inputs, and the model, until the next batch
+        self._land_all(lane)
         for entry in left:
             entry.done(UnavailableError("the worker is shutting down"))
+
+    def _overlap(self, lane: _Lane, taken: Taken) -> None:
+        """Launch a batch, and leave it in flight if the next launch can neither delay it nor be charged to it."""
+        if lane.flights and lane.flights[-1].taken.group[:2] != taken.group[:2]:
+            self._land_all(lane)
+        self._launch(lane, taken)
+        if taken.batch[0].runner.waits_for_device:
+            self._land_all(lane)
+        elif len(lane.flights) >= self._transfer.depth:
+            self._land(lane)
+
+    def _has_call(self, lane: _Lane) -> bool:
+        return bool(self._calls) and lane is self._lanes[0]
+
+    def _call(self, lane: _Lane, call: _Call) -> None:
+        self._land_all(lane)
+        lane.running = Batch(call.model)  # for the hang timeout
+        try:
+            call.function()
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            call.future.set_exception(error)
+        else:
+            call.future.set_result(None)
+        lane.running = None
 
     def _wait_for_batch(self, lane: _Lane) -> None:
         """Wait, under the lock, until the lane should take a batch or the batcher is closed."""
 
         def has_work() -> bool:
-            return self._closed or (bool(self._turns) and self._may_begin(lane))
+            return self._closed or self._has_call(lane) or (bool(self._turns) and self._may_begin(lane))
 
         lane.work.wait_for(has_work)
         lane.work.wait_for(lambda: self._closed or not self._is_filling(), _FILL_SECONDS)
@@ -324,14 +383,14 @@ class Batcher:
             lane.flights.append(_Flight(taken, batch, began, device_began, wait))
             return
         self._next_runs(lane)
-        recover(taken, reason, functools.partial(self._rerun, lane))
+        self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
 
     def _forward(self, batch: list[Entry]) -> Callable[[], Sequence[Raw]]:
         """Begin a forward pass, and return what waits for its outputs."""
         shape = (batch[0].runner.name, batch[0].plan, batch[0].prepared.key, len(batch))
         with torch.inference_mode(), self._measured(*shape):
-            outputs = batch[0].runner.forward([entry.prepared for entry in batch], batch[0].plan)
-            return self._transfer.to_host(outputs)
+            forward = functools.partial(batch[0].runner.forward, [entry.prepared for entry in batch], batch[0].plan)
+            return overflow.checked(forward, self._transfer)
 
     def _land(self, lane: _Lane) -> None:
         """Wait for the batch that was launched first, and give the answers."""
@@ -349,7 +408,11 @@ class Batcher:
             return
         del flight
         self._next_runs(lane)
-        recover(taken, reason, functools.partial(self._rerun, lane))
+        self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
+
+    def _land_all(self, lane: _Lane) -> None:
+        while lane.flights:
+            self._land(lane)
 
     def _note(self, lane: _Lane, flight: _Flight) -> None:
         """Learn how much of the device's time a batch took, from the end of the one before if that was later."""
@@ -385,5 +448,4 @@ class Batcher:
     def _rerun(self, lane: _Lane, taken: Taken) -> None:
         """Run part of a failed batch to its end."""
         self._launch(lane, taken)
-        while lane.flights:
-            self._land(lane)
+        self._land_all(lane)

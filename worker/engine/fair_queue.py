@@ -163,11 +163,13 @@ class Taken:
         group: what they have in common.
         batch: the items to run, interactive ones first.
         dropped: items that stood among them and need not run: cancelled ones, and those whose deadline has passed.
+        is_retry: whether the same batch has just run out of memory.
     """
 
     group: Group
     batch: list[Entry]
     dropped: list[Entry]
+    is_retry: bool = False
 
 
 class Turns:

@@ -26,10 +26,12 @@ from zoofleet.worker.engine.full_images import FullImages
 from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.postprocess_pool import Encoders
 from zoofleet.worker.engine.preprocess_pool import Decoders
-from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.plans.planner import Planner, Serving
 from zoofleet.worker.runtime.devices import find_device, use_threads
+from zoofleet.worker.runtime.loading import warm_up
+from zoofleet.worker.runtime.memory import is_out_of_memory
 from zoofleet.worker.runtime.model_cache import ModelUse, Residency
-from zoofleet.worker.runtime.runner import Raw
+from zoofleet.worker.runtime.runner import Raw, Runner
 from zoofleet.worker.runtime.transfer import transfer_for
 
 __all__ = ["Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
@@ -165,20 +167,21 @@ class Pipeline:
 
     def __init__(self, config: WorkerConfig, residency: Residency, lost: Callable[[BaseException], NoReturn]) -> None:
         threads = config.resolved_decode_threads()
-        transfer = transfer_for(find_device(config.device))
+        device = find_device(config.device)
+        self._transfer = transfer_for(device)
+        self._lost = lost
         self._unprepared: set[Work[Any]] = set()
         self.batcher = Batcher(
             config.resolved_threads(),
             config.max_prepared_bytes,
-            transfer,
+            self._transfer,
             lost,
             has_taken=lambda: self.decoders.wake(),
             expects_more=lambda: bool(self._unprepared),
             measured=residency.activations.measured,
+            evict_idle=residency.evict_idle,
         )
-        self.decoders: Decoders = Decoders(
-            threads, functools.partial(use_threads, 1), lambda: self.batcher.has_bulk_room
-        )
+        self.decoders: Decoders = Decoders(threads, self._start_decoder, lambda: self.batcher.has_bulk_room)
         """The threads that decode, for the decoding of whole videos too."""
         self.full_images = {bulk: FullImages(config, self.decoders) for bulk in (False, True)}
         """For tiles and crops, by whether an item is bulk: interactive ones must not wait behind those."""
@@ -187,7 +190,12 @@ class Pipeline:
         self._slots = asyncio.Semaphore(slots)
         self._bulk_slots = asyncio.Semaphore(slots - max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
-        self._planner = Planner(config, residency.activations.on_growth)
+        serving = None
+        if device.type == "cuda":
+            serving = Serving(residency.evict_idle, self.batcher.between_batches)
+            residency.warm_up = self._warm_up
+        self._planner = Planner(config, residency.activations.on_growth, serving)
+        residency.check_device = self.check_device
         self._residency = residency
         residency.on_custom_unload = self._forget
         residency.load_int8 = self._planner.load_int8
@@ -200,6 +208,19 @@ class Pipeline:
         """Items answered with an error."""
         self.counts: defaultdict[ModelName, ModelCounts] = defaultdict(ModelCounts)
         """The same by model, with the time that they took."""
+
+    def check_device(self, error: BaseException) -> None:
+        """End the process if the device is lost. Call it, in any thread, after an unexpected error."""
+        if self._transfer.is_lost():
+            self._lost(error)
+
+    def _start_decoder(self) -> None:
+        use_threads(1)
+        self._transfer.attach()
+
+    async def _warm_up(self, runner: Runner[Any]) -> None:
+        """Run a model once in the device's thread: cuDNN's plans and cuBLAS's workspace belong to a thread."""
+        await asyncio.wrap_future(self.batcher.between_batches(runner.name, functools.partial(warm_up, runner)))
 
     def _forget(self, model: ModelName) -> None:
         self.counts.pop(model, None)
@@ -342,10 +363,10 @@ class Pipeline:
             self.batcher.add(entry)
         except ZoofleetError as error:
             self._fail(work, error)
-        except MemoryError:
-            self._fail(work, ResourceExhaustedError("the worker ran out of memory for this item", retry_after=1.0))
-        except Exception:  # noqa: BLE001 - one item must not end the others
-            self._fail(work, fault("preprocessing"))
+        except Exception as error:  # noqa: BLE001 - one item must not end the others
+            self.check_device(error)  # pinning memory is a CUDA call
+            full = ResourceExhaustedError("the worker ran out of memory for this item", retry_after=1.0)
+            self._fail(work, full if is_out_of_memory(error) else fault("preprocessing"))
 
     def _ran(self, work: Work[Any], raw: Raw | ZoofleetError) -> None:
         """Have the caller's answer made of what the device gave. Called in the device's thread."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from typing import Final, NoReturn
 
-import torch
-
+from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet.errors import (
     CancelledError,
@@ -16,74 +16,114 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.worker.engine.fair_queue import Entry, Taken
+from zoofleet.worker.runtime.memory import is_out_of_memory
 from zoofleet.worker.runtime.plan import EXACT
 from zoofleet.worker.runtime.transfer import Transfer
 
 _log: Final = logging.getLogger(__name__)
 
-_NO_MEMORY: Final = "DefaultCPUAllocator"
-"""What the RuntimeError of torch's CPU allocator names, which has no type of its own."""
+
+class Cause(Enum):
+    """Why a batch is run again."""
+
+    MEMORY = auto()
+    PLAN = auto()
+    ITEM = auto()
 
 
 class Recovery:
-    """Classifies the errors of forward passes.
+    """Classifies the errors of forward passes, and retries their batches.
 
     Args:
         transfer: the way to the device.
         lost: called if the device is lost. Must end the process.
         shrink: lowers the batch size after a batch ran out of memory, and returns the new maximum.
+        evict_idle: evicts an idle model other than the given one, and returns whether there was one.
     """
 
     def __init__(
-        self, transfer: Transfer, lost: Callable[[BaseException], NoReturn], shrink: Callable[[Taken], int]
+        self,
+        transfer: Transfer,
+        lost: Callable[[BaseException], NoReturn],
+        shrink: Callable[[Taken], int],
+        evict_idle: Callable[[ModelName], bool],
     ) -> None:
         self._transfer = transfer
         self._lost = lost
         self._shrink = shrink
+        self._evict_idle = evict_idle
+        self._overflowed: ModelName | None = None
 
-    def reason(self, taken: Taken, error: Exception) -> ZoofleetError | None:
-        """Return what the only item of a batch that failed is told, None where the batch has several.
+    def reason(self, taken: Taken, error: Exception) -> ZoofleetError | Cause:
+        """Return the error for the only item of a failed batch, or why the batch is run again.
 
         Called while the error is handled. Nothing of the error must be kept: its traceback holds the tensors that the
         batch had in memory.
         """
         if self._transfer.is_lost():
             self._lost(error)
-        count, name = len(taken.batch), taken.batch[0].runner.name
-        if _is_out_of_memory(error):
-            most = self._shrink(taken)
-            _log.warning(
-                "out of memory for a batch of %d items of %s; limiting the batch size to %d", count, name, most
-            )
-            self._transfer.release()
-            if count == 1:
-                return ResourceExhaustedError(
-                    f"the worker ran out of memory running {name} on this item", retry_after=1.0
-                )
-        elif taken.batch[0].plan is not EXACT and not name.activation_ranges:  # INT8 never falls back to float32
-            taken.batch[0].runner.drop(taken.batch[0].plan, error)
+        first, count = taken.batch[0], len(taken.batch)
+        name = first.runner.name
+        if is_out_of_memory(error):
+            return Cause.MEMORY
+        if first.plan is not EXACT and not name.activation_ranges:  # INT8 never falls back to float32
+            if not isinstance(error, FloatingPointError):
+                first.runner.drop(first.plan, error)
+            elif name != self._overflowed:
+                self._overflowed = name
+                _log.warning("%s of %s overflowed; such batches run again in %s", first.plan.name, name, EXACT.name)
+            return Cause.PLAN
+        if count > 1:
+            _log.warning("a batch of %d for %s failed (%s); retrying in halves", count, name, error)
+            return Cause.ITEM
+        return error if isinstance(error, ZoofleetError) else fault(f"a forward pass of {name}")
+
+    def recover(self, taken: Taken, reason: ZoofleetError | Cause, run: Callable[[Taken], None]) -> None:
+        """Act on what `reason` returned, after the error has been handled.
+
+        One item at fault among N costs 2 log2(N) more batches.
+        """
+        if isinstance(reason, ZoofleetError):
+            taken.batch[0].done(reason)
+        elif reason is Cause.MEMORY:
+            self._make_fit(taken, run)
+        elif reason is Cause.PLAN:
             for entry in taken.batch:
                 entry.fall_back()
-        elif count > 1:
-            _log.warning("a batch of %d for %s failed (%s); retrying in halves", count, name, error)
+            _retry(taken.batch, run)
         else:
-            return error if isinstance(error, ZoofleetError) else fault(f"a forward pass of {name}")
-        return None
+            _retry_halves(taken.batch, run)
+
+    def _make_fit(self, taken: Taken, run: Callable[[Taken], None]) -> None:
+        """Retry with more free memory, or else in halves."""
+        count, name = len(taken.batch), taken.batch[0].runner.name
+        self._transfer.release()
+        if self._evict_idle(name) or (count == 1 and not taken.is_retry):
+            _retry(taken.batch, run, is_retry=True)
+            return
+        most = self._shrink(taken)
+        _log.warning("out of memory for a batch of %d items of %s; limiting batches to %d for now", count, name, most)
+        if count > 1:
+            _retry_halves(taken.batch, run)
+        else:
+            message = f"the worker ran out of memory running {name} on this item"
+            taken.batch[0].done(ResourceExhaustedError(message, retry_after=1.0))
 
 
-def recover(taken: Taken, reason: ZoofleetError | None, run: Callable[[Taken], None]) -> None:
-    """Answer the only item of a failed batch with the reason, or run the batch's halves one after the other.
+def _retry_halves(entries: list[Entry], run: Callable[[Taken], None]) -> None:
+    middle = len(entries) // 2
+    _retry(entries[:middle], run)
+    _retry(entries[middle:], run)
 
-    One item at fault among N costs 2 log2(N) more batches. If a plan failed, they run by EXACT.
-    """
-    if reason is not None:
-        taken.batch[0].done(reason)
-        return
-    middle = len(taken.batch) // 2
-    for entries in (taken.batch[:middle], taken.batch[middle:]):
-        drop([entry for entry in entries if entry.cancelled])
-        if left := [entry for entry in entries if not entry.cancelled]:
-            run(Taken(left[0].group, left, []))
+
+def _retry(entries: list[Entry], run: Callable[[Taken], None], *, is_retry: bool = False) -> None:
+    left: list[Entry] = []
+    cancelled: list[Entry] = []
+    for entry in entries:
+        (cancelled if entry.cancelled else left).append(entry)
+    drop(cancelled)
+    if left:
+        run(Taken(left[0].group, left, [], is_retry))
 
 
 def drop(entries: Sequence[Entry]) -> None:
@@ -93,10 +133,3 @@ def drop(entries: Sequence[Entry]) -> None:
             entry.done(CancelledError("cancelled before it ran"))
         else:
             entry.done(DeadlineExceededError("the item's deadline passed before it ran"))
-
-
-def _is_out_of_memory(error: Exception) -> bool:
-    """Return whether an error says that the device, or the host, has no memory left for what was asked."""
-    return isinstance(error, torch.OutOfMemoryError | MemoryError) or (
-        isinstance(error, RuntimeError) and _NO_MEMORY in str(error)
-    )

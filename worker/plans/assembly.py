@@ -23,6 +23,7 @@ from zoofleet.worker.plans.candidates import DTYPES, Rung
 from zoofleet.worker.plans.engines.base import Run
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import Shape, arranged
+from zoofleet.worker.runtime import overflow
 
 __all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "submodule"]
 
@@ -172,7 +173,10 @@ class _Form(nn.Module):
                 outputs = self._inner(*given)
         else:
             outputs = self._inner(*given)
-        return pytree.tree_map_only(Tensor, lambda value: _cast(value, torch.float32), outputs)
+        outputs = pytree.tree_map_only(Tensor, lambda value: _cast(value, torch.float32), outputs)
+        if self._rung.dtype == "float16":
+            overflow.watch(leaf for leaf in pytree.tree_leaves(outputs) if isinstance(leaf, Tensor))
+        return outputs
 
 
 class _Tf32:

@@ -59,6 +59,11 @@ class Entry:
         """The trial of the plan that was chosen."""
         return next((trial for trial in self.trials if trial.name == self.chosen), None)
 
+    @property
+    def is_out_of_memory(self) -> bool:
+        """Whether a rung ran out of memory. Such an entry serves only the search that made it."""
+        return any(trial.is_out_of_memory for trial in self.trials)
+
 
 class PlanCache:
     """The folder of entries, which is made where it is not there.
@@ -103,7 +108,8 @@ class PlanCache:
             os.utime(folder)
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return None
-        return None if entry.failure and time.time() - entry.time > _STALE_SECONDS else entry
+        is_stale = entry.failure and time.time() - entry.time > _STALE_SECONDS
+        return None if is_stale or entry.is_out_of_memory else entry
 
     def write(self, key: Mapping[str, Any], entry: Entry, staged: Path) -> None:
         """Put an entry, whose packages are in a staging folder, into its place."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import importlib.metadata
 import json
@@ -16,7 +17,8 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,18 +32,21 @@ from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, InvalidWeightsError, UnavailableError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans import calibrated, regions
+from zoofleet.worker.plans import calibrated, pauses, regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
 from zoofleet.worker.plans.engines.int8 import int8_builder
-from zoofleet.worker.plans.trial import Request, Trial, best_of
+from zoofleet.worker.plans.trial import START, Request, Trial, best_of
+from zoofleet.worker.runtime import loading
+from zoofleet.worker.runtime.devices import free_memory
+from zoofleet.worker.runtime.memory import release_memory
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.transfer import transfer_for
 from zoofleet.worker.runtime.weights_cache import PLANS, WeightsCache
 
-__all__ = ["Planner"]
+__all__ = ["Planner", "Serving"]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -58,6 +63,13 @@ _SEARCH_SECONDS: Final = 30.0
 _SEARCH_ITEMS: Final = 50
 """Device time and items of a model after which a search for EXACT starts. That is about what the search costs."""
 
+_RETRY_SECONDS: Final = 60.0
+"""Wait before a search that ran out of memory and found no plan is repeated. It doubles each time."""
+
+_CONTEXT_BYTES: Final = 1 << 30
+_MODEL_COPIES: Final = 3
+"""GPU memory that a search needs: its CUDA context and activations, and copies of the model."""
+
 _COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.search_process")
 
 _LAST_WORDS: Final = 300
@@ -73,6 +85,20 @@ class _Wish:
     precision: Precision
     is_lookup: bool = False
     """Whether only the cache is asked."""
+    retries: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Serving:
+    """The worker whose GPU a search shares.
+
+    Attributes:
+        evict_idle: evicts an idle model other than the given one, and returns whether there was one.
+        between_batches: calls a function on behalf of a model while no batch is in flight.
+    """
+
+    evict_idle: Callable[[ModelName], bool]
+    between_batches: Callable[[ModelName, Callable[[], None]], Future[None]]
 
 
 class Planner:
@@ -81,9 +107,13 @@ class Planner:
     Args:
         config: the worker's settings, for threads, the cache and the time limit.
         on_ready: called, in the planner's thread, once a plan takes memory.
+        serving: on a GPU, makes room for searches and pauses while they measure.
     """
 
-    def __init__(self, config: WorkerConfig, on_ready: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self, config: WorkerConfig, on_ready: Callable[[], object] = lambda: None, serving: Serving | None = None
+    ) -> None:
+        self._serving = serving
         self._config = config
         self._int8 = config.quantized_plans == "yes"
         self._on_ready = on_ready
@@ -147,6 +177,8 @@ class Planner:
                     trials, failure = self._build(key, folder) if locked else ([], "")
                     if self._is_stopped:
                         raise UnavailableError("the worker is shutting down")
+                    if any(trial.is_out_of_memory for trial in trials):
+                        raise MemoryError(trials[0].message)
                     if not trials:
                         raise InvalidWeightsError(f"the INT8 engine of {runner.name} cannot be built: {failure}")
                     (trial,) = trials
@@ -188,14 +220,18 @@ class Planner:
 
     def _serve(self, wish: _Wish) -> None:
         """Search, and let the runner know what came of it."""
+        entry = None
         runner = wish.runner()
         if runner is None:
             return
         try:
             key = self._key(runner, wish)
             cache = self._cache_of(runner.name)
-            runner = None  # a search takes minutes, in which the model may be unloaded
-            entry = cache.read(key) or (None if wish.is_lookup else self._search(cache, key))
+            entry = cache.read(key)
+            if entry is None and not wish.is_lookup:
+                self._make_room(runner)
+                runner = None  # a search takes minutes, in which the model may be unloaded
+                entry = self._search(cache, key)
             runner = wish.runner()
             if entry is None or runner is None:
                 return
@@ -207,12 +243,25 @@ class Planner:
         if runner is None:
             return
         runner.plans_for(wish.precision)[wish.shape_class] = status
+        if entry is not None and entry.is_out_of_memory and entry.trial is None:
+            again = replace(wish, retries=wish.retries + 1)
+            timer = threading.Timer(_RETRY_SECONDS * 2**wish.retries, self._wishes.put, [again])
+            timer.daemon = True
+            timer.start()
         precision = wish.precision.name
         if status.state is PlanState.FAILED:
             _log.warning("no %s plan for %s, using %s: %s", precision, runner.name, EXACT.name, status.message)
         else:
             self._on_ready()
             _log.info("%s uses %s for %s. %s", runner.name, status.plan.name, precision, status.message)
+
+    def _make_room(self, runner: Runner[Any]) -> None:
+        """Free GPU memory for the search process."""
+        if self._serving is not None:
+            release_memory(runner.device)
+            needed = _CONTEXT_BYTES + _MODEL_COPIES * loading.memory_bytes(runner)
+            while free_memory(runner.device) < needed and self._serving.evict_idle(runner.name):
+                pass
 
     def _cache_of(self, model: ModelName) -> PlanCache:
         """Return a model's plan cache. That of custom weights is in their cache folder, and is evicted with them."""
@@ -226,7 +275,9 @@ class Planner:
         int8 = self._int8 and int8_builder(runner.name) is not None
         is_clip = kind_of(runner.name) is TaskKind.CLASSIFY_CLIP
         rungs = ladder(device, int8=int8, is_clip=is_clip) if wish.precision is Precision.FAST else (FLOAT32,)
+        on_gpu = {"batch_size": self._config.batch_size(kind_of(runner.name).field)} if device.type == "cuda" else {}
         return {
+            **on_gpu,
             "version": [_VERSION, regions.VERSION],
             "model": str(runner.name),
             "weights": _weights_digest(runner),
@@ -266,8 +317,12 @@ class Planner:
             str(folder),
             tuple(key["rungs"]),
             self._config.weights_cache,
+            key.get("batch_size"),
         )
-        with (folder / "log").open("w+b") as log:
+        with (folder / "log").open("w+b") as log, contextlib.ExitStack() as stack:
+            if self._serving is not None:
+                between_batches = functools.partial(self._serving.between_batches, ModelName.parse(request.model))
+                request = replace(request, pauses=stack.enter_context(pauses.granting(between_batches)))
             with self._child_of(request, folder, log) as child:
                 try:
                     written = _output_of(child, self._config.plan_timeout)
@@ -278,7 +333,7 @@ class Planner:
                     failure = f"timed out after {self._config.plan_timeout:g} s (plan_timeout)"
             log.seek(0)
             said = log.read().decode(errors="replace")[-_LAST_WORDS:].strip()
-        trials, rung = [], "the start"
+        trials, rung = [], START
         for line in written.splitlines():
             with contextlib.suppress(ValueError):  # cut off
                 fields = json.loads(line)
@@ -303,6 +358,7 @@ class Planner:
                     stdout=subprocess.PIPE,
                     stderr=log,
                     env=environment,
+                    pass_fds=() if request.pauses is None else (request.pauses,),
                     process_group=0,  # no session of its own, with which Linux shares the CPU whatever its niceness
                 )
                 self._children.add(child)
@@ -327,7 +383,7 @@ class Planner:
             notes.append(f"{trial.plan_name} is outside the tolerance of EXACT: {trial.message}")
             trial = None
         if trial is None:
-            state = PlanState.FAILED if entry.failure else PlanState.READY
+            state = PlanState.FAILED if entry.failure or entry.is_out_of_memory else PlanState.READY
             exact = min((each.exact_milliseconds for each in entry.trials if each.is_valid), default=0.0)
             return PlanStatus(state, EXACT, shape_class, exact, exact, message="; ".join(notes))
         form, size = self._forms.get(folder), 0

@@ -11,6 +11,7 @@ import dataclasses
 import json
 import math
 import os
+import socket
 import statistics
 import sys
 import time
@@ -37,10 +38,12 @@ from zoofleet.worker.plans.engines.graphs import GRAPH_SIZES, Graphed
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.guard import end_with_parent
+from zoofleet.worker.plans.pauses import paused
 from zoofleet.worker.plans.regions import regions
-from zoofleet.worker.plans.trial import Request, Trial
+from zoofleet.worker.plans.trial import START, Request, Trial
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.memory import is_out_of_memory
 from zoofleet.worker.runtime.plan import EXACT, Plan
 from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
 
@@ -48,7 +51,7 @@ _NICENESS: Final = 10
 """Serving goes first. The search gets a tenth of a core that is busy, so that it ends beside a long job too."""
 
 _BATCH: Final = 4
-"""Most items of the batch that is timed beside a single item."""
+"""Most items of the batch that is timed beside a single item on a CPU. A GPU is timed at its full batch size."""
 
 _BATCH_SECONDS: Final = 0.5
 """How long a batch of examples may take by EXACT. A slower model has smaller ones, and fewer examples."""
@@ -86,10 +89,20 @@ def main() -> None:
     reuse_large_blocks()  # as the worker does
     end_with_parent()
     use_threads(request.threads)
-    device = torch.device(request.device)
-    runner = make_runner(
-        ModelName.parse(request.model), device, WorkerConfig(device=request.device, weights_cache=request.weights_cache)
-    )
+    try:
+        _climb(request, report)
+    except Exception as error:
+        if not is_out_of_memory(error):
+            raise
+        report(dataclasses.asdict(_failed(START, error)))
+
+
+def _climb(request: Request, report: Callable[[Any], None]) -> None:
+    device, name = torch.device(request.device), ModelName.parse(request.model)
+    config = WorkerConfig(device=request.device, weights_cache=request.weights_cache)
+    if request.batch_size is not None:
+        config = dataclasses.replace(config, batch_sizes={kind_of(name).field: request.batch_size})
+    runner = make_runner(name, device, config)
     if ranges := runner.name.activation_ranges:  # items wait for this plan, so it keeps its priority
         report(dataclasses.asdict(Exported(runner, Path(request.folder)).quantize(ranges)))
         return
@@ -113,6 +126,8 @@ class _Builder:
         self._runner = runner
         self._request = request
         self._kind = kind_of(runner.name)
+        self._is_on_gpu = request.device != "cpu"
+        self._worker = None if request.pauses is None else socket.socket(fileno=request.pauses)
         with torch.no_grad():
             items = examples(runner, request.shape_class, _EXAMPLES.get(self._kind, 2))
             upright = examples(runner, request.shape_class, 1, is_upright=True)  # another size, where there are several
@@ -124,10 +139,24 @@ class _Builder:
         # On CUDA that first run says nothing of later ones.
         fitting = int(_BATCH_SECONDS / (self._clock() - start)) if request.device == "cpu" else _BATCH
         size = max(min(_BATCH, items[0].max_batch, len(items), fitting), 1)
-        self._timed = [items[:count] for count in sorted({1, size})]
+        full = self._full_batch(items) if self._is_on_gpu else items[:size]
+        self._timed = [full[:count] for count in sorted({1, len(full)})]
         items, size = items[: 2 * size], max(size, 2)  # compiled code may be right for one item, and wrong for several
         self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), upright]
         self._reference = Reference(self._kind, runner.module, self._raw)
+
+    def _full_batch(self, items: list[Prepared]) -> list[Prepared]:
+        """Return the largest batch that the worker runs, halved until it fits into memory."""
+        batch = [items[index % len(items)] for index in range(items[0].max_batch)]
+        while True:
+            try:
+                self._outputs(batch, EXACT)
+            except RuntimeError as error:
+                if len(batch) == 1 or not is_out_of_memory(error):
+                    raise
+                del batch[len(batch) // 2 :]
+            else:
+                return batch
 
     def differs(self, rung: Rung) -> bool:
         """Return whether a rung can run the model: graphs need inputs of one size."""
@@ -136,18 +165,23 @@ class _Builder:
     def trial(self, rung: Rung) -> Trial:
         """Build a rung, hold it against EXACT, and measure both."""
         start = time.monotonic()
-        failures: list[str] = []
         try:
-            parts = tuple(self._fastest_part(index, rung, failures) for index in range(len(self._regions)))
-            if not parts:
-                return Trial(rung.name, message="no part of the model can be replaced")
-            seconds = time.monotonic() - start
-            form = assemble(self._runner.module, rung, parts, Path(self._request.folder), self._request.threads)
-            graph_bytes = self._capture(form) if rung.is_graphed else 0
-            coarsest = torch.bfloat16 if rung.tf32 else None if rung.dtype == "int8" else DTYPES[rung.dtype]
-            deviation = self._reference.compare(form, coarsest)
+            return self._trial(rung, start)
         except Exception as error:  # noqa: BLE001 - a compiler may raise anything, and the next rung may do
-            return Trial(rung.name, message=_shortened(error), seconds=time.monotonic() - start)
+            return dataclasses.replace(_failed(rung.name, error), seconds=time.monotonic() - start)
+        finally:
+            self._runner.forms.pop(_TRIED, None)
+
+    def _trial(self, rung: Rung, start: float) -> Trial:
+        failures: list[str] = []
+        parts = tuple(self._fastest_part(index, rung, failures) for index in range(len(self._regions)))
+        if not parts:
+            return Trial(rung.name, message="no part of the model can be replaced")
+        seconds = time.monotonic() - start
+        form = assemble(self._runner.module, rung, parts, Path(self._request.folder), self._request.threads)
+        graph_bytes = self._capture(form) if rung.is_graphed else 0
+        coarsest = torch.bfloat16 if rung.tf32 else None if rung.dtype == "int8" else DTYPES[rung.dtype]
+        deviation = self._reference.compare(form, coarsest)
         trial = Trial(
             rung.name,
             parts=parts,
@@ -156,6 +190,7 @@ class _Builder:
             message=str(deviation),
             is_exact=deviation.is_exact,
             failures=tuple(failures),
+            is_on_gpu=self._is_on_gpu,
         )
         if not deviation.is_accepted:
             return dataclasses.replace(trial, message=f"outside the tolerance of EXACT: {deviation}")
@@ -225,11 +260,14 @@ class _Builder:
     def _measured(self, trial: Trial, form: torch.nn.Module) -> Trial:
         """Time a plan and EXACT in turns, so that what disturbs the machine meets both. Both have run before."""
         self._runner.forms[_TRIED] = form
+        if self._is_on_gpu:
+            self._seconds(self._timed[-1], _TRIED)  # cuDNN chooses its kernels for each new batch size
         rounds: list[list[tuple[float, float]]] = [[] for _ in self._timed]  # for each batch: EXACT's, the plan's
         start = self._clock()
         for done in range(_ROUNDS):
             for pairs, batch in zip(rounds, self._timed, strict=True):
-                pairs.append((self._seconds(batch, EXACT), self._seconds(batch, _TRIED)))
+                with paused(self._worker):
+                    pairs.append((self._seconds(batch, EXACT), self._seconds(batch, _TRIED)))
             shares = tuple(statistics.median(tried / exact for exact, tried in pairs) for pairs in rounds)
             if (done and min(shares) > _HOPELESS) or (self._clock() - start) * (done + 1) > _ROUNDS_SECONDS:
                 break
@@ -245,7 +283,7 @@ class _Builder:
     def _time(self, run: Callable[[], object]) -> float:
         start = self._clock()
         run()
-        if self._request.device != "cpu":
+        if self._is_on_gpu:
             torch.cuda.synchronize(self._request.device)
         return self._clock() - start
 
@@ -269,6 +307,10 @@ def _reporter() -> Callable[[Any], None]:
         out.flush()
 
     return report
+
+
+def _failed(name: str, error: Exception) -> Trial:
+    return Trial(name, message=_shortened(error), is_out_of_memory=is_out_of_memory(error))
 
 
 def _shortened(error: Exception) -> str:

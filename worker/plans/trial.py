@@ -12,7 +12,10 @@ from typing import Any, Final, Self
 from zoofleet.worker.plans.assembly import Part
 from zoofleet.worker.plans.candidates import FLOAT32
 
-__all__ = ["Request", "Trial", "best_of"]
+__all__ = ["START", "Request", "Trial", "best_of"]
+
+START: Final = "the start"
+"""Stands for a rung's name until the first rung begins."""
 
 _AS_FAST: Final = 1.05
 """Plans whose times are within this factor count as equally fast."""
@@ -33,6 +36,8 @@ class Request:
         folder: where packages are put.
         rungs: names of the candidates to try.
         weights_cache: the worker's setting of that name, for a model with custom weights.
+        batch_size: on a GPU, the worker's maximum batch size for the model.
+        pauses: on a GPU, the file descriptor on which to ask the worker to pause.
     """
 
     model: str
@@ -42,6 +47,8 @@ class Request:
     folder: str
     rungs: tuple[str, ...] = ()
     weights_cache: str | None = None
+    batch_size: int | None = None
+    pauses: int | None = None
 
     def to_json(self) -> str:
         """Return it as JSON."""
@@ -71,6 +78,8 @@ class Trial:
         message: how far it strays, or why there is none.
         is_exact: whether it equals eager torch within float32 rounding.
         failures: the engines that could not be used for a region, each with the reason.
+        is_out_of_memory: whether it failed for lack of memory, so that another try may succeed.
+        is_on_gpu: whether it was timed on a GPU.
     """
 
     name: str
@@ -85,6 +94,8 @@ class Trial:
     message: str = ""
     is_exact: bool = False
     failures: tuple[str, ...] = ()
+    is_out_of_memory: bool = False
+    is_on_gpu: bool = False
 
     @property
     def plan_name(self) -> str:
@@ -101,7 +112,12 @@ class Trial:
 
     @property
     def is_faster(self) -> bool:
-        """Whether it may serve and is faster than EXACT at every size of batch."""
+        """Whether it may serve and is faster than EXACT at every size of batch.
+
+        On a GPU, a single item only measures kernel launches, so a gain on full batches may outweigh a loss there.
+        """
+        if self.is_valid and self.is_on_gpu:
+            return self.shares[-1] < 1 and geometric_mean(self.shares) < 1
         return self.is_valid and max(self.shares) < 1
 
     @classmethod

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -10,7 +11,11 @@ import psutil
 import torch
 
 from zoofleet._catalog import BuilderInfo
-from zoofleet.errors import InvalidArgumentError
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
+from zoofleet.worker.runtime.gpu_probe import problem
+from zoofleet.worker.runtime.memory import claim_share
+
+_log: Final = logging.getLogger(__name__)
 
 _BUDGET_SHARE: Final = 0.6
 """Share of the free memory that models may take by default; the rest is for inputs, activations and outputs."""
@@ -27,14 +32,21 @@ def find_device(name: str) -> torch.device:
 
     Raises:
         InvalidArgumentError: this machine has no such CUDA device.
+        FailedPreconditionError: torch cannot use it. The message names the remedy.
     """
     if name == "auto":
-        return torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
+        for index in range(torch.cuda.device_count()):
+            if (reason := problem(index)) is None:
+                return torch.device("cuda", index)
+            _log.warning("not using cuda:%d: %s", index, reason)
+        return torch.device("cpu")
     if name == "cpu":
         return torch.device("cpu")
     index = int(name.partition(":")[2] or 0)
     if index >= torch.cuda.device_count():
         raise InvalidArgumentError(f"device is {name!r}; available CUDA devices: {torch.cuda.device_count()}")
+    if (reason := problem(index)) is not None:
+        raise FailedPreconditionError(f"device is {name!r}, but {reason}")
     return torch.device("cuda", index)
 
 
@@ -59,6 +71,22 @@ def default_memory_budget(free: int, sharers: int) -> int:
         sharers: number of workers that start on the device at once, of which this is one.
     """
     return int(_BUDGET_SHARE * free / sharers)
+
+
+def divide_memory(device: torch.device, budget: int | None, sharers: int) -> tuple[int, int]:
+    """Return the bytes for models and the bytes left for forward passes. On a shared GPU, their sum is enforced.
+
+    Args:
+        device: the device.
+        budget: the configured bytes for models; None for the default.
+        sharers: number of workers on the device.
+    """
+    if device.type == "cuda" and sharers > 1:
+        available = claim_share(device, sharers, at_least=int((budget or 0) / _BUDGET_SHARE))
+    else:
+        available = free_memory(device) // sharers
+    budget = budget or default_memory_budget(available, 1)
+    return budget, available - budget
 
 
 @dataclass(frozen=True, slots=True)

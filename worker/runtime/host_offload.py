@@ -9,8 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
+from zoofleet.worker.runtime.loading import loading_stream
 
-__all__ = ["HostTier", "move_to_host"]
+__all__ = ["HostTier", "host_bytes", "move_to_host"]
 
 _SHARE: Final = 0.3
 """Share of the host's free memory that a tier may take by default; decoded images and page cache need the rest."""
@@ -69,23 +70,22 @@ class HostTier:
         return module
 
 
-def move_to_host(module: nn.Module) -> nn.Module:
-    """Move a module's tensors to the host, into pinned memory where there is a CUDA device that can pin it.
+def host_bytes(module: nn.Module, device: torch.device) -> int:
+    """Return the bytes that a module takes after `move_to_host`. torch rounds pinned blocks up to powers of two."""
+    sizes = [tensor.nbytes for tensor in (*module.parameters(), *module.buffers())]
+    return sum(1 << (size - 1).bit_length() if size and device.type == "cuda" else size for size in sizes)
 
-    Returns:
-        The module itself.
-    """
-    pins = torch.cuda.is_available()
+
+def move_to_host(module: nn.Module, device: torch.device) -> nn.Module:
+    """Move a module's tensors from a device to the host, into pinned memory for a CUDA device, and return it."""
 
     def host(tensor: Tensor) -> Tensor:
         try:
-            copy = torch.empty_like(tensor, device="cpu", pin_memory=pins)
+            copy = torch.empty_like(tensor, device="cpu", pin_memory=device.type == "cuda")
         except RuntimeError:  # the system's limit of pinned memory
             copy = torch.empty_like(tensor, device="cpu")
-        return copy.copy_(tensor, non_blocking=True)
+        return copy.copy_(tensor)  # blocking, because the device's tensor is freed next
 
-    with torch.no_grad():
+    with torch.no_grad(), loading_stream(device):
         module._apply(host)  # type: ignore[no-untyped-call]  # as `Module.to` does
-    if pins:
-        torch.cuda.synchronize()
     return module

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 from collections.abc import Iterator
 from typing import Any, Final
@@ -14,7 +15,7 @@ from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.errors import ResourceExhaustedError, UnimplementedError
+from zoofleet.errors import UnimplementedError
 from zoofleet.models import get_model, get_model_weights, transforms
 from zoofleet.models._custom import load_custom
 from zoofleet.models._loading import load_model
@@ -25,7 +26,7 @@ from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.task_runners import published, runner_type
 from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache
 
-__all__ = ["make_runner", "memory_bytes", "runner_of", "warm_up"]
+__all__ = ["loading_stream", "make_runner", "memory_bytes", "runner_of", "warm_up"]
 
 _BLANK_SIDE: Final = 64
 """Pixels a side of the images that a model is warmed up with; RAFT and the presets enlarge them to what they take."""
@@ -54,40 +55,32 @@ def _described(name: ModelName, config: WorkerConfig) -> ModelName:
 
 
 def runner_of(name: ModelName, module: nn.Module, device: torch.device, config: WorkerConfig) -> Runner[Any]:
-    """Put a model that is in the host's memory on the device, and make it ready to run.
-
-    On a CUDA device that happens on a stream of its own, so that it does not wait for the batches that run meanwhile,
-    nor they for it. There the model also runs once, since its first run is slow: libraries are loaded, their plans
-    made, and memory is taken from the system. On a CPU the first run is little slower than the next ones.
-
-    Raises:
-        ResourceExhaustedError: the device's memory does not suffice.
-    """
+    """Put a model that is in the host's memory on the device, and make it ready to run."""
     name = _described(name, config)
     preset = transforms.preset(published(name).transforms)()
     if kind_of(name) in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP):
         expose_embedding(module)
-    try:
-        with _own_stream(device):
-            module = module.eval().requires_grad_(False).to(device, non_blocking=True)
-            runner = runner_type(name)(name, module, preset, device, config)
-            if device.type == "cuda":
-                warm_up(runner)
-    except torch.OutOfMemoryError as error:
-        raise ResourceExhaustedError(f"{name} does not fit into the memory of {device}: {error}"[:500]) from None
-    return runner
+    with loading_stream(device):
+        return runner_type(name)(name, module.eval().requires_grad_(False).to(device), preset, device, config)
 
 
 @contextlib.contextmanager
-def _own_stream(device: torch.device) -> Iterator[None]:
-    """Run the block's work on the device on a stream of its own, and wait for it; nothing on a CPU."""
+def loading_stream(device: torch.device) -> Iterator[None]:
+    """Run the block on the CUDA stream that moves models, beside the batches, and wait for it. No effect on a CPU."""
     if device.type != "cuda":
         yield
         return
-    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+    torch.cuda.set_device(device)  # leaving a stream would otherwise create a context on GPU 0
+    stream = _stream_of(device)
     with torch.cuda.stream(stream):
         yield
     stream.synchronize()
+
+
+@functools.cache
+def _stream_of(device: torch.device) -> torch.cuda.Stream:
+    """Return one stream for all loads: torch reuses a freed block only on the stream that allocated it."""
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
 def warm_up(runner: Runner[Any]) -> None:

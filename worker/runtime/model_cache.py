@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
-import gc
 import logging
+import traceback
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
@@ -16,18 +17,21 @@ import torch
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
-from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.activations import Activations
-from zoofleet.worker.runtime.host_offload import HostTier, move_to_host
+from zoofleet.worker.runtime.host_offload import HostTier, host_bytes, move_to_host
 from zoofleet.worker.runtime.loading import make_runner, memory_bytes, runner_of
+from zoofleet.worker.runtime.memory import is_out_of_memory, release_memory
 from zoofleet.worker.runtime.plan import PlanStatus
 from zoofleet.worker.runtime.runner import Runner
 
 __all__ = ["ModelUse", "Residency", "Resident"]
 
 _log: Final = logging.getLogger(__name__)
+
+_EVICTION_SECONDS: Final = 60.0
+"""Maximum time that another thread waits for an eviction."""
 
 _FLOAT_BYTES: Final = 4
 """Bytes of a float32, by which the size of a model that was never loaded is estimated."""
@@ -127,6 +131,10 @@ class Residency:
         """Puts custom weights into the disk cache before they are loaded."""
         self.load_int8: Callable[[Runner[Any]], None]
         """Gives a quantized model its INT8 plan before its first use. The pipeline sets it."""
+        self.warm_up: Callable[[Runner[Any]], Awaitable[None]] | None = None
+        """Runs a model once before its first use."""
+        self.check_device: Callable[[BaseException], object] = lambda _: None
+        """Called in a thread after an unexpected error. Ends the process if the device is lost."""
         self.on_custom_unload: Callable[[ModelName], object] = lambda _: None
         """Called when custom weights are unloaded. There is no limit to their number, so nothing is kept of them."""
         self._loop = asyncio.get_running_loop()
@@ -232,8 +240,25 @@ class Residency:
             raise FailedPreconditionError(f"{name} is pinned; unpin it first")
         freed = await asyncio.shield(self._retire(resident))  # once begun it goes on, whoever waits for it
         if self._tier is not None and self._tier.take(name) is not None:
-            await asyncio.to_thread(_release_memory)
+            await self._release_memory()
         return freed
+
+    def evict_idle(self, keep: ModelName) -> bool:
+        """Evict the least recently used model that is idle, not pinned and not `keep`. Return whether there was one.
+
+        Unlike the other methods, this one blocks and must be called outside the event loop.
+        """
+        try:
+            return asyncio.run_coroutine_threadsafe(self._evict_idle(keep), self._loop).result(_EVICTION_SECONDS)
+        except (RuntimeError, TimeoutError, concurrent.futures.CancelledError):  # the event loop has stopped
+            return False
+
+    async def _evict_idle(self, keep: ModelName) -> bool:
+        for resident in self._residents.values():
+            if not (resident.use_count or resident.pinned or resident.name == keep):
+                await asyncio.shield(self._retire(resident))
+                return True
+        return False
 
     def _loaded(self, name: ModelName) -> Resident:
         resident = self._residents.get(name)
@@ -264,30 +289,47 @@ class Residency:
         if name.is_custom and self.fetch is not None:
             await self.fetch(name)
         await self._make_room(name, self._measured.get(name, _FLOAT_BYTES * name.info.num_params))
-        try:
-            kept = self._tier.take(name) if self._tier is not None else None
-            if kept is None:
-                runner = await asyncio.to_thread(make_runner, name, self._device, self._config)
-            else:
-                runner = await asyncio.to_thread(runner_of, name, kept, self._device, self._config)
-            del kept
-            if runner.name.activation_ranges:
-                await asyncio.to_thread(self.load_int8, runner)
-            model_bytes = memory_bytes(runner)
-        except ZoofleetError:
-            raise
-        except Exception:  # noqa: BLE001 - a builder may raise anything
-            raise fault(f"loading {name}") from None
+        runner = await self._build(name)
+        model_bytes = memory_bytes(runner)
         size = self._measured[name] = model_bytes + sum(status.memory_bytes for status in runner.exact_plans.values())
         try:
             await self._make_room(name, size)
         except ResourceExhaustedError:
             del runner
-            await asyncio.to_thread(_release_memory)
+            await self._release_memory()
             raise
         self._residents[name] = Resident(runner.name if name.is_custom else name, runner, model_bytes)
         del self._reserved[name]
         _log.info("loaded %s: %.1f MB", name, size / 1e6)
+
+    async def _build(self, name: ModelName) -> Runner[Any]:
+        """Put a model on the device, evicting idle models while that runs out of memory."""
+        while True:
+            try:
+                return await self._build_once(name)
+            except ZoofleetError:
+                raise
+            except Exception as error:  # noqa: BLE001 - a builder may raise anything
+                await asyncio.to_thread(self.check_device, error)
+                if not is_out_of_memory(error):
+                    raise fault(f"loading {name}") from None
+                message = f"{name} does not fit into the free memory of {self._device}: {error}"[:500]
+                traceback.clear_frames(error.__traceback__)  # they hold the model
+            await self._release_memory()
+            if not await self._evict_idle(name):
+                raise ResourceExhaustedError(message, retry_after=1.0)
+
+    async def _build_once(self, name: ModelName) -> Runner[Any]:
+        kept = self._tier.take(name) if self._tier is not None else None
+        if kept is None:
+            runner = await asyncio.to_thread(make_runner, name, self._device, self._config)
+        else:
+            runner = await asyncio.to_thread(runner_of, name, kept, self._device, self._config)
+        if runner.name.activation_ranges:
+            await asyncio.to_thread(self.load_int8, runner)
+        if self.warm_up is not None:
+            await self.warm_up(runner)
+        return runner
 
     async def _make_room(self, name: ModelName, size: int) -> None:
         """Reserve `size` bytes for a model, and unload others if need be."""
@@ -348,31 +390,42 @@ class Residency:
             await resident.idle.wait()
         async with self._host_room:  # or two would count on the same room there, and arrive in any order
             before = _used_bytes(self._device)
-            if self._tier is not None and self._tier.make_room(resident.model_bytes):
-                module = await asyncio.to_thread(move_to_host, resident.runner.module)
-                self._tier.put(resident.name, module, resident.model_bytes)
-                del module
+            async with self._tolerating(f"keep {resident.name} in host memory"):
+                await self._offload(resident)
         del self._residents[resident.name]
         if resident.name.is_custom:
             self._measured.pop(resident.name, None)
             self.activations.forget(resident.name)
             self.on_custom_unload(resident.name)
         del resident.runner  # whoever still holds the record must not hold the model
-        await asyncio.to_thread(_release_memory)
+        await self._release_memory()
         freed = max(before - _used_bytes(self._device), 0)
         _log.info("unloaded %s: memory in use fell by %.1f MB", resident.name, freed / 1e6)
         return freed
+
+    async def _offload(self, resident: Resident) -> None:
+        if self._tier is not None:
+            size = host_bytes(resident.runner.module, self._device)
+            if self._tier.make_room(size):
+                module = await asyncio.to_thread(move_to_host, resident.runner.module, self._device)
+                self._tier.put(resident.name, module, size)
+
+    async def _release_memory(self) -> None:
+        async with self._tolerating("release unused memory"):
+            await asyncio.to_thread(release_memory, self._device)
+
+    @contextlib.asynccontextmanager
+    async def _tolerating(self, action: str) -> AsyncIterator[None]:
+        """Log an error of the block and continue, unless the device is lost. An unload must always complete."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - CUDA errors have several types
+            await asyncio.to_thread(self.check_device, error)
+            _log.warning("cannot %s: %s", action, str(error))
+            traceback.clear_frames(error.__traceback__)  # they hold the model
 
 
 def _used_bytes(device: torch.device) -> int:
     if device.type == "cuda":
         return torch.cuda.memory_allocated(device)
     return int(psutil.Process().memory_info().rss)
-
-
-def _release_memory() -> None:
-    """Give the memory that models left behind back to the system; the allocators would keep it."""
-    gc.collect()
-    if torch.cuda.is_available():
-        torch.cuda.empty_cache()
-    return_free_memory()

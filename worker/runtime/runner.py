@@ -126,6 +126,9 @@ class Runner(ABC, Generic[_Options]):
     finishes_at_once: ClassVar[bool] = False
     """Whether `finish`, and writing the outcome, take no longer than waking a thread for them."""
 
+    waits_for_device: ClassVar[bool] = False
+    """Whether `forward` reads from the device, so that on a GPU it returns only when the batch is nearly done."""
+
     def __init__(
         self, name: ModelName, module: nn.Module, preset: Any, device: torch.device, config: WorkerConfig
     ) -> None:

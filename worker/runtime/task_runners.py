@@ -222,6 +222,7 @@ class _DetectRunner(Runner[_DetectOptions]):
 
     options = _DetectOptions
     builder_arguments = _WITHOUT_BACKBONE
+    waits_for_device = True
     module: Detector
 
     @property

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.models.ops._bytes import look_up
+from zoofleet.worker.runtime.memory import CAPTURE_LOCK
 
 __all__ = ["CPU_LANES", "CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
 
@@ -42,6 +43,9 @@ class Transfer(ABC):
 
     pin_memory: bool = False
     """Whether inputs should be made in pinned memory."""
+
+    def attach(self) -> None:  # noqa: B027 - a CPU needs nothing
+        """Make the device the calling thread's current one."""
 
     def pinned(self, tensor: Tensor) -> Tensor:
         """Return an input in the memory that the device reads from. Call it outside of the device's thread."""
@@ -208,6 +212,10 @@ class CudaTransfer(SlabTransfer):
         # EXACT means float32, and cuDNN would convolve in TF32. No runner is made before its device's transfer.
         torch.backends.cudnn.allow_tf32 = False
 
+    def attach(self) -> None:
+        """Make the device the calling thread's current one, or CUDA calls without a device would use GPU 0."""
+        torch.cuda.set_device(self._device)
+
     def allocate(self, nbytes: int) -> Tensor:
         """Return a pinned buffer, uint8 (nbytes,)."""
         return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
@@ -236,7 +244,8 @@ class CudaTransfer(SlabTransfer):
     def is_lost(self) -> bool:
         """Return whether the context is poisoned: after an illegal access, say, every later call fails too."""
         try:
-            torch.cuda.synchronize(self._device)
+            with CAPTURE_LOCK:
+                torch.cuda.synchronize(self._device)
         except Exception:  # noqa: BLE001 - torch raises several kinds, by version
             return True
         return False

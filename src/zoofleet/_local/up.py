@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import json
 import os
 import re
 import shutil
@@ -57,6 +58,8 @@ _URI_PREFIXES: Final = tuple(config.describe("uri_prefixes").variable for config
 _OUTPUT_PREFIXES: Final = SchedulerConfig.describe("output_prefixes").variable
 _OF_OTHER_CLUSTERS: Final = ("ZOOFLEET_TOKEN", *(setting.variable for setting in settings_of(SecuritySettings)))
 """Variables that programs here must not see: they are for servers elsewhere, and here the kernel says who calls."""
+
+_PROBE: Final = (sys.executable, "-P", "-m", "zoofleet.worker.runtime.gpu_probe")
 
 _WRITABLE: Final = "file:/// s3:// gs:// az://"
 _EVERYWHERE: Final = f"{_WRITABLE} http:// https:// rtsp:// rtsps://"
@@ -124,7 +127,7 @@ async def up(config: UpConfig) -> int:
         stack.enter_context(_locked(config.data_dir))
         address = f"127.0.0.1:{_free_port(config.port)}"
         status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}"
-        devices = await _devices(config)
+        devices = await _devices(console, config)
         redis: RedisServer | None = None
         scheduler = {_REDIS_URL: config.redis_url or ""}
         if config.redis_url is None:
@@ -187,27 +190,28 @@ def _status_port(port: int | None, stack: ExitStack) -> int:
         return _free_port(0)
 
 
-async def _devices(config: UpConfig) -> list[str]:
+async def _devices(console: Console, config: UpConfig) -> list[str]:
     """Return the device of each worker."""
     if config.device is not None:
         return [config.device] * (config.workers or 1)
-    gpus = await _cuda_count() if shutil.which("nvidia-smi") else 0
-    if not gpus:
-        return ["cpu"] * (config.workers or 1)
-    return [f"cuda:{i % gpus}" for i in range(config.workers or gpus)]
+    gpus = []
+    for index, problem in enumerate(await _probe_gpus() if shutil.which("nvidia-smi") else ()):
+        if problem is None:
+            gpus.append(f"cuda:{index}")
+        else:
+            say(console, f"Not using cuda:{index}: {problem}")
+    devices = gpus or ["cpu"]
+    return [devices[i % len(devices)] for i in range(config.workers or len(devices))]
 
 
-async def _cuda_count() -> int:
-    """Return how many CUDA devices torch can use; asks in another process, since this one never loads torch."""
+async def _probe_gpus() -> list[str | None]:
+    """Return why each GPU is unusable, or None. Asks in another process, since this one never loads torch."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-c",
-        "import torch; print(torch.cuda.device_count())",
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.DEVNULL,
+        *_PROBE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
     )
     output, _ = await process.communicate()
-    return int(output) if process.returncode == 0 else 0
+    problems: list[str | None] = json.loads(output) if process.returncode == 0 else []
+    return problems
 
 
 class _Cluster:

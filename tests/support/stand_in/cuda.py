@@ -106,6 +106,7 @@ def current_stream(device=None):
 
 def _set_device(device):
     local.device = index_of(device)
+    gpu.contexts.setdefault(local.device, site())
 
 
 @contextlib.contextmanager
@@ -125,6 +126,7 @@ def _on_stream(stream):
             yield
     finally:
         local.streams[stream.index] = before
+        _set_device(local.device)  # torch restores the previous stream, and with it its device
 
 
 def _synchronize(device=None):

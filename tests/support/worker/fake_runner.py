@@ -31,6 +31,8 @@ class FakeRunner:
         seconds: how long a batch of so many items takes.
     """
 
+    waits_for_device = False
+
     def __init__(self, name: str, clock: Clock, seconds: Callable[[int], float]) -> None:
         self.name = ModelName.parse(name)
         self.batches: list[list[int]] = []

@@ -142,12 +142,14 @@ def test_items_cancelled_while_a_batch_is_halved_do_not_run(bench: Bench) -> Non
         torch.OutOfMemoryError("CUDA out of memory"),
         MemoryError(),
         RuntimeError("[enforce fail] DefaultCPUAllocator: can't allocate memory"),
+        RuntimeError("CUDA error: out of memory"),
+        RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"),
+        RuntimeError("cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED"),
+        RuntimeError('NVML_SUCCESS == r INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp":844'),
     ],
-    ids=lambda error: type(error).__name__,
+    ids=lambda error: repr(error)[:40],
 )
-def test_a_batch_that_memory_does_not_hold_is_halved_for_good(
-    error: Exception, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_batch_that_memory_does_not_hold_is_halved(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     released: list[bool] = []
     monkeypatch.setattr(HostTransfer, "release", lambda self: released.append(True))
     bench = Bench(HostTransfer(), never)
@@ -214,6 +216,7 @@ class TwoInFlight(HostTransfer):
     """A device that computes when it is waited for, and notes the order."""
 
     depth = 2
+    is_time_shared = False
 
     def __init__(self) -> None:
         self.log: list[str] = []
@@ -243,6 +246,35 @@ def test_the_next_batch_is_launched_before_the_last_one_is_waited_for(monkeypatc
     bench.batcher.close()
     assert transfer.log == ["launch 0", "launch 16", "wait 0", "launch 32", "wait 16", "wait 32"]
     assert bench.batcher.running is None
+
+
+@pytest.mark.parametrize("bulk", [True, False])
+def test_a_model_that_waits_for_the_gpu_neither_delays_another_nor_is_charged_to_it(bulk):
+    clock, delays, done = Clock(), [], threading.Semaphore(0)
+    classifier = FakeRunner("alexnet@random", clock, lambda count: 0.01)
+    detector = FakeRunner("ssd300_vgg16@random", clock, lambda count: 0.3)
+    detector.waits_for_device = True
+    batcher = Batcher(1, 1 << 20, TwoInFlight(), never, clock)
+    ends = {}
+
+    def answered(output):
+        delays.append(clock.now - ends[int(output["number"])])
+        done.release()
+
+    def fill():
+        for number in range(200):
+            runner = detector if number < 5 else classifier
+            runner.fails = lambda numbers: ends.update({numbers[0]: clock.now})
+            prepared = numbered(number, max_batch=1)
+            batcher.add(Entry(runner.as_runner, EXACT, prepared, answered, bulk=bulk or runner is detector))
+
+    batcher.between_batches(classifier.name, fill)
+    assert all(done.acquire(timeout=60) for _ in range(200))
+    batcher.close()
+    assert max(delays) == pytest.approx(0.01)  # the launch of the classifier's own next batch
+    costs = batcher.costs.seconds()
+    assert costs["ssd300_vgg16@random"] == pytest.approx(0.3)
+    assert costs["alexnet@random"] == pytest.approx(0.01, rel=0.3)
 
 
 def test_a_fault_that_shows_while_the_next_batch_is_in_flight_hits_its_own_item(

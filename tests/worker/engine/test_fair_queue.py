@@ -220,14 +220,25 @@ def test_other_keys_of_a_model_begin_where_the_last_one_stands() -> None:
     assert device.sizes.most((SLOW, EXACT, ())) == 1
 
 
-def test_what_did_not_fit_into_memory_is_not_tried_again() -> None:
+def test_a_memory_limit_expires_after_pauses_that_grow_while_the_error_recurs() -> None:
     device = Device()
+    sizes, group = device.sizes, device.group
     assert device.settle(once=1.0) == 64
-    assert device.sizes.exhausted(device.group, 64) == 32
-    assert device.sizes.exhausted(device.group, 7) == 3
-    for _ in range(30):
-        assert device.settle(once=1.0) == 3
-    assert device.sizes.exhausted(device.group, 1) == 1
+
+    def pause() -> int:
+        assert sizes.exhausted(group, 64) == 32
+        assert sizes.exhausted(group, 7) == 3
+        batches = 0
+        while sizes.most(group) == 3:
+            sizes.ran(group, 3, 64, 1.0)
+            batches += 1
+        assert sizes.most(group) == 64
+        return batches
+
+    assert [pause() for _ in range(10)] == [16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 4096]
+    sizes.ran(group, 64, 64, 1.0)
+    assert pause() == 16
+    assert sizes.exhausted(group, 1) == 1
 
 
 def test_sizes_of_many_groups_take_no_memory_for_ever() -> None:

@@ -51,4 +51,4 @@ def test_a_failed_build_is_an_error_and_is_not_cached(tmp_path, monkeypatch):
 def test_a_failed_forward_pass_does_not_fall_back_to_float():
     taken = SimpleNamespace(batch=[SimpleNamespace(runner=SimpleNamespace(name=NAME), plan=PLAN)])
     error = InternalError("the engine failed")
-    assert Recovery(transfer_for(torch.device("cpu")), None, None).reason(taken, error) is error
+    assert Recovery(transfer_for(torch.device("cpu")), None, None, None).reason(taken, error) is error

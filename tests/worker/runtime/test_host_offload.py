@@ -57,9 +57,9 @@ async def test_a_model_that_made_room_is_not_built_again(monkeypatch: pytest.Mon
 async def test_the_host_keeps_those_that_left_last(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses = iter([0.3])
 
-    def slow_at_first(module: torch.nn.Module) -> torch.nn.Module:
+    def slow_at_first(module: torch.nn.Module, device: torch.device) -> torch.nn.Module:
         time.sleep(next(pauses, 0))  # two leave at once, and the second must not overtake
-        return move_to_host(module)
+        return move_to_host(module, device)
 
     monkeypatch.setattr(residency, "move_to_host", slow_at_first)
     models, tier = with_tier(23_000_000, 20_000_000)
@@ -84,7 +84,7 @@ def test_moving_to_the_host_keeps_values_and_strides() -> None:
     module = torch.nn.Conv2d(3, 4, 3)
     module.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     weight = module.weight.detach().clone(memory_format=torch.preserve_format)
-    assert move_to_host(module) is module
+    assert move_to_host(module, CPU) is module
     assert torch.equal(module.weight, weight) and module.weight.stride() == weight.stride()
 
 

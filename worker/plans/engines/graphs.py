@@ -19,6 +19,7 @@ from torch.utils import _pytree as pytree
 
 from zoofleet.worker.plans.engines.base import Engine, Run
 from zoofleet.worker.plans.regions import arranged
+from zoofleet.worker.runtime.memory import CAPTURE_LOCK
 
 __all__ = ["GRAPH_SIZES", "CudaCapture", "Graph", "GraphEngine", "Graphed"]
 
@@ -63,7 +64,7 @@ class CudaCapture:
             RuntimeError: it does what no graph can, such as reading a tensor on the host.
         """
         graph = torch.cuda.CUDAGraph()
-        with torch.cuda.device(self._device):
+        with CAPTURE_LOCK, torch.cuda.device(self._device):
             self._stream.wait_stream(torch.cuda.current_stream())
             with torch.cuda.stream(self._stream):  # which gives the thread its stream back where a capture fails, too
                 for _ in range(_WARM_UPS):

@@ -1,0 +1,65 @@
+"""Recognizes out-of-memory errors, limits a shared GPU, and releases the memory that allocators cache."""
+
+from __future__ import annotations
+
+import gc
+import re
+import threading
+from typing import Final
+
+import torch
+
+from zoofleet._serving.server.allocator import return_free_memory
+
+__all__ = ["CAPTURE_LOCK", "claim_share", "is_out_of_memory", "release_memory", "trim_pinned"]
+
+CAPTURE_LOCK: Final = threading.RLock()
+"""Held while a CUDA graph is captured, and by calls that wait for the whole device, which would break a capture."""
+
+_OUT_OF_MEMORY: Final = re.compile(
+    "DefaultCPUAllocator"
+    r"|CUDA (driver )?error( 2)?: out of memory"
+    r"|CU[A-Z]+_(STATUS_)?ALLOC_FAILED"  # cuBLAS, cuDNN 8, cuFFT and cuSOLVER
+    r"|CUDNN_STATUS_INTERNAL_ERROR_(HOST|DEVICE)_ALLOCATION_FAILED"
+    r"|NVML_SUCCESS == r INTERNAL ASSERT FAILED"  # torch on a full MIG device
+)
+
+_ALLOCATOR_SHARE: Final = 0.85
+"""The part of a worker's share of a GPU that torch may allocate. The rest is for its CUDA context."""
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an error means that the device or the host is out of memory."""
+    return isinstance(error, torch.OutOfMemoryError | MemoryError) or bool(_OUT_OF_MEMORY.search(str(error)))
+
+
+def claim_share(device: torch.device, sharers: int, at_least: int) -> int:
+    """Limit this process to its share of a GPU's total memory, and return that limit in bytes.
+
+    Args:
+        device: a CUDA device.
+        sharers: number of workers on it.
+        at_least: bytes that the worker was configured to need.
+    """
+    _, total = torch.cuda.mem_get_info(device)
+    fraction = min(max(_ALLOCATOR_SHARE / sharers, at_least / total), 1.0)
+    torch.cuda.set_per_process_memory_fraction(fraction, device)
+    return int(fraction * total)
+
+
+def release_memory(device: torch.device) -> None:
+    """Return unused memory to the system: the host's, pinned memory, and the device's."""
+    gc.collect()
+    if device.type == "cuda":
+        with CAPTURE_LOCK, torch.cuda.device(device):
+            torch.cuda.empty_cache()
+            torch.accelerator.empty_host_cache()
+    return_free_memory()
+
+
+def trim_pinned(device: torch.device, limit: int) -> None:
+    """Release the unused pinned memory if it exceeds `limit` bytes. torch keeps the peak of every block size."""
+    stats = torch.cuda.host_memory_stats()
+    if stats.get("allocated_bytes.current", 0) - stats.get("active_bytes.current", 0) > limit:
+        with CAPTURE_LOCK, torch.cuda.device(device):
+            torch.accelerator.empty_host_cache()

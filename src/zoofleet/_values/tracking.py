@@ -5,8 +5,8 @@ which are most often objects half hidden. Source: Zhang et al., ByteTrack: Multi
 Detection Box, ECCV 2022. A Kalman filter of constant velocity over centre, aspect ratio and height predicts the tracks,
 with the noise of Wojke et al., Simple Online and Realtime Tracking with a Deep Association Metric, ICIP 2017.
 
-The filter advances by the time between frames. Boxes that overlap no track, as happens when frames are far apart, are
-then matched by their Mahalanobis distance.
+The filter advances by the time between frames. Where its prediction is uncertain, because a track is new or frames are
+far apart, boxes that overlap no track are matched by their Mahalanobis distance.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _LOST_SECONDS: Final = 1.0
 _LOST_FRAMES: Final = 2
 """A track ends when it has had no box for this long and has been missed in this many frames."""
 
-_CONFIRM_SECONDS: Final = 0.5
-"""If frames are at least this far apart, an object gets an id at once, since it may not be seen again."""
+_SPARSE_SECONDS: Final = 0.5
+"""With frames this far apart, predictions are uncertain, and a new object gets an id at once."""
 
 _STEPS_PER_SECOND: Final = 25
 _POSITION_NOISE: Final = 1 / 20
@@ -64,6 +64,7 @@ class _Track:
         first_box: x0, y0, x1, y1 where it began.
         track_id: its id, 0 until it is confirmed.
         missed: frames since its last box.
+        has_velocity: whether it has had a second box.
     """
 
     label: int
@@ -73,6 +74,7 @@ class _Track:
     first_box: _Array
     track_id: int = 0
     missed: int = 0
+    has_velocity: bool = False
 
     @classmethod
     def begin(cls, label: int, box: _Array, measured: _Array, time: float) -> _Track:
@@ -82,6 +84,8 @@ class _Track:
 
     def predict(self, steps: float) -> None:
         """Move on to the next frame."""
+        if self.missed:
+            self.mean[7] = 0  # a box that shrank behind an obstacle must not go on shrinking
         motion = np.eye(8) + steps * np.eye(8, k=4)
         noise = steps * np.diag(_deviations(self.mean[3], 1, 1) ** 2)
         self.mean = motion @ self.mean
@@ -99,7 +103,7 @@ class _Track:
         gain = np.linalg.solve(innovation, self.covariance[:4]).T  # (8, 4)
         self.mean = self.mean + gain @ (measured - self.mean[:4])
         self.covariance = self.covariance - gain @ innovation @ gain.T
-        self.seen, self.missed = time, 0
+        self.seen, self.missed, self.has_velocity = time, 0, True
 
 
 def _deviations(height: float, position: float, velocity: float) -> _Array:
@@ -177,11 +181,13 @@ class Tracker:
         # A track that was lost before comes back only by overlap with a box of high score.
         match([track for track in known if track.missed == 1], low, _LEAST_LOW_IOU)
         high = match([track for track in self._tracks if not track.track_id], high, _LEAST_NEW_IOU)
-        high = match([track for track in self._tracks if track.missed == 1], high, None)
+        is_sparse = elapsed >= _SPARSE_SECONDS
+        uncertain = [track for track in self._tracks if track.missed == 1 and (is_sparse or not track.has_velocity)]
+        high = match(uncertain, high, None)
         self._tracks = [track for track in self._tracks if track.track_id]  # what was seen once was a mistake
         for place in high:
             track = _Track.begin(int(labels[place]), boxes[place], measured[place], time)
-            if elapsed >= _CONFIRM_SECONDS:
+            if is_sparse:
                 ids[place] = self._assign_id(track)
             self._tracks.append(track)
         return ids

@@ -14,6 +14,7 @@ import logging
 import os
 import secrets
 import socket
+import time
 from typing import TYPE_CHECKING, Final, NoReturn
 
 import grpc.aio
@@ -213,6 +214,7 @@ class Worker:
             device_bytes_total=memory.total,
             device_bytes_reserved=memory.reserved,
             draining=self._draining.is_set(),
+            direct_load=self._pipeline.batcher.measurements.direct_load(time.monotonic()),
         )
         costs = self._pipeline.batcher.costs.seconds()
         for model in status.loaded_models:

@@ -19,6 +19,7 @@ from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import cut, pack
+from zoofleet._wire.traffic import pool_of
 from zoofleet.scheduler.api.tenancy import worker_metadata
 from zoofleet.scheduler.fleet.registry import WorkerRecord
 from zoofleet.scheduler.fleet.routing import Router, Share, WorkerLostError, losing
@@ -108,6 +109,7 @@ class SpreadStream:
         self._kind = kind
         self._models = (model,)
         self._extended = extended
+        self._pool = pool_of(context.invocation_metadata())
         self._task = first
         self._context = context
         self._lanes: list[_Lane] = []
@@ -135,7 +137,7 @@ class SpreadStream:
             WorkerLostError: a worker has ended the stream.
             UnavailableError: no live worker can run the model.
         """
-        worker = self._router.choose(self._models, extended=self._extended)
+        worker = self._router.choose(self._models, extended=self._extended, pool=self._pool)
         with ExitStack() as self._stack:
             self._stack.callback(lambda: self._keep(-self._kept_bytes))
             try:
@@ -298,7 +300,7 @@ class SpreadStream:
         load = min(self._router.load(lane.worker) for lane in self._lanes)
         if now < self._next_look and load < 2 * self._looked_load:
             return
-        worker = self._router.further(self._models, load, self._known, extended=self._extended)
+        worker = self._router.further(self._models, load, self._known, extended=self._extended, pool=self._pool)
         if worker is None:
             self._next_look, self._looked_load = now + _LOOK_EVERY, load
         else:

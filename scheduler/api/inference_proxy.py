@@ -17,7 +17,7 @@ from zoofleet._serving.model_api.inference_tensors import model_of
 from zoofleet._values.weights import CustomWeights, described
 from zoofleet._wire.calls import Ending
 from zoofleet._wire.limits import BATCH_ITEMS
-from zoofleet._wire.traffic import traffic_metadata
+from zoofleet._wire.traffic import pool_of, traffic_metadata
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.inference.open_inference_pb2_grpc import GRPCInferenceServiceStub
@@ -86,7 +86,7 @@ class InferenceProxy(InferenceService):
             request.parameters["precision"].string_param = self._precision
         lost: list[str] = []
         while True:
-            worker = self._router.choose([model], lost)
+            worker = self._router.choose([model], lost, pool=pool_of(context.invocation_metadata()))
             try:
                 return await self._ask(worker, request, context)
             except WorkerLostError as loss:

@@ -110,6 +110,8 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
 
     def _upload(self, spec: jobs_pb2.JobSpec, *, may_resume: bool) -> Upload:
         """Return the job that a caller wants to create, which becomes one of its tenant's."""
+        if spec.HasField("strict_job"):
+            spec.job.CopyFrom(spec.strict_job)
         spec.job.tenant = tenant_of_job(spec.job.tenant)
         spec.request_id = own_request_id(check_request_id(spec.request_id))
         return Upload(self._queue, self._broken_uploads, self._config, spec, may_resume=may_resume)

@@ -1,4 +1,4 @@
-"""How many workers the queue needs, as KEDA asks for it: the device time of all that waits or runs."""
+"""How many workers a pool needs, as KEDA asks for it: the device time of its jobs and direct calls."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import grpc.aio
 
 from zoofleet import _catalog
 from zoofleet._serving.handlers import aborting
+from zoofleet._wire.names import DEFAULT_POOL, check_pool
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.backlog import count_backlog, device_of, item_costs
@@ -32,7 +33,22 @@ METRIC: Final = "zoofleet_work_seconds"
 _DEFAULT_SECONDS: Final = 60.0
 """Device seconds of work for which one worker is wanted: with much less, it is done before a worker has started."""
 
+_DIRECT_LOAD: Final = 0.7
+"""Share of a device that direct calls may take. It is below 1, so that a saturated worker asks for another."""
+
 _DEVICES: Final = ("cpu", "cuda")
+
+_KEYS: Final = ("pool", "countUnpooled", "secondsPerWorker", "device")
+_KEDA_KEYS: Final = (
+    "scalerAddress",
+    "enableTLS",
+    "unsafeSsl",
+    "caCert",
+    "tlsCertFile",
+    "tlsClientCert",
+    "tlsClientKey",
+)
+"""KEDA passes its own keys on too, and those that end in `FromEnv`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,18 +58,25 @@ class _Trigger:
     Attributes:
         seconds: the device seconds of work for which one worker is wanted.
         device: `cpu` or `cuda`, the device of the workers that are scaled; empty where it does not say.
+        pool: the pool of those workers.
+        counts_unpooled: whether work that asks for no pool counts. Any worker runs it, but only one pool grows.
     """
 
     seconds: float
     device: str
+    pool: str
+    counts_unpooled: bool
 
     @classmethod
     def of(cls, scaled: pb.ScaledObjectRef) -> _Trigger:
         """Read the metadata.
 
         Raises:
-            InvalidArgumentError: a value is not accepted.
+            InvalidArgumentError: a key or a value is not accepted.
         """
+        for key in sorted(scaled.scalerMetadata):
+            if key not in (*_KEYS, *_KEDA_KEYS) and not key.endswith("FromEnv"):
+                raise InvalidArgumentError(f"the trigger has the key {key[:80]!r}; accepted: {', '.join(_KEYS)}")
         written = scaled.scalerMetadata.get("secondsPerWorker", "")
         seconds = 0.0 if written else _DEFAULT_SECONDS
         with suppress(ValueError):
@@ -63,14 +86,25 @@ class _Trigger:
         device = scaled.scalerMetadata.get("device", "")
         if device and device not in _DEVICES:
             raise InvalidArgumentError(f"device is {device[:80]!r}; accepted: {' or '.join(_DEVICES)}")
-        return cls(seconds, device)
+        pool = check_pool(scaled.scalerMetadata.get("pool", "")) or DEFAULT_POOL
+        unpooled = scaled.scalerMetadata.get("countUnpooled", "")
+        if unpooled not in ("", "true", "false"):
+            raise InvalidArgumentError(f"countUnpooled is {unpooled[:80]!r}; accepted: true or false")
+        return cls(seconds, device, pool, unpooled == "true" if unpooled else pool == DEFAULT_POOL)
+
+    @property
+    def pools(self) -> tuple[str, ...]:
+        """The pools whose work counts; "" stands for work that asks for none."""
+        return (self.pool, "") if self.counts_unpooled else (self.pool,)
 
     def concerns(self, worker: WorkerRecord) -> bool:
         """Return whether the worker is one of those that are scaled."""
-        return self.device in ("", device_of(worker))
+        return worker.pool == self.pool and self.device in ("", device_of(worker))
 
-    def takes(self, model: str) -> bool:
-        """Return whether workers of the device run the model: no quantized one runs on CUDA."""
+    def takes(self, pool: str, model: str) -> bool:
+        """Return whether work for a pool and model counts. No quantized model runs on CUDA."""
+        if pool not in self.pools:
+            return False
         builder = _catalog.builders().get(model.partition("@")[0])
         return builder is not None and (self.device != "cuda" or builder.task != "quantization")
 
@@ -114,7 +148,8 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
                 if active is not said:
                     yield pb.IsActiveResponse(result=active)
                     said = active
-                if active:  # further work changes nothing, and is told of many times a second
+                # Work, also that of other pools, is announced many times a second.
+                if active or await self._store.call("EXISTS", *keys.WORK):
                     await asyncio.sleep(self._config.sweep_interval)
                     continue
                 with suppress(TimeoutError):
@@ -138,13 +173,12 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
             return pb.GetMetricsResponse(metricValues=[value])
 
     async def _is_active(self, trigger: _Trigger) -> bool:
-        if any(worker.inflight_items and trigger.concerns(worker) for worker in self._fleet.view.values()):
-            return True  # maybe with streams, which the queue knows nothing of
-        if await self._store.call("EXISTS", keys.CONVERTING):
+        if any(_has_direct_calls(worker) for worker in self._workers(trigger)) or await self._is_wanted(trigger):
             return True
-        if not await self._store.call("EXISTS", *keys.WORK):
-            return False
-        return trigger.device != "cuda" or bool(await self._results(trigger))
+        lanes = await self._store.call("SMEMBERS", f"{keys.ROOT}:models")
+        if any(trigger.takes(keys.pool_of(queued), keys.model_of(queued)) for queued in lanes):
+            return True  # without counting, which is slow for a long queue
+        return bool(await self._results(trigger))
 
     async def _work_seconds(self, trigger: _Trigger) -> float:
         costs = await item_costs(self._store, self._fleet.view.values())
@@ -152,12 +186,29 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         expected = [expected_item_seconds(item_seconds) for item_seconds in known or [{}]]
         seconds = sum(
             count * min(each.get(model) or each[model.partition("@")[0]] for each in expected)
-            for model, count in (await self._results(trigger)).items()
+            for model, count in await self._results(trigger)
         )
-        seconds += int(await self._store.call("EXISTS", keys.CONVERTING))  # any work at all asks for one worker
-        # Where nobody has run anything yet, one worker finds out what it costs.
-        return seconds if known else min(seconds, trigger.seconds)
+        seconds += await self._is_wanted(trigger)  # any work at all asks for one worker
+        if not known:  # where nobody has run anything yet, one worker finds out what it costs
+            seconds = min(seconds, trigger.seconds)
+        direct = sum(worker.message.status.direct_load for worker in self._workers(trigger))
+        return seconds + trigger.seconds * direct / _DIRECT_LOAD
 
-    async def _results(self, trigger: _Trigger) -> dict[str, int]:
-        """Return the results to come by model, as far as the workers that are scaled can make them."""
-        return {model: count for model, count in (await count_backlog(self._store)).items() if trigger.takes(model)}
+    def _workers(self, trigger: _Trigger) -> list[WorkerRecord]:
+        return [worker for worker in self._fleet.view.values() if trigger.concerns(worker)]
+
+    async def _is_wanted(self, trigger: _Trigger) -> bool:
+        """Return whether a direct call, or a checkpoint that must be converted, needs a worker."""
+        converting = [keys.CONVERTING] if trigger.counts_unpooled else []
+        return bool(await self._store.call("EXISTS", *map(keys.unserved, trigger.pools), *converting))
+
+    async def _results(self, trigger: _Trigger) -> list[tuple[str, int]]:
+        """Return the models of the work that counts, each with its results to come."""
+        backlog = await count_backlog(self._store)
+        return [(model, count) for (pool, model), count in backlog.items() if trigger.takes(pool, model)]
+
+
+def _has_direct_calls(worker: WorkerRecord) -> bool:
+    """Return whether a worker serves calls that the queue knows nothing of. On an older worker, any item may be."""
+    status = worker.message.status
+    return bool(status.direct_load if status.HasField("direct_load") else worker.inflight_items)

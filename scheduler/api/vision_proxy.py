@@ -19,6 +19,7 @@ from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.extensions import header_is_extended, is_extended
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.status import DETAILS_KEY
+from zoofleet._wire.traffic import pool_of
 from zoofleet.errors import InvalidArgumentError, UnavailableError
 from zoofleet.scheduler.api.fanout import Context, SpreadStream
 from zoofleet.scheduler.api.tenancy import worker_metadata
@@ -112,7 +113,9 @@ async def _analyze_video(
 ) -> None:
     request = _parse(vision_pb2.AnalyzeVideoRequest, first, "header")
     models = await _complete(request.header.tasks, weights, precision)
-    worker = router.choose(models, extended=header_is_extended(request.header))
+    worker = router.choose(
+        models, extended=header_is_extended(request.header), pool=pool_of(context.invocation_metadata())
+    )
     first = request.SerializeToString()
     with router.share(worker) as share:
         share.add(_VIDEO_ITEMS)

@@ -108,7 +108,7 @@ class Dispatcher:
                 link = None
             if link is None:
                 channel = self._fleet.connect(worker, ("grpc.use_local_subchannel_pool", 1))
-                self._links[worker_id] = WorkerLink(worker, channel, self._queue, self._config, self._fleet.able)
+                self._links[worker_id] = WorkerLink(worker, channel, self._queue, self._config, self._fleet)
             else:
                 link.update(worker)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,7 +14,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.dispatch.task_stream import Chunk
-from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.queue import Queue
 
 _log: Final = logging.getLogger(__name__)
@@ -42,19 +42,18 @@ class ModelBackoff:
     """The models that one worker has refused since its last result for them.
 
     Args:
-        worker_id: the worker.
+        worker: the worker.
         queue: the queue, which shares load failures with the other schedulers.
         initial: the first backoff, in seconds.
-        able: returns the live workers that might run a model.
+        fleet: the live workers.
     """
 
-    def __init__(
-        self, worker_id: str, queue: Queue, initial: float, able: Callable[[ModelName], Sequence[WorkerRecord]]
-    ) -> None:
-        self._worker_id = worker_id
+    def __init__(self, worker: WorkerRecord, queue: Queue, initial: float, fleet: Fleet) -> None:
+        self._worker_id = worker.worker_id
+        self._pool = worker.pool
         self._queue = queue
         self._initial = initial
-        self._able = able
+        self._fleet = fleet
         self._refusals: dict[str, _Refusal] = {}
 
     def __contains__(self, model: str) -> bool:
@@ -79,7 +78,7 @@ class ModelBackoff:
 
     async def report_failure(self, chunk: Chunk, error: ZoofleetError) -> None:
         """Tell all replicas that this worker cannot load the model, which ends jobs that have waited for too long."""
-        able = self._able(ModelName.parse(chunk.model))
+        able = self._fleet.able(ModelName.parse(chunk.model), pool=chunk.lease.pool)
         if any(chunk.model in worker.loaded for worker in able):
             return
         names = [worker.worker_id for worker in able]
@@ -94,6 +93,6 @@ class ModelBackoff:
     async def report_success(self, model: str) -> None:
         """Tell all replicas that the model can be loaded after all."""
         try:
-            await self._queue.accept(model)
+            await self._queue.accept(model, self._pool)
         except ZoofleetError as away:
             _log.warning("cannot record that %s can be loaded: %s", model, away)

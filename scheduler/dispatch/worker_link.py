@@ -16,7 +16,6 @@ import grpc.aio
 from google.rpc import status_pb2
 
 from zoofleet import errors
-from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
@@ -36,7 +35,7 @@ from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
 from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
 from zoofleet.scheduler.fleet.chunk_sizing import Pace
-from zoofleet.scheduler.fleet.registry import WorkerRecord
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import Cause, Lease, ReadyResult, Taker
 
@@ -70,7 +69,7 @@ class WorkerLink:
             its flow-control window.
         queue: the queue that chunks come from and results go to.
         config: the scheduler's limits and times.
-        able: returns the live workers that might run a model.
+        fleet: the live workers.
     """
 
     def __init__(
@@ -79,7 +78,7 @@ class WorkerLink:
         channel: grpc.aio.Channel,
         queue: Queue,
         config: SchedulerConfig,
-        able: Callable[[ModelName], Sequence[WorkerRecord]],
+        fleet: Fleet,
     ) -> None:
         self.worker = worker
         self._queue = queue
@@ -88,7 +87,7 @@ class WorkerLink:
         self._channel = channel
         self._streams: dict[tuple[bytes, bool], TaskStream] = {}
         self._chunks: dict[int, Chunk] = {}
-        self._backoff = ModelBackoff(worker.worker_id, queue, config.refusal_backoff, able)
+        self._backoff = ModelBackoff(worker, queue, config.refusal_backoff, fleet)
         self._wake = asyncio.Event()
         self._is_dry = False
         """Whether nothing waited for any worker at the last claim, and nothing has said otherwise since."""
@@ -274,6 +273,7 @@ class WorkerLink:
             refused=self._backoff.paused,
             costs=self._pace.costs,
             crowded=self._pace.crowded,
+            pool=self.worker.pool,
         )
         if lease is None or lease.more:
             self._is_dry = False

@@ -24,8 +24,8 @@ _STEP: Final = 200
 """Jobs that are counted in one step of Redis, which serves nobody else meanwhile."""
 
 
-async def count_backlog(store: Store) -> dict[str, int]:
-    """Return how many results unfinished jobs still need, by model. Paused jobs need none.
+async def count_backlog(store: Store) -> dict[tuple[str, str], int]:
+    """Return how many results unfinished jobs still need, by pool ("" for any worker) and model. Paused jobs need none.
 
     Raises:
         UnavailableError: Redis does not answer.
@@ -46,11 +46,12 @@ async def count_backlog(store: Store) -> dict[str, int]:
     )
     # Entries of lanes begin with their job.
     jobs = list({member.partition(b":")[0] for member in chain(postponed, expanding, *members)})[:_MOST_JOBS]
-    results: Counter[str] = Counter()
+    results: Counter[tuple[str, str]] = Counter()
     for first in range(0, len(jobs), _STEP):
         rows = await store.run("backlog", *jobs[first : first + _STEP])
-        results.update({keys.model_of(model): int(count) for model, count in zip(rows[::2], rows[1::2], strict=True)})
-    return {model: count for model, count in results.items() if count > 0}
+        for queued, count in zip(rows[::2], rows[1::2], strict=True):
+            results[keys.pool_of(queued), keys.model_of(queued)] += int(count)
+    return {work: count for work, count in results.items() if count > 0}
 
 
 def device_of(worker: WorkerRecord) -> str:

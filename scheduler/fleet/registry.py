@@ -18,7 +18,7 @@ import grpc.aio
 from zoofleet._catalog import ModelName
 from zoofleet._serving.server.listening import own_credentials
 from zoofleet._wire.channels import CHANNEL_OPTIONS
-from zoofleet._wire.names import worker_name
+from zoofleet._wire.names import DEFAULT_POOL, worker_name
 from zoofleet.errors import UnavailableError, WorkerNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.store import keys
@@ -29,6 +29,12 @@ _log: Final = logging.getLogger(__name__)
 
 _RETRY: Final = 0.2
 """Seconds after which the registry is read again where it could not be."""
+
+_UNSERVED_MS: Final = 60_000
+"""How long a direct call that found no worker counts as demand. KEDA polls every 30 seconds by default."""
+
+_MAX_UNSERVED: Final = 32
+"""Maximum pools whose unserved calls are recorded per sweep, because clients choose the names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +79,7 @@ class WorkerRecord:
         loaded = {model.model: model.memory_bytes for model in status.loaded_models}
         prefixes = ("", keys.EXTENDED) if message.serves_extended_tasks else ("",)
         message.name = worker_name(worker_id)
+        message.pool = message.pool or DEFAULT_POOL
         message.status.CopyFrom(status)
         message.state = fleet_pb2.Worker.STATE_DRAINING if draining else fleet_pb2.Worker.STATE_READY
         message.register_time.FromMilliseconds(int(fields[b"register"]))
@@ -98,6 +105,11 @@ class WorkerRecord:
         return worker_name(self.worker_id)
 
     @property
+    def pool(self) -> str:
+        """The name of its pool."""
+        return self.message.pool
+
+    @property
     def process(self) -> tuple[str, str]:
         """What tells the worker's process, and where that listens, from an earlier one of the same name."""
         return self.instance, self.address
@@ -119,6 +131,7 @@ class Fleet:
         self._credentials = own_credentials(config)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._changed: set[str] = set()
+        self._unserved: set[str] = set()
         self._wake = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
         self.on_change: Callable[[], None] = lambda: None
@@ -129,17 +142,36 @@ class Fleet:
         """The live workers by id, as this replica last saw them."""
         return MappingProxyType(self._workers)
 
-    def able(self, *models: ModelName, extended: bool = False) -> list[WorkerRecord]:
-        """Return the live workers that might run all of the models, for extended tasks if asked, and do not drain."""
-        builders = {keys.EXTENDED + model.builder if extended or model.is_custom else model.builder for model in models}
-        return [worker for worker in self._workers.values() if not worker.draining and builders <= worker.builders]
+    def able(self, *models: ModelName, extended: bool = False, pool: str = "") -> list[WorkerRecord]:
+        """Return the live workers that might run all of the models and do not drain.
 
-    def none_able(self, *models: ModelName, advice: str = "") -> UnavailableError:
+        Args:
+            models: the models.
+            extended: whether the workers must serve extended tasks.
+            pool: the pool that they must belong to; "" for any.
+        """
+        builders = {keys.EXTENDED + model.builder if extended or model.is_custom else model.builder for model in models}
+        return [worker for worker in self._in_pool(pool) if not worker.draining and builders <= worker.builders]
+
+    def none_able(self, *models: ModelName, advice: str = "", pool: str = "") -> UnavailableError:
         """Return the error for a task that no worker accepts, with advice unless the workers are too old."""
+        workers = self._in_pool(pool)
+        if pool and not workers:
+            others = ", ".join(sorted({worker.pool for worker in self._workers.values()})) or "none"
+            return UnavailableError(f"pool {pool!r} has no workers (pools with workers: {others}){advice}")
         wanted = ", ".join(sorted(map(str, models)))
-        if self.able(*models) and not self.able(*models, extended=True):
+        if self.able(*models, pool=pool) and not self.able(*models, extended=True, pool=pool):
             advice = " with these options; upgrade the workers"
-        return UnavailableError(f"none of {len(self._workers)} workers accepts work for {wanted}{advice}")
+        where = f" in pool {pool!r}" if pool else ""
+        return UnavailableError(f"none of {len(workers)} workers{where} accepts work for {wanted}{advice}")
+
+    def note_unserved(self, pool: str) -> None:
+        """Tell the autoscaler that a direct call found no worker in a pool, or with "" in any pool."""
+        if len(self._unserved) < _MAX_UNSERVED:
+            self._unserved.add(pool)
+
+    def _in_pool(self, pool: str) -> list[WorkerRecord]:
+        return [worker for worker in self._workers.values() if pool in ("", worker.pool)]
 
     async def register(self, worker_id: str, worker: fleet_pb2.Worker) -> None:
         """Register a worker, for the first time or again."""
@@ -230,6 +262,7 @@ class Fleet:
                 if time.monotonic() - swept >= self._config.sweep_interval:
                     self._changed.add("")
                     swept = time.monotonic()
+                    await self._record_unserved()
                 try:
                     await self._refresh()
                 except ZoofleetError as error:
@@ -279,6 +312,12 @@ class Fleet:
                 channel.get_state(try_to_connect=True)
                 self._channels[worker_id] = channel
         self.on_change()
+
+    async def _record_unserved(self) -> None:
+        pools, self._unserved = self._unserved, set()
+        if pools:
+            with suppress(ZoofleetError):  # clients retry, and are recorded again
+                await self._store.call_many([("SET", keys.unserved(pool), 1, "PX", _UNSERVED_MS) for pool in pools])
 
     def _drop(self, worker_id: str) -> None:
         del self._workers[worker_id]

@@ -186,7 +186,7 @@ class Router:
         self._load(worker_id).items += items
 
     def choose(
-        self, models: Collection[ModelName], left_out: Collection[str] = (), *, extended: bool = False
+        self, models: Collection[ModelName], left_out: Collection[str] = (), *, extended: bool = False, pool: str = ""
     ) -> WorkerRecord:
         """Return the worker for a new stream: the least loaded one of those that have all the models in memory.
 
@@ -198,13 +198,15 @@ class Router:
             models: the stream's models.
             left_out: the ids of workers that have just been lost, which may not show yet.
             extended: whether the stream has an extended task.
+            pool: the pool that the stream asks for, or "".
 
         Raises:
             UnavailableError: no live worker can run these models.
         """
-        able = [worker for worker in self._able(models, extended) if worker.worker_id not in left_out]
+        able = [worker for worker in self._able(models, extended, pool) if worker.worker_id not in left_out]
         if not able:
-            raise self._fleet.none_able(*models, advice="; try again")
+            self._fleet.note_unserved(pool)
+            raise self._fleet.none_able(*models, advice="; try again", pool=pool)
         ready = [worker for worker in able if not self._missing(worker, models)]
         if not ready:
             return min(able, key=lambda worker: self.load(worker) + _AFFINITY * len(self._missing(worker, models)))
@@ -213,7 +215,13 @@ class Router:
         return best
 
     def further(
-        self, models: Collection[ModelName], load: float, left_out: Collection[str], *, extended: bool = False
+        self,
+        models: Collection[ModelName],
+        load: float,
+        left_out: Collection[str],
+        *,
+        extended: bool = False,
+        pool: str = "",
     ) -> WorkerRecord | None:
         """Return one more worker for a stream, or None where none is worth it.
 
@@ -225,10 +233,11 @@ class Router:
             load: the least load of the stream's workers, in items.
             left_out: the ids of the workers that the stream has or had.
             extended: whether the stream's task is extended.
+            pool: the pool that the stream asks for, or "".
         """
         if load < _AFFINITY:
             return None
-        able = [worker for worker in self._able(models, extended) if worker.worker_id not in left_out]
+        able = [worker for worker in self._able(models, extended, pool) if worker.worker_id not in left_out]
         able = [worker for worker in able if self._load(worker.worker_id).streams < _MAX_STREAMS]
         ready = [worker for worker in able if not self._missing(worker, models)]
         best = min(ready, key=self.load, default=None)
@@ -237,9 +246,9 @@ class Router:
             return None
         return best
 
-    def _able(self, models: Collection[ModelName], extended: bool) -> Sequence[WorkerRecord]:
+    def _able(self, models: Collection[ModelName], extended: bool, pool: str) -> Sequence[WorkerRecord]:
         """Return the workers that take work for the models: those that can be reached, or all where none can."""
-        able = self._fleet.able(*models, extended=extended)
+        able = self._fleet.able(*models, extended=extended, pool=pool)
         return [worker for worker in able if self._is_reachable(worker)] or able
 
     def _is_reachable(self, worker: WorkerRecord) -> bool:

@@ -37,7 +37,7 @@ _log: Final = logging.getLogger(__name__)
 _PAGE: Final = 500
 """Dead letters that are looked at or deleted in one step."""
 
-_FIELDS: Final = ("job", "tenant", "task", "item_id", "item_bytes", "error", "attempts")
+_FIELDS: Final = ("job", "tenant", "task", "item_id", "item_bytes", "error", "attempts", "pool")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,7 @@ class DeadLetter:
         error: the result that it got, serialized.
         attempts: the number of attempts that counted against it.
         ttl: the seconds for which it is kept.
+        pool: the pool that the job asked for, or "".
     """
 
     letter_id: str
@@ -65,6 +66,7 @@ class DeadLetter:
     error: bytes
     attempts: int
     ttl: float
+    pool: str = ""
 
     def to_proto(self) -> dead_letters_pb2.DeadLetter:
         """Return the message that clients see."""
@@ -77,6 +79,7 @@ class DeadLetter:
             error=status_pb2.Status.FromString(self.error),
             attempt_count=self.attempts,
             item_bytes=self.item_bytes,
+            pool=self.pool,
         )
         letter.create_time.FromMicroseconds(int(self.letter_id))
         letter.expire_time.FromMicroseconds(int(self.letter_id) + round(self.ttl * 1e6))
@@ -177,7 +180,7 @@ class DeadLetters:
         return sum([await self._store.run("drop_letters", *page) for page in _pages(ids)])
 
     async def requeue(self, ids: Sequence[str], request_id: str) -> list[str]:
-        """Make jobs of dead letters, one for each tenant and task among them, and return the ids of the jobs.
+        """Make jobs of dead letters, one for each tenant, task and pool, and return the ids of the jobs.
 
         Each dead letter goes in the step that publishes its job. So none is lost and none runs in two jobs, wherever
         this is cut off; a second call with the same request id makes the jobs that are still to be made.
@@ -228,14 +231,15 @@ class DeadLetters:
         most = self._config.max_job_items
         groups = defaultdict(list)
         for letter in letters:
-            groups[letter.tenant, letter.task].append(letter)
+            groups[letter.tenant, letter.task, letter.pool].append(letter)
         for group in groups.values():
             for start in range(0, len(group), most):
                 jobs.append(await self._make_job(group[start : start + most], _numbered(request_id, len(jobs))))
 
     async def _make_job(self, letters: Sequence[DeadLetter], request_id: str) -> str:
         """Send the items of dead letters in as a client would, and return the job's id."""
-        job = jobs_pb2.Job(tasks=[vision_pb2.Task.FromString(letters[0].task)], tenant=letters[0].tenant)
+        first = letters[0]
+        job = jobs_pb2.Job(tasks=[vision_pb2.Task.FromString(first.task)], tenant=first.tenant, pool=first.pool)
         upload = Upload(
             self._queue, self._broken_uploads, self._config, jobs_pb2.JobSpec(job=job, request_id=request_id)
         )
@@ -259,7 +263,8 @@ class DeadLetters:
         letters = {}
         for page in _pages(ids):
             rows = await self._store.call_many([("HMGET", keys.letter(letter_id), *_FIELDS) for letter_id in page])
-            for letter_id, (job_id, tenant, task, item_id, item_bytes, error, attempts) in zip(page, rows, strict=True):
+            for letter_id, row in zip(page, rows, strict=True):
+                job_id, tenant, task, item_id, item_bytes, error, attempts, pool = row
                 if job_id is not None:
                     letters[letter_id] = DeadLetter(
                         letter_id=letter_id,
@@ -271,8 +276,13 @@ class DeadLetters:
                         error=error,
                         attempts=int(attempts),
                         ttl=self._config.dead_letter_ttl,
+                        pool=await self._pool_of(job_id.decode()) if pool is None else pool.decode(),
                     )
         return letters
+
+    async def _pool_of(self, job_id: str) -> str:
+        """Return a job's pool, for a dead letter that an older scheduler wrote without it."""
+        return keys.pool_of(await self._store.call("HGET", keys.job(job_id), "model:0") or b"")
 
 
 class _Names:

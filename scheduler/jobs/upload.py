@@ -13,6 +13,7 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.frames_in_order import FramesInOrder
 from zoofleet._wire.kinds import precision_of, resolve_all
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet._wire.names import check_pool
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.uploads import Staged, chained
@@ -78,6 +79,7 @@ class Upload:
             tasks=[task for task, _, _ in tasks],
             tenant=check_tenant(spec.job.tenant or "default"),
             priority=check_priority(spec.job.priority),
+            pool=check_pool(spec.job.pool),
         )
         if any(task.HasField("video") for task, _, _ in tasks):
             _check_videos(spec.job)

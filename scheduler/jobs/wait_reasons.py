@@ -31,7 +31,9 @@ class WaitReasons:
     async def to_protos(self, jobs: Sequence[JobRecord]) -> list[jobs_pb2.Job]:
         """Return the jobs as messages, the unfinished ones with what they wait for."""
         to_run = {
-            job.job_id: [] if job.paused else [(task.model, task.extended) for task in job.unfinished_tasks]
+            job.job_id: []
+            if job.paused
+            else [(task.model, task.extended, job.spec.pool) for task in job.unfinished_tasks]
             for job in jobs
         }
         reasons = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run.values()))}
@@ -50,16 +52,16 @@ class WaitReasons:
             messages.append(message)
         return messages
 
-    async def _wait_reason(self, model: str, extended: bool) -> ZoofleetError | None:
+    async def _wait_reason(self, model: str, extended: bool, pool: str) -> ZoofleetError | None:
         """Return what keeps a model from running now, or None where nothing does."""
         if self._store.trouble is not None:
             return self._store.trouble
-        if not self._fleet.view:
+        if not self._fleet.view and not pool:
             return UnavailableError("no worker is registered")
         name = ModelName.parse(model)
-        able = self._fleet.able(name, extended=extended)
+        able = self._fleet.able(name, extended=extended, pool=pool)
         if not able:
-            return self._fleet.none_able(name)
+            return self._fleet.none_able(name, pool=pool)
         if any(model in worker.loaded for worker in able):
             return None
-        return await self._queue.refusal(model)
+        return await self._queue.refusal(model, pool)

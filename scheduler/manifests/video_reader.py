@@ -60,6 +60,7 @@ class VideoReader(ManifestReader):
         super().__init__(storage, job, config, reading)
         self._tasks = job.spec.tasks
         self._tenant = job.spec.tenant
+        self._pool = job.spec.pool
         self._last = job.last
         self._fleet = fleet
         self._segments: AsyncGenerator[StagedItem] | None = None
@@ -140,7 +141,7 @@ class VideoReader(ManifestReader):
         newer = [model for model, task in zip(models, self._tasks, strict=True) if model.is_custom or task.extended]
         failures, pauses = 0, backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            while not (workers := self._fleet.able(*newer, extended=True)):  # noqa: ASYNC110 - no event to wait for
+            while not (workers := self._fleet.able(*newer, extended=True, pool=self._pool)):  # noqa: ASYNC110
                 await asyncio.sleep(_FIRST_PAUSE)
             worker = random.choice(workers)  # noqa: S311 - spreads load, guards nothing
             try:

@@ -24,6 +24,8 @@ __all__ = ["SchedulerMetrics"]
 _MAX_MODELS: Final = 50
 """Most models that have series of their own; the others share one."""
 
+_MAX_POOLS: Final = 50
+
 _ALL: Final = " Cluster-wide: every scheduler reports the same value, so aggregate with max, not sum."
 
 
@@ -109,6 +111,12 @@ class SchedulerMetrics:
         states = Counter("draining" if worker.draining else "ready" for worker in workers)
         yield gauge("zoofleet_workers", f"Live workers by state.{_ALL}", {"ready": 0, "draining": 0} | states, "state")
         yield gauge(
+            "zoofleet_pool_workers",
+            f"Live workers that are not draining, by pool.{_ALL}",
+            with_most(Counter(worker.pool for worker in workers if not worker.draining), _MAX_POOLS),
+            "pool",
+        )
+        yield gauge(
             "zoofleet_workers_inflight_items",
             f"Items in flight that workers report, from jobs and streams.{_ALL}",
             sum(worker.inflight_items for worker in workers),
@@ -120,6 +128,12 @@ class SchedulerMetrics:
             f"Queued items, for the {_MAX_MODELS} models with the most.{_ALL}",
             with_most(census.items_by(lambda each: metric_label(each.model)), _MAX_MODELS),
             "model",
+        )
+        yield gauge(
+            "zoofleet_pool_queued_items",
+            f"Queued items, by the pool that their job asks for; empty for any worker.{_ALL}",
+            with_most(census.items_by(lambda each: each.pool), _MAX_POOLS),
+            "pool",
         )
         yield gauge(
             "zoofleet_queue_priority_items",

@@ -64,8 +64,8 @@ class Watchdog:
         self._fleet = fleet
         self._counts = counts
         self._found: dict[tuple[str, ...], Stall] = {}
-        self._still: dict[tuple[str, str], tuple[float, int]] = {}
-        """By tenant and model: since when nobody works on what waits while workers are free, and how many items."""
+        self._still: dict[tuple[str, str, str], tuple[float, int]] = {}
+        """By tenant, model and pool: since when items wait although workers are free, and how many."""
         self._lag: Stall | None = None
         self._lagged = -math.inf
 
@@ -118,21 +118,21 @@ class Watchdog:
         self._found = found
 
     async def _idle_jobs(self, census: Census, now: float) -> dict[tuple[str, ...], Stall]:
-        waiting = census.items_by(lambda each: (each.tenant, each.model))
+        waiting = census.items_by(lambda each: (each.tenant, each.model, each.pool))
         before, self._still = self._still, {}
         found: dict[tuple[str, ...], Stall] = {}
-        for (tenant, model), items in waiting.items():
+        for (tenant, model, pool), items in waiting.items():
             # A tenant may be waiting for its own items, since there is a limit, and since some must run alone.
-            if census.running.get(tenant) or not self._has_free_worker(model):
+            if census.running.get(tenant) or not self._has_free_worker(model, pool):
                 continue
-            since, had = before.get((tenant, model), (now, items))
-            self._still[tenant, model] = (since if items >= had else now), items
+            since, had = before.get((tenant, model, pool), (now, items))
+            self._still[tenant, model, pool] = (since if items >= had else now), items
             if items >= had and now - since >= _PATIENCE:
                 text = f"{items} items of {model} are queued but not dispatched, although workers are idle"
-                if entries := await self._store.call("ZRANGE", keys.lane(tenant, model), 0, 0):
+                if entries := await self._store.call("ZRANGE", keys.lane(tenant, model, pool), 0, 0):
                     text = f"{job_name(entries[0].decode().partition(':')[0])}: {text}"
-                found["job", tenant, model] = Stall("job", text, tenant)
+                found["job", tenant, model, pool] = Stall("job", text, tenant)
         return found
 
-    def _has_free_worker(self, model: str) -> bool:
-        return any(not worker.inflight_items for worker in self._fleet.able(ModelName.parse(model)))
+    def _has_free_worker(self, model: str, pool: str) -> bool:
+        return any(not worker.inflight_items for worker in self._fleet.able(ModelName.parse(model), pool=pool))

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from google.rpc import status_pb2
 
+from zoofleet._wire.names import DEFAULT_POOL
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import (
     DataLossError,
@@ -70,6 +71,7 @@ class Leases(JobControl):
         refused: Collection[str] = (),
         costs: str = "",
         crowded: str = "",
+        pool: str = DEFAULT_POOL,
     ) -> Lease | None:
         """Lease the next chunk to a worker, and return the lease, or None where the worker gets none.
 
@@ -83,6 +85,7 @@ class Leases(JobControl):
             refused: the models whose chunks the worker must not get now.
             costs: what items cost the worker, as `Pace.costs` says it. Where nothing is said, all cost the same.
             crowded: the builders that do not fit into the worker's free memory, as `Pace.crowded` says it.
+            pool: the worker's pool.
         """
         config = self._config
         chunk = await self._store.run(
@@ -102,6 +105,7 @@ class Leases(JobControl):
             costs,
             round(config.chunk_seconds * 1e6) if costs else 0,
             crowded,
+            pool,
         )
         if chunk is None:
             self.counts.claims["empty"] += 1
@@ -110,7 +114,7 @@ class Leases(JobControl):
 
     async def _lease_of(self, chunk: Sequence[Any]) -> Lease | None:
         """Return the lease that `claim.lua` has answered, with its large items. None where one has gone meanwhile."""
-        token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, more, trace = chunk
+        token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, more, trace, pool = chunk
         if large := [index for index, item in zip(indices, data, strict=True) if item is None]:
             read = iter(await self._store.call("HMGET", keys.items(job_id.decode()), *large))
             data = [next(read) if item is None else item for item in data]
@@ -128,6 +132,7 @@ class Leases(JobControl):
             items,
             bool(more),
             trace.decode(),
+            pool=pool.decode(),
         )
         if None in data:  # its job has ended, or the next claim finds that it is lost
             await self.release(lease, Cause.INNOCENT)
@@ -234,7 +239,7 @@ class Leases(JobControl):
         """
         ended: int = await self._store.run(
             "refuse",
-            keys.queued_name(model),
+            keys.queued_name(model, lease.pool),
             worker_id,
             lease.job_id,
             to_status(error).SerializeToString(),
@@ -259,13 +264,13 @@ class Leases(JobControl):
         )
         return pause / 1000
 
-    async def accept(self, model: str) -> None:
-        """Note that a worker could load a model after all."""
-        await self._store.call("DEL", keys.refusals(model))
+    async def accept(self, model: str, pool: str) -> None:
+        """Note that a worker of a pool could load a model after all."""
+        await self._store.call("DEL", keys.refusals(model), keys.refusals(model, pool))
 
-    async def refusal(self, model: str) -> ZoofleetError | None:
+    async def refusal(self, model: str, pool: str = "") -> ZoofleetError | None:
         """Return why workers could not load a model lately, or None where one could or none has tried."""
-        status = await self._store.call("HGET", keys.refusals(model), "status")
+        status = await self._store.call("HGET", keys.refusals(model, pool), "status")
         return None if status is None else from_status(status_pb2.Status.FromString(status))
 
     async def reap(self) -> Reaped:

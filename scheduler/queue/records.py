@@ -292,6 +292,7 @@ class Lease:
         more: whether other work waited when this was leased.
         trace: the context of the job's trace, as `traceparent` has it; empty for none.
         is_ahead: whether it goes before what the worker holds of other tenants.
+        pool: the pool that the job asks for, or "".
     """
 
     token: int
@@ -305,6 +306,7 @@ class Lease:
     more: bool = True
     trace: str = ""
     is_ahead: bool = False
+    pool: str = ""
 
     @classmethod
     def of(cls, job: NewJob, items: Sequence[StagedItem], token: int, *, is_ahead: bool) -> Lease:

@@ -65,10 +65,11 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """Items of one tenant, model and priority that wait for a worker.
+    """Items of one tenant, model, pool and priority that wait for a worker.
 
     Attributes:
         age: seconds since the first of their jobs was made.
+        pool: the pool that they ask for, or "".
     """
 
     tenant: str
@@ -76,6 +77,7 @@ class Waiting:
     priority: int
     items: int
     age: float
+    pool: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +160,9 @@ async def take_census(store: Store) -> Census:
     """
     rows, running, stored, blobs, *totals = await store.run("census", _ENTRIES)
     waiting = (
-        Waiting(tenant.decode(), keys.model_of(model), priority, items, max(milliseconds, 0) / 1000)
+        Waiting(
+            tenant.decode(), keys.model_of(model), priority, items, max(milliseconds, 0) / 1000, keys.pool_of(model)
+        )
         for tenant, model, priority, items, milliseconds in rows
     )
     weights = {tenant.decode(): int(size) for tenant, size in (await store.call("HGETALL", keys.WEIGHTS_BYTES)).items()}

@@ -190,7 +190,7 @@ class Submission(JobControl):
         is_whole = len(last) == job.item_count == job.data_count
         is_plain = len(tasks) == 1 and weight_of(tasks[0]) == 1 and not spec.HasField("output")
         is_chunk = len(last) == 1 or sum(len(item.data) for item in last) <= self._config.chunk_bytes
-        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline") or tasks[0].extended:
+        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline") or tasks[0].extended or spec.pool:
             return None
         if any(item.data.startswith(b"\0") for item in last):  # references to the blob store, to who knows how much
             return None
@@ -225,7 +225,7 @@ class Submission(JobControl):
         ]
         for task in spec.tasks:
             arguments += [
-                keys.queued_name(task.model, extended=task.extended),
+                keys.queued_name(task.model, spec.pool, extended=task.extended),
                 task.SerializeToString(deterministic=True),
             ]
         if last:

@@ -133,7 +133,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 (serialized), item_id, item (serialized Item without    or over a limit, requeued,
                                 its id, or a reference as in job:{j}:items), file       deleted
                                 (its file in the blob store), item_bytes, error
-                                (serialized Status), attempts, bytes
+                                (serialized Status), attempts, bytes, pool
     letters             zset    all dead letters by their number, which is their time   member with its letter
                                 in microseconds
     tenant:{t}:letters  zset    the same of one tenant                                  member with its letter
@@ -150,6 +150,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 sorts by time, job, and what it is as JSON
     pictures:{t}:data   hash    the same by name -> JPEG                                the same
 
+    unserved:{pool}     string  a direct call found no worker, for the autoscaler       PX 60 s
     costs               hash    device:model -> microseconds of device time that an     never, one field for each
                                 item has taken the workers of late                      model that has run
 
@@ -172,6 +173,8 @@ cancel as one of ten.
 Of a job from a manifest Redis holds a window: some thousand items from the first one that lacks a result on.
 `extend.lua` adds what comes next and drops what is done, so that all that grows with such a job are its results and a
 bit for each.
+
+`{model}` and `model:{t}` stand for `queued_name`, which includes the job's pool.
 
 Lanes are by tenant and model, so that a claim looks at what its worker can run and at nothing else: neither the items
 of a job, nor the jobs of a lane, nor the tenants, however many, are walked through.
@@ -283,19 +286,27 @@ def weights(digest: str) -> str:
     return f"{ROOT}:weights:{digest}"
 
 
-def queued_name(model: str, *, extended: bool = False) -> str:
-    """Return the name that a model is queued under, for an extended task or another one."""
-    return EXTENDED + model if extended or is_pinned(model) else model
+def queued_name(model: str, pool: str = "", *, extended: bool = False) -> str:
+    """Return the name that a model is queued under: `[POOL/][+]MODEL`.
+
+    Older schedulers match no builder against a name with a pool, so they never claim such work.
+    """
+    return (f"{pool}/" if pool else "") + (EXTENDED + model if extended or is_pinned(model) else model)
+
+
+def pool_of(queued: bytes) -> str:
+    """Return the pool that work queued under a name asks for, or ""."""
+    return queued.decode().rpartition("/")[0]
 
 
 def model_of(queued: bytes) -> str:
     """Return the model that is queued under a name."""
-    return queued.decode().removeprefix(EXTENDED)
+    return queued.decode().rpartition("/")[2].removeprefix(EXTENDED)
 
 
-def lane(tenant: str, model: str) -> str:
+def lane(tenant: str, model: str, pool: str = "") -> str:
     """Return the key of the sorted set of what waits of a tenant for a model."""
-    return f"{ROOT}:lane:{tenant}:{queued_name(model)}"
+    return f"{ROOT}:lane:{tenant}:{queued_name(model, pool)}"
 
 
 def lease(token: str) -> str:
@@ -323,6 +334,11 @@ def worker(worker_id: str) -> str:
     return f"{ROOT}:worker:{worker_id}"
 
 
-def refusals(model: str) -> str:
+def refusals(model: str, pool: str = "") -> str:
     """Return the key of the hash of the workers that could not load a model."""
-    return f"{ROOT}:refusals:{queued_name(model)}"
+    return f"{ROOT}:refusals:{queued_name(model, pool)}"
+
+
+def unserved(pool: str) -> str:
+    """Return the key that exists while direct calls for a pool, or for any worker, find no worker."""
+    return f"{ROOT}:unserved:{pool}"

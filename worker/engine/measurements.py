@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import time
+from collections import Counter, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +20,9 @@ _SIZES: Final = (1, 2, 4, 8, 16, 32, 64, 128)
 
 _MAX_MODELS: Final = 20
 """Models that have series of their own: the first ones that run. A hundred of them would make thousands of series."""
+
+_LOAD_SECONDS: Final = 30.0
+"""The period over which the load of direct calls is averaged."""
 
 
 class ModelMeasurements:
@@ -60,6 +64,21 @@ class Measurements:
         self.subimages: Counter[str] = Counter(tile=0, crop=0)
         """Tiles and crops that have run. Counted in the event loop."""
         self._names = Names(_MAX_MODELS)
+        self._direct_seconds = 0.0
+        self._direct_samples = deque([(time.monotonic(), 0.0)])
+
+    def direct_load(self, now: float) -> float:
+        """Return the share of recent time, 0 to 1, that the device spent on items outside jobs.
+
+        Args:
+            now: the monotonic time. Called in the event loop, with each heartbeat.
+        """
+        samples, seconds = self._direct_samples, self._direct_seconds
+        samples.append((now, seconds))
+        while samples[1][0] <= now - _LOAD_SECONDS:
+            samples.popleft()
+        then, before = samples[0]
+        return min((seconds - before) / max(now - then, _LOAD_SECONDS), 1.0)
 
     def ran(self, batch: Sequence[Entry], began: float, ended: float, busy: float) -> None:
         """Note a batch, here and in its items. Called under the batcher's lock.
@@ -85,6 +104,7 @@ class Measurements:
         model.batch.add(len(batch))
         model.most += max(batch[0].prepared.max_batch, len(batch))
         model.busy += busy
+        self._direct_seconds += busy * sum(not entry.bulk for entry in batch) / len(batch)
 
     def encoded(self, name: str, seconds: float) -> None:
         """Note that an item's answer was made. Called in the event loop."""

@@ -57,6 +57,7 @@ Models: TypeAlias = Annotated[
         help="A model, such as [bold]resnet50[/] or [bold]resnet50@IMAGENET1K_V2[/]. Repeatable.",
     ),
 ]
+Pool: TypeAlias = Annotated[str, typer.Option(metavar="NAME", help="Run only on workers of this pool.")]
 TopK: TypeAlias = Annotated[
     int | None, typer.Option(min=1, max=1000, help="Number of categories to return. 5 by default.")
 ]

@@ -38,7 +38,8 @@ def wait_notice(job: Job) -> str:
             "elsewhere with --dir FOLDER and set ZOOFLEET_WEIGHTS_MIRROR to a copy of the folder."
         )
     elif "worker" in reason:
-        remedy = "Check 'zoofleet workers list'; start a worker with 'zoofleet worker --scheduler HOST:PORT'."
+        pool = f" --pool {job.pool}" if job.pool else ""
+        remedy = f"Check 'zoofleet workers list'; start a worker with 'zoofleet worker --scheduler HOST:PORT{pool}'."
     return f"[yellow]waiting: {escape(reason)}[/]" + (f"\n  → {escape(remedy)}" if remedy else "")
 
 

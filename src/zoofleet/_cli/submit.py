@@ -28,6 +28,7 @@ from zoofleet._cli.options import (
     MaxDetections,
     Models,
     Normalize,
+    Pool,
     PrecisionOption,
     ScoreThreshold,
     TileOverlap,
@@ -163,6 +164,7 @@ def submit(
         ),
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
+    pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Run models on files as a durable job, and write the results to a folder.
@@ -239,7 +241,7 @@ def submit(
     def picture_of(item_id: str) -> Path | None:
         return Path(found.items[item_id][0]) if item_id in found.items else None
 
-    with connect(address) as client, ExitStack() as stack:
+    with connect(address, pool=pool) as client, ExitStack() as stack:
         writer = None
         if not detach and not output_uri:  # locked first, so that a second run queues nothing
             draws = (not embed if annotate is None else annotate) and not as_clips

@@ -27,6 +27,7 @@ from zoofleet._cli.options import (
     MaxDetections,
     Models,
     Normalize,
+    Pool,
     PrecisionOption,
     ScoreThreshold,
     TileOverlap,
@@ -90,6 +91,7 @@ def video(
     crop_model: CropModel = None,
     crop_margin: CropMargin = None,
     annotate: Annotated[bool, typer.Option(help="Write an annotated video (local files only).")] = True,
+    pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Run models on the frames of a video, and write the results to a folder.
@@ -135,7 +137,7 @@ def video(
                 raise typer.BadParameter(f"--out {out} would overwrite {file}")
             models = [resolved(name, address) for name in model]
             panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models, regions_of(tasks))))
-        client = stack.enter_context(connect(address))
+        client = stack.enter_context(connect(address, pool=pool))
         bar = Bar(stack.enter_context(progress()), "Analysed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)

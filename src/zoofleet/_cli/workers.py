@@ -26,6 +26,7 @@ def list_(address: Address = DEFAULT_ADDRESS) -> None:
     listing = table(
         "worker",
         "state",
+        "pool",
         "device",
         ">active",
         ">items",
@@ -42,6 +43,7 @@ def list_(address: Address = DEFAULT_ADDRESS) -> None:
             listing.add_row(
                 escape(worker.name),
                 state(worker.state.name),
+                escape(worker.pool),
                 escape(worker.device),
                 f"{worker.inflight_items}/{worker.max_inflight_items}",
                 str(worker.item_count),

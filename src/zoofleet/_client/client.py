@@ -184,15 +184,21 @@ class Client:
             ZOOFLEET_TOKEN.
         retry_timeout: seconds without progress after which a call that the server does not answer fails. With 0, no
             call is repeated.
+        pool: the worker pool for direct calls, and the default for jobs. Empty for any worker.
 
     Every method raises errors of `zoofleet.errors` only, and what the caller's own iterables raise.
     """
 
     def __init__(
-        self, address: str | None = None, *, credentials: Credentials | None = None, retry_timeout: float = 30.0
+        self,
+        address: str | None = None,
+        *,
+        credentials: Credentials | None = None,
+        retry_timeout: float = 30.0,
+        pool: str = "",
     ) -> None:
         async def connect() -> AsyncClient:
-            return AsyncClient(address, credentials=credentials, retry_timeout=retry_timeout)
+            return AsyncClient(address, credentials=credentials, retry_timeout=retry_timeout, pool=pool)
 
         self._client = _thread.run(connect)  # on the loop, to which the channel belongs
 

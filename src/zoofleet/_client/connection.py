@@ -17,6 +17,7 @@ from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.credentials import Credentials
 from zoofleet._wire.parts import Joiner
+from zoofleet._wire.traffic import pool_metadata
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.v1 import dead_letters_pb2, fleet_pb2, jobs_pb2, vision_pb2
 
@@ -70,15 +71,17 @@ class Connection:
         credentials: TLS, and who the client is. None for what the environment says.
         retry_timeout: seconds without progress after which a call that the server does not answer fails. With 0, no
             call is repeated.
+        pool: the worker pool for direct calls, and the default for jobs. Empty for any worker.
     """
 
-    def __init__(self, address: str | None, credentials: Credentials | None, retry_timeout: float) -> None:
+    def __init__(self, address: str | None, credentials: Credentials | None, retry_timeout: float, pool: str) -> None:
         self.address = address or os.environ.get(ADDRESS_VARIABLE) or DEFAULT_ADDRESS
         self._retry_timeout = retry_timeout
+        self._pool = pool
         credentials = credentials or Credentials.from_environment()
         self._is_encrypted = credentials.encrypts
         service_config = ("grpc.service_config", _service_config(retries=retry_timeout > 0))
-        self._channel = credentials.channel(self.address, (*CHANNEL_OPTIONS, service_config))
+        self._channel = credentials.channel(self.address, (*CHANNEL_OPTIONS, service_config), pool_metadata(pool))
 
     async def close(self) -> None:
         """End all calls and close the connection."""

@@ -72,6 +72,7 @@ class JobsCalls(Connection):
         max_item_retries: int | None = None,
         request_id: str | None = None,
         output: Output | None = None,
+        pool: str | None = None,
     ) -> Job:
         """Queue a job. Once this returns, all of the job is stored, and the client is no longer needed.
 
@@ -101,6 +102,8 @@ class JobsCalls(Connection):
                 upload where that broke off. None for a new one.
             output: the folder that the scheduler writes the results to, and how, beside keeping them for
                 `read_results`. `wait_output` waits for it. None to write nothing.
+            pool: the worker pool that runs the job, which waits while the pool has no workers. Empty for any worker.
+                None for the client's pool.
 
         Returns:
             The queued job.
@@ -112,7 +115,7 @@ class JobsCalls(Connection):
             UnknownModelError, UnknownWeightsError: there is no such model or weight set.
             AlreadyExistsError: the request id belongs to a different job, or the output's folder has another job's.
             PermissionDeniedError: the output's folder is not allowed, or the scheduler may not write to it.
-            UnimplementedError: the scheduler is of a version without outputs.
+            UnimplementedError: the scheduler is of a version without outputs or pools.
             ResourceExhaustedError: a quota or the queue is full.
             UnavailableError: the server cannot be reached.
         """
@@ -125,6 +128,7 @@ class JobsCalls(Connection):
                 tasks=video_tasks(tasks) if of_videos else _plain(tasks),
                 tenant=tenant,
                 priority=priority,
+                pool=self._pool if pool is None else pool,
                 deadline=None if deadline is None else deadline_to_proto(deadline),
                 max_error_share=max_error_share,
                 max_item_retries=max_item_retries,
@@ -138,7 +142,8 @@ class JobsCalls(Connection):
             raise InvalidArgumentError(
                 f"tenant {tenant!r}, priority {priority}, ttl {ttl}, max_item_retries {max_item_retries}: {error}"
             ) from None
-        spec = jobs_pb2.JobSpec(job=job, request_id=request_id or str(uuid.uuid4()))
+        spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()))
+        (spec.strict_job if job.pool else spec.job).CopyFrom(job)
         sent = SegmentItems(items, job.tasks) if isinstance(items, Videos) else items
         is_passing = isinstance(items, Iterator | AsyncIterator)
         resumption = Resumption(Backoff(0 if is_passing else self._retry_timeout), is_new=request_id is None)
@@ -155,6 +160,8 @@ class JobsCalls(Connection):
                     raise
                 resumption.wanted = False
             except ZoofleetError as error:
+                if job.pool and job.tasks and str(error).startswith("0 tasks"):  # it does not know `strict_job`
+                    raise UnimplementedError("the scheduler does not support worker pools; upgrade it") from None
                 await resumption.after(error)
         queued = Job.from_proto(created)
         if any(map(is_extended, job.tasks)) and not any(task.extended for task in created.tasks):

@@ -15,6 +15,7 @@ from zoofleet._compat import classes as deprecated
 from zoofleet._values.enums import member
 from zoofleet._values.tasks import Precision, Task
 from zoofleet._wire.kinds import TaskKind as TaskName
+from zoofleet._wire.names import DEFAULT_POOL
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, ZoofleetError
 from zoofleet.v1 import dead_letters_pb2, fleet_pb2, jobs_pb2, models_pb2
@@ -167,6 +168,7 @@ class Job:
         of_videos: whether its items are segments of videos, whose results `read_video_results` gives frame by frame.
         skipped: for a folder or pattern `Manifest`, the number of files so far that are not items, by reason, such as
             `{"sidecar": 3}`.
+        pool: the worker pool that runs it. Empty for any worker.
     """
 
     name: str
@@ -194,6 +196,7 @@ class Job:
     output: Output | None = None
     of_videos: bool = False
     skipped: Mapping[str, int] = field(default_factory=dict, hash=False)
+    pool: str = ""
 
     @property
     def finished(self) -> bool:
@@ -237,6 +240,7 @@ class Job:
             output=Output.from_proto(proto.output) if proto.HasField("output") else None,
             of_videos=any(task.HasField("video") for task in proto.tasks),
             skipped=dict(sorted(proto.skipped.items())),
+            pool=proto.pool,
         )
 
 
@@ -269,6 +273,7 @@ class DeadLetter:
         item_bytes: size of the item.
         create_time: when the item was given up, UTC.
         expire_time: when the dead letter will be deleted.
+        pool: the job's worker pool, in which a requeued item runs too. Empty for any worker.
     """
 
     name: str
@@ -281,6 +286,7 @@ class DeadLetter:
     item_bytes: int
     create_time: datetime | None
     expire_time: datetime | None
+    pool: str = ""
 
     @classmethod
     def from_proto(cls, proto: dead_letters_pb2.DeadLetter) -> DeadLetter:
@@ -300,6 +306,7 @@ class DeadLetter:
             item_bytes=proto.item_bytes,
             create_time=_time(proto, "create_time"),
             expire_time=_time(proto, "expire_time"),
+            pool=proto.pool,
         )
 
 
@@ -466,7 +473,7 @@ class Worker:
         item_count: number of items answered since the process started.
         error_count: number of results that were errors since the process started.
         resident_bytes: resident memory of the process.
-        device_bytes_used: memory of the device, of the machine where that is a CPU, in use by whatever process. 0, like
+        device_bytes_used: memory of the device, for a CPU of the machine or container, in use by any process. 0, like
             the next two, for a worker that does not say.
         device_bytes_total: all of that memory.
         device_bytes_reserved: what of it the worker has taken, in use or kept for use.
@@ -475,6 +482,7 @@ class Worker:
         heartbeat_time: when the scheduler last heard from the worker.
         kernels: where the operators' kernels come from, in words, or why a GPU has none and copies to the CPU. Empty
             where the worker does not say.
+        pool: the worker's pool.
     """
 
     name: str
@@ -497,6 +505,7 @@ class Worker:
     register_time: datetime | None
     heartbeat_time: datetime | None
     kernels: str = ""
+    pool: str = DEFAULT_POOL
 
     @classmethod
     def from_proto(cls, proto: fleet_pb2.Worker) -> Worker:
@@ -527,4 +536,5 @@ class Worker:
             register_time=_time(proto, "register_time"),
             heartbeat_time=_time(proto, "heartbeat_time"),
             kernels=proto.kernels,
+            pool=proto.pool or DEFAULT_POOL,
         )

@@ -84,27 +84,30 @@ class Credentials:
         """Whether connections are encrypted."""
         return self._tls is not None
 
-    def channel(self, address: str, options: Sequence[tuple[str, Any]] = ()) -> grpc.aio.Channel:
+    def channel(
+        self, address: str, options: Sequence[tuple[str, Any]] = (), metadata: Sequence[tuple[str, str]] = ()
+    ) -> grpc.aio.Channel:
         """Return a channel to a server.
 
         Args:
             address: the server as `host:port`, or another gRPC target.
             options: the channel's gRPC options.
+            metadata: metadata to add to every call.
 
         Raises:
             FailedPreconditionError: the token would travel in the clear.
         """
         if self._tls is None:
-            if self._token is None:
+            if self._token is None and not metadata:
                 return grpc.aio.insecure_channel(address, options)
-            if not (self._insecure or is_loopback(address)):
+            if not (self._token is None or self._insecure or is_loopback(address)):
                 raise FailedPreconditionError(
                     f"the token would be sent to {address} unencrypted; set tls_ca (ZOOFLEET_TLS_CA) to the server's "
                     "CA certificate, or allow it with insecure (ZOOFLEET_INSECURE=1)"
                 )
         elif self._server_name:
             options = (*options, ("grpc.ssl_target_name_override", self._server_name))
-        return _Channel(address, self._tls, self._token, options)
+        return _Channel(address, self._tls, self._token, options, metadata)
 
 
 def _tls(ca: str, certificate: str | None, key: str | None) -> Watched[grpc.ChannelCredentials]:
@@ -128,6 +131,7 @@ class _Channel(grpc.aio.Channel):
         tls: the certificates. None for a connection that is not encrypted.
         token: returns the token of the moment. None where there is none.
         options: the gRPC options.
+        metadata: further metadata of each call.
     """
 
     def __init__(
@@ -136,11 +140,13 @@ class _Channel(grpc.aio.Channel):
         tls: Watched[grpc.ChannelCredentials] | None,
         token: Callable[[], str] | None,
         options: Sequence[tuple[str, Any]],
+        metadata: Sequence[tuple[str, str]],
     ) -> None:
         self._address = address
         self._tls = tls
         self._token = token
         self._options = options
+        self._metadata = metadata
         self._retired: list[grpc.aio.Channel] = []
         self._credentials = tls.value if tls else None
         self._channel = self._open()
@@ -187,8 +193,9 @@ class _Channel(grpc.aio.Channel):
 
     def _method(self, kind: str, *path: str, **described: Any) -> Any:
         def call(*requests: Any, metadata: Any = None, **options: Any) -> Any:
+            metadata = (*(metadata or ()), *self._metadata)
             if self._token is not None:
-                metadata = (*(metadata or ()), (AUTHORIZATION, f"Bearer {self._token()}"))
+                metadata = (*metadata, (AUTHORIZATION, f"Bearer {self._token()}"))
             return getattr(self._current(), kind)(*path, **described)(*requests, metadata=metadata, **options)
 
         return call

@@ -1,10 +1,11 @@
-"""What a stream says of itself: whether anybody waits for its items one by one, its name, and whose it is."""
+"""What a stream says of itself: whether anybody waits for its items one by one, its name, its pool, and whose it is."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any, Final
 
+from zoofleet._wire.names import check_pool
 from zoofleet._wire.tracing import passed_on
 
 __all__ = [
@@ -13,6 +14,8 @@ __all__ = [
     "is_bulk",
     "name_metadata",
     "name_of",
+    "pool_metadata",
+    "pool_of",
     "tenant_metadata",
     "tenant_of",
     "traffic_metadata",
@@ -25,6 +28,8 @@ _BULK: Final = "bulk"
 _NAME_KEY: Final = "zoofleet-stream"
 
 _TENANT_KEY: Final = "zoofleet-tenant"
+
+_POOL_KEY: Final = "zoofleet-pool"
 
 EACH_ITEM: Final = "*"
 """What a stream says in the place of a tenant where each item has its own (`Item.tenant`)."""
@@ -51,6 +56,16 @@ def name_metadata(name: str) -> tuple[tuple[str, str], ...]:
 def name_of(metadata: Iterable[tuple[str, Any]] | None) -> str:
     """Return the name that a call's metadata give its stream; empty where they give none."""
     return next((str(value) for key, value in metadata or () if key == _NAME_KEY), "")
+
+
+def pool_metadata(pool: str) -> tuple[tuple[str, str], ...]:
+    """Return the metadata by which a direct call asks a scheduler for a worker of a pool."""
+    return ((_POOL_KEY, check_pool(pool)),) if pool else ()
+
+
+def pool_of(metadata: Iterable[tuple[str, Any]] | None) -> str:
+    """Return the pool that a call's metadata ask for, or "". Raises InvalidArgumentError for a malformed name."""
+    return check_pool(next((str(value) for key, value in metadata or () if key == _POOL_KEY), ""))
 
 
 def tenant_metadata(tenant: str) -> tuple[tuple[str, str], ...]:

@@ -57,7 +57,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
         self.arguments = arguments
         self.name = f"workers/{arguments.name}"
         self.instance_id = secrets.token_hex(8)
-        self.status = fleet_pb2.WorkerStatus()
+        self.status = fleet_pb2.WorkerStatus(direct_load=arguments.direct_load)
         self.running = asyncio.Semaphore(arguments.parallel)
         self.streams = 0
         for model in arguments.loaded:
@@ -176,6 +176,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
             instance_id=self.instance_id,
             address=address,
             builders=self.arguments.builders,
+            pool=self.arguments.pool,
             max_inflight_items=self.arguments.max_inflight,
             memory_budget_bytes=self.arguments.memory,
             status=self.status,
@@ -245,6 +246,8 @@ if __name__ == "__main__":
     parser.add_argument("--log", required=True, type=Path)
     parser.add_argument("--builders", nargs="*", default=["resnet50", "mobilenet_v3_large"])
     parser.add_argument("--loaded", nargs="*", default=[])
+    parser.add_argument("--pool", default="")
+    parser.add_argument("--direct-load", type=float)
     parser.add_argument("--refuse", default="")
     parser.add_argument("--batches", action="store_true")
     parser.add_argument("--parallel", type=int, default=4)

@@ -1,5 +1,11 @@
 -- Lanes and turns.
 
+-- Returns the pool of a name that a model is queued under, or '', and the rest of the name.
+local function split_pool(queued)
+  local pool, model = string.match(queued, '^([^/]*)/(.*)')
+  return pool or '', model or queued
+end
+
 -- Returns when a tenant that has nothing waiting would have its turn, in the virtual time of fair queueing: now, or where its
 -- work ended if that was later.
 local function next_turn(tenant)

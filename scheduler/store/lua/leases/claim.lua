@@ -16,10 +16,11 @@
 --           where neither is there it is UNKNOWN_COST
 -- ARGV[14]  microseconds of device time after which a chunk takes no further item; 0 for any
 -- ARGV[15]  builders for whose weights the worker has no free memory, each after a comma
+-- ARGV[16]  the worker's pool
 --
 -- Returns nothing, or, where there is work for this worker, {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
--- job's trace or ''}. Nil stands for a large item, which the caller reads from the job's hash.
+-- job's trace or '', the job's pool or ''}. Nil stands for a large item, which the caller reads from the job's hash.
 --
 -- Of the tenants that have work for this worker the one with the earliest turn is served, and its turn grows by the
 -- device time that the items take. Within a tenant priority is strict, then first come, first served, except that of the
@@ -48,13 +49,24 @@ end
 -- Of the builders, which are more than a hundred, a claim asks for a few: a search in the text costs less than a table.
 local builders, loaded, refused = ',' .. ARGV[8] .. ',', set_of(ARGV[9]), set_of(ARGV[10])
 
-local function runs(model)
-  return string.find(builders, ',' .. string.match(model, '^[^@]*') .. ',', 1, true) and not refused[model]
+local function runs(queued)
+  local pool, model = split_pool(queued)
+  return (pool == '' or pool == ARGV[16]) and not refused[model]
+    and string.find(builders, ',' .. string.match(model, '^[^@]*') .. ',', 1, true)
+end
+
+local function is_loaded(queued)
+  return loaded[select(2, split_pool(queued))]
+end
+
+-- Returns a model's name without the prefixes that it is queued under.
+local function plain(queued)
+  return string.match(select(2, split_pool(queued)), '^%+?(.*)')
 end
 
 -- Returns the microseconds of device time that an item of a model takes this worker, 1 or more.
 local function cost_of(model)
-  model = string.match(model, '^%+?(.*)')
+  model = plain(model)
   for _, name in ipairs({model, (string.match(model, '^[^@]*'))}) do
     local _, stop = string.find(ARGV[13], ',' .. name .. '=', 1, true)
     if stop then
@@ -163,7 +175,7 @@ local function lease(lane, model, entry, score)
   local attempts = tonumber(redis.call('HGET', name .. ':attempts', task .. ':' .. indices[1]) or 0)
   return {
     token, job, tenant, tonumber(task), tonumber(first), attempts, task_bytes, indices, ids, items,
-    redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '',
+    redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)),
   }, weight
 end
 
@@ -180,12 +192,12 @@ end
 -- Returns the same, but prefers, within bounds, a model that is loaded to one that is not.
 local function choose(tenant)
   local model, entry, score = head_of(tenant)
-  if not model or loaded[model] then
+  if not model or is_loaded(model) then
     return model, entry, score
   end
   local job, task = unpack(split(entry, ':'))
   local skips = key('skips')
-  local is_crowded = string.find(ARGV[15] .. ',', ',' .. string.match(model, '^%+?([^@]*)') .. ',', 1, true)
+  local is_crowded = string.find(ARGV[15] .. ',', ',' .. string.match(plain(model), '^[^@]*') .. ',', 1, true)
   local most = is_crowded and MAX_CROWDED_SKIPS or MAX_SKIPS
   if tonumber(redis.call('HGET', skips, job .. ':' .. task) or 0) >= most then
     return model, entry, score
@@ -194,7 +206,7 @@ local function choose(tenant)
   for place = 1, #heads, 2 do
     local other, other_score = heads[place], heads[place + 1]
     local same_priority = math.floor(other_score / PRIORITY_STEP) == math.floor(score / PRIORITY_STEP)
-    if same_priority and loaded[other] and runs(other) then
+    if same_priority and is_loaded(other) and runs(other) then
       redis.call('HINCRBY', skips, job .. ':' .. task, 1)
       return other, redis.call('ZRANGE', key('lane', tenant, other), 0, 0)[1], other_score
     end

@@ -23,10 +23,9 @@ async def look_at_redis(url: str, password: str | None, password_file: str | Non
     """
     store = Store(url, 5.0, password=password, password_file=password_file)
     try:
-        await store.check()
+        await check_rights(store)
         if store.trouble is not None:
             return [Finding("Redis", Verdict.BROKEN, str(store.trouble), "delete finished jobs, or raise maxmemory")]
-        await check_rights(store)
         findings = [Finding("Redis", Verdict.GOOD, "reachable and writable, with the required ACL permissions")]
         for weakness in await store.weaknesses():
             text, _, remedy = weakness.rpartition("; ")

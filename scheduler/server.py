@@ -233,8 +233,9 @@ class Scheduler:
         said = ""
         while True:
             try:
-                await self._store.check()
-                if not serving:
+                if serving:
+                    await self._store.check()
+                else:
                     await check_rights(self._store)
                     for weakness in await self._store.weaknesses():
                         _log.warning("%s", weakness)

@@ -1,12 +1,14 @@
-"""Whether the user of Redis may do all that the scheduler does, and the ACL that lets it."""
+"""Whether Redis has every command that the scheduler needs and lets our user run it, and the ACL that does."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable
 from typing import Final
 
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.store import keys, scripts
+from zoofleet.scheduler.store.errors import MISSING
 from zoofleet.scheduler.store.store import Store
 
 __all__ = ["RULES", "check_rights"]
@@ -27,14 +29,18 @@ def commands() -> list[str]:
 
 
 async def check_rights(store: Store) -> None:
-    """Try every command that the scheduler needs, on a key that is deleted again.
+    """Check Redis, and try every command that the scheduler needs, on a key that is deleted again.
 
     Raises:
-        UnavailableError: some are refused, or Redis is away; names the commands, the keys and the rules that it takes.
+        UnavailableError: some are missing or denied, or Redis is away; names the commands and the ACL rules.
     """
     needed = f"it needs the rules '{RULES}' (ACL SETUSER)"
     try:
-        missing = [name.decode() for name in await store.run("rights", *commands())]
+        await _succeeds(store.check())  # it needs TIME, which is named below
+        denied, unknown = ([name.decode() for name in names] for names in await store.run("rights", *commands()))
+        unknown = [name for name in unknown if name != "INFO"]  # optional; `weaknesses` warns of it
+        if store.asks_replicas and not await _succeeds(store.call("WAIT", 0, 1)):
+            unknown.append("WAIT (for --min-replicas)")
         await store.try_events()
     except UnavailableError as error:
         if "NOPERM" in str(error):
@@ -43,5 +49,21 @@ async def check_rights(store: Store) -> None:
                 f"{keys.EVENTS}; {needed}"
             ) from error
         raise
-    if missing:
-        raise UnavailableError(f"the Redis user may not use {', '.join(missing)} on the keys {keys.ROOT}*; {needed}")
+    if denied:
+        raise UnavailableError(f"the Redis user may not use {', '.join(denied)} on the keys {keys.ROOT}*; {needed}")
+    if unknown:
+        raise UnavailableError(
+            f"this Redis lacks commands that Zoofleet needs, or bars them from scripts: {', '.join(unknown)}; see "
+            "docs/redis.md"
+        )
+
+
+async def _succeeds(step: Awaitable[object]) -> bool:
+    """Return False if a step fails for lack of a command. Other errors are raised."""
+    try:
+        await step
+    except UnavailableError as error:
+        if MISSING not in str(error):
+            raise
+        return False
+    return True

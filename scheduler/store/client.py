@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +19,8 @@ from zoofleet.scheduler.store.url import RedisUrl, Setup
 
 MAX_CONNECTIONS: Final = 32
 """Most connections to one server that are in use at once."""
+
+_GREETING_SECONDS: Final = 1.0
 
 
 class PasswordFile(CredentialProvider):
@@ -120,6 +123,19 @@ def connect(url: RedisUrl, timeout: float, password: str | None = None, password
         },
     )
     return sentinels.master_for(url.primary, ssl=secure, **(common | options))
+
+
+async def greeting(url: RedisUrl) -> str:
+    """Return the error that a server sends a new connection unasked, as in protected mode, or "" if it sends none.
+
+    redis-py misses it: it writes first, which resets the connection that the server has closed.
+    """
+    with suppress(OSError, ValueError):  # TimeoutError is an OSError
+        async with asyncio.timeout(_GREETING_SECONDS):
+            reader, writer = await asyncio.open_connection(*url.hosts[0])
+            with closing(writer):
+                return (await reader.readline()).decode(errors="replace")
+    return ""
 
 
 async def disconnect(client: Any) -> None:

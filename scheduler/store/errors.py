@@ -22,6 +22,9 @@ _FULL: Final = "OOM"
 _MEMORY_RETRY: Final = 5.0
 """Seconds after which a client should try again that met a Redis without memory."""
 
+MISSING: Final = "NOCOMMAND"
+"""Our code for the errors of a Redis without some command, which have none of their own."""
+
 _STATES: Final = {
     "READONLY": "is a replica: a failover is under way, or --redis-url points to a replica",
     "LOADING": "is loading its data",
@@ -37,6 +40,7 @@ _STATES: Final = {
     "WRONGPASS": "rejected the user or the password of --redis-url or --redis-password-file",
     "NOPERM": "denied this command to our user; see docs/redis.md for the required ACL permissions",
     "DENIED": "is in protected mode: it rejects connections from other machines until it has a password",
+    MISSING: "lacks a command that Zoofleet needs, or bars it from scripts; see docs/redis.md",
 }
 """Error codes of a Redis that cannot serve us for now, each with what it says about the store."""
 
@@ -50,6 +54,9 @@ _WORDS: Final = {
     "invalid password": "WRONGPASS",
     "invalid username-password": "WRONGPASS",
     "without any password configured": "WRONGPASS",
+    "unknown command": MISSING,
+    "command called from": MISSING,
+    "not allowed from script": MISSING,
 }
 """Texts of errors that come without their code, each with the code."""
 

@@ -106,8 +106,8 @@ def weaknesses(fields: Sequence[bytes], min_replicas: int) -> list[str]:
     weaknesses = []
     if not found:
         weaknesses.append(
-            "this Redis does not report its configuration; check that its persistence and eviction settings cannot "
-            "lose jobs"
+            "this Redis does not report its configuration (INFO), so data is not repaired after a failover; check that "
+            "its persistence and eviction settings cannot lose jobs"
         )
     if found.get(b"aof_enabled") == b"0":
         weaknesses.append(

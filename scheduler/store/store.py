@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -14,14 +15,16 @@ from redis.exceptions import MovedError, NoScriptError, RedisClusterException, R
 from zoofleet._serving.storage.disk_space import is_full
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.store import keys, scripts
-from zoofleet.scheduler.store.client import MAX_CONNECTIONS, Cancellable, connect, disconnect
-from zoofleet.scheduler.store.errors import ERRORS, explain, is_new_format
+from zoofleet.scheduler.store.client import MAX_CONNECTIONS, Cancellable, connect, disconnect, greeting
+from zoofleet.scheduler.store.errors import ERRORS, code_of, explain, is_new_format
 from zoofleet.scheduler.store.events import Events
 from zoofleet.scheduler.store.health import Health, weaknesses
 from zoofleet.scheduler.store.url import Setup, parse_redis_url
 
 _REDIRECTS: Final = 5
 """Most times that a step follows its slot to another node of a cluster."""
+
+_RESET: Final = re.compile("reset by peer|closed by server|Broken pipe|Connection lost")
 
 _REPLICATED: Final = frozenset(
     {"publish", "commit", "read", "cancel", "delete", "pause", "resume", "update", "drop_letters"}
@@ -67,7 +70,7 @@ class Store:
         password: str | None = None,
         password_file: str | None = None,
     ) -> None:
-        parsed = parse_redis_url(url)
+        self._url = parsed = parse_redis_url(url)
         # The socket of the embedded Redis is in its data directory.
         self._socket_dir = None if parsed.hosts else Path(unquote(urlsplit(parsed.plain).path)).parent
         self._in_cluster = parsed.setup is Setup.CLUSTER
@@ -225,6 +228,9 @@ class Store:
                 await disconnect(old)
         if not isinstance(error, ResponseError) and self._socket_dir is not None and is_full(self._socket_dir):
             return UnavailableError("Redis has stopped because its disk is full; free disk space on the scheduler")
+        if not self.process and self._url.hosts and _RESET.search(str(error)):
+            denial = ResponseError(await greeting(self._url))
+            error = denial if code_of(denial) else error
         found = explain(error)
         if isinstance(error, ResponseError) and not isinstance(found, UnavailableError):
             self._health.note_answer()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -20,11 +21,12 @@ _log: Final = logging.getLogger(__name__)
 _BUDGET_SHARE: Final = 0.6
 """Share of the free memory that models may take by default; the rest is for inputs, activations and outputs."""
 
+_CGROUP: Final = Path("/sys/fs/cgroup")
 _CGROUP_MEMORY: Final = (
-    (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory.current")),
-    (Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"), Path("/sys/fs/cgroup/memory/memory.usage_in_bytes")),
+    ("memory.max", "memory.current", "memory.stat", "inactive_file"),
+    ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_inactive_file"),
 )
-"""Files that hold the limit and the use of the process's own cgroup, for versions 2 and 1 of cgroups."""
+"""For cgroups v2 and v1: the files with the limit, usage and statistics, and the name of reclaimable file cache."""
 
 
 def find_device(name: str) -> torch.device:
@@ -60,7 +62,8 @@ def free_memory(device: torch.device) -> int:
     if device.type == "cuda":
         free, _ = torch.cuda.mem_get_info(device)
         return int(free)
-    return int(min(psutil.virtual_memory().available, _cgroup_available()))
+    used, total = _host_memory()
+    return max(min(psutil.virtual_memory().available, total - used), 1)
 
 
 def default_memory_budget(free: int, sharers: int) -> int:
@@ -94,7 +97,7 @@ class DeviceMemory:
     """The memory of a device, in bytes.
 
     Attributes:
-        used: what is in use, by whatever process; on a CPU, in the machine.
+        used: what is in use, by whatever process; on a CPU, in the machine or in a cgroup with a lower limit.
         total: all there is.
         reserved: what this process has taken: on a CUDA device through torch's allocator, else its resident memory.
     """
@@ -109,18 +112,21 @@ def device_memory(device: torch.device) -> DeviceMemory:
     if device.type == "cuda":
         free, total = torch.cuda.mem_get_info(device)
         return DeviceMemory(total - free, total, torch.cuda.memory_reserved(device))
+    return DeviceMemory(*_host_memory(), psutil.Process().memory_info().rss)
+
+
+def _host_memory() -> tuple[int, int]:
+    """Return the used and total bytes of the process's cgroup if it has a limit below the machine's, else of that."""
     machine = psutil.virtual_memory()
-    return DeviceMemory(machine.total - machine.available, machine.total, psutil.Process().memory_info().rss)
-
-
-def _cgroup_available() -> float:
-    """Return the bytes left in the process's own memory cgroup; infinite where it has no limit."""
-    for limit, used in _CGROUP_MEMORY:
-        try:
-            return max(int(limit.read_text()) - int(used.read_text()), 1)
-        except (OSError, ValueError):  # no such file, or "max"
-            continue
-    return float("inf")
+    for limit_file, usage_file, stat_file, cache in _CGROUP_MEMORY:
+        with suppress(OSError, ValueError):  # no such file, or "max"
+            limit, used = (int((_CGROUP / name).read_text()) for name in (limit_file, usage_file))
+            if limit < machine.total:
+                with suppress(OSError):  # some sandboxes have no statistics
+                    stats = dict(line.split() for line in (_CGROUP / stat_file).read_text().splitlines())
+                    used -= int(stats.get(cache, 0))
+                return max(used, 0), limit
+    return machine.total - machine.available, machine.total
 
 
 def use_threads(count: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shutil
 import ssl
 import subprocess
@@ -84,6 +85,35 @@ async def test_rights_without_which_nothing_can_be_tried_are_named_as_well(clust
         await check_rights(store)
     assert keys.ROOT in str(caught.value)
     await store.close()
+
+
+@pytest.mark.parametrize(
+    ("removed", "named"), [("TIME", "TIME"), ("XADD", "XADD"), ("WAIT", "WAIT (for --min-replicas)"), ("INFO", None)]
+)
+async def test_missing_commands_are_named(redis_installed, tmp_path, removed, named):
+    async with node(tmp_path, rename_command=f"{removed} renamed") as server:
+        store = Store(server.url, 30.0, replicas=1)
+        if named:
+            with pytest.raises(UnavailableError, match=re.escape(f"bars them from scripts: {named};")):
+                await check_rights(store)
+        else:
+            await check_rights(store)
+            assert "(INFO), so data is not repaired" in (await store.weaknesses())[0]
+        await store.close()
+
+
+async def test_protected_mode_is_named():
+    """A real Redis denies only other machines, in this way."""
+
+    def deny(_, writer):
+        writer.write(b"-DENIED Redis is running in protected mode because protected mode is enabled\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(deny, "127.0.0.1", 0) as server:
+        store = Store(f"redis://127.0.0.1:{server.sockets[0].getsockname()[1]}/0", 30.0)
+        with pytest.raises(UnavailableError, match="is in protected mode"):
+            await store.check()
+        await store.close()
 
 
 async def test_what_the_check_tries_stays_without_trace(store: Store) -> None:

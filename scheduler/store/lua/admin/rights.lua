@@ -2,11 +2,13 @@
 --
 -- ARGV[1..]  names of commands
 --
--- Returns the names of those that the user may not run on our keys.
+-- Returns {names of those that the user may not run on our keys, names of those that scripts cannot run at all}.
 
 local MOST_ARGUMENTS = 6
 
-local function refuses(command)
+local refused, unknown = {}, {}
+
+local function try(command)
   local place = command == 'PUBLISH' and key('events') or key('rights')
   local arguments = {}
   while #arguments <= MOST_ARGUMENTS do
@@ -14,18 +16,20 @@ local function refuses(command)
     local text = type(answer) == 'table' and answer.err or ''
     -- Whether it has the right arguments is looked at first; whether they make sense does not matter.
     if not string.find(text, 'Wrong number of args', 1, true) then
-      return string.find(text, "executing the script can't", 1, true) or string.find(text, 'ACL failure', 1, true)
-        or string.find(text, 'NOPERM', 1, true)
+      if string.find(text, "executing the script can't", 1, true) or string.find(text, 'ACL failure', 1, true)
+        or string.find(text, 'NOPERM', 1, true) then
+        refused[#refused + 1] = command
+      elseif string.find(text, 'command called from', 1, true) or string.find(text, 'not allowed from script', 1, true) then
+        unknown[#unknown + 1] = command
+      end
+      return
     end
     arguments[#arguments + 1] = place
   end
 end
 
-local refused = {}
 for _, command in ipairs(ARGV) do
-  if refuses(command) then
-    refused[#refused + 1] = command
-  end
+  try(command)
   redis.pcall('DEL', key('rights'))
 end
-return refused
+return {refused, unknown}

@@ -7,10 +7,13 @@ import socket
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
+import trustme
 from tests.support.ports import free_port
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
 
+from zoofleet import AsyncClient, Credentials
+from zoofleet._cli.connection import unreachable
 from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._wire.address import dial_address
 from zoofleet.errors import InvalidArgumentError, UnavailableError
@@ -118,6 +121,24 @@ async def test_http_servers_on_a_wildcard_answer_both_families(servers):
         assert (await get(health, "/livez", host))[0] == 200
         assert (await get(metrics, "/metrics", host))[0] == 200
         assert (await get(page, "/", host))[0] == (200 if host == "127.0.0.1" else 403)  # own-user is IPv4 only
+
+
+async def test_with_tls_probes_are_plain_and_a_wrong_host_name_is_explained(servers, tmp_path):
+    authority, ca, pem = trustme.CA(), str(tmp_path / "ca.pem"), str(tmp_path / "server.pem")
+    authority.cert_pem.write_to_path(ca)
+    authority.issue_cert("scheduler.internal").private_key_and_cert_chain_pem.write_to_path(pem)
+    port = free_port()
+    await servers.start(tls_certificate=pem, tls_key=pem, health_address=f"127.0.0.1:{port}")
+    await until_says(port, "ok")
+
+    async def advises_the_server_name():
+        with pytest.raises(UnavailableError) as caught:
+            await client.wait_ready(0.1)
+        advice = str(unreachable(caught.value))
+        return "--tls-server-name" in advice and "zoofleet up" not in advice
+
+    async with AsyncClient(servers.address, credentials=Credentials(tls_ca=ca)) as client:
+        await until(advises_the_server_name)
 
 
 async def test_idle_connections_and_bad_requests_do_not_block_probes():

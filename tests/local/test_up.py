@@ -7,19 +7,22 @@ import io
 import re
 import signal
 import subprocess
+import sys
 import urllib.request
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 from tests.support.client.up import WAIT, Up, command
+from tests.support.ports import free_port
 from tests.support.waiting import block_until
 
 from zoofleet import Client, JobState, Output, Task
 from zoofleet._local.program import Program
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._local.up import UpConfig, _metrics, _patience
+from zoofleet._local.up import UpConfig, _metrics, _patience, _status_port
 from zoofleet.errors import ItemTooLargeError, PermissionDeniedError
 from zoofleet.worker import WorkerConfig
 
@@ -161,6 +164,14 @@ def test_a_variable_that_its_programs_refuse_is_named(tmp_path: Path, monkeypatc
 def test_each_program_has_a_port_for_its_metrics(tmp_path: Path) -> None:
     config = UpConfig(port=0, data_dir=tmp_path, metrics_address="[::1]:9090")
     assert [_metrics(config, place)[1] for place in range(3)] == ["[::1]:9090", "[::1]:9091", "[::1]:9092"]
+
+
+def test_two_that_start_together_do_not_both_take_the_default_status_port(monkeypatch):
+    default = free_port()
+    monkeypatch.setattr(sys.modules[_status_port.__module__], "DEFAULT_STATUS_PORT", default)
+    with ExitStack() as stack:
+        assert _status_port(None, stack) == default
+        assert _status_port(None, stack) != default
 
 
 def test_a_program_is_killed_only_after_its_own_grace(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,12 +28,14 @@ if _version_not_supported:
 class ExternalScalerStub(object):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
-    Keys of `scalerMetadata`, all others being KEDA's own:
+    Keys of `scalerMetadata`, besides KEDA's own:
+    pool              the pool of the workers that are scaled; `default` where it is left out
+    countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
     secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
     device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
     costs the fastest device that has run it
 
-    Status codes of every method: INVALID_ARGUMENT, one of these keys has another value; UNAVAILABLE, the queue's state
+    Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
     cannot be reached, and the number of workers should stay as it is.
     """
 
@@ -68,12 +70,14 @@ class ExternalScalerStub(object):
 class ExternalScalerServicer(object):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
-    Keys of `scalerMetadata`, all others being KEDA's own:
+    Keys of `scalerMetadata`, besides KEDA's own:
+    pool              the pool of the workers that are scaled; `default` where it is left out
+    countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
     secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
     device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
     costs the fastest device that has run it
 
-    Status codes of every method: INVALID_ARGUMENT, one of these keys has another value; UNAVAILABLE, the queue's state
+    Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
     cannot be reached, and the number of workers should stay as it is.
     """
 
@@ -99,7 +103,7 @@ class ExternalScalerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetMetrics(self, request, context):
-        """Returns the device seconds of all work that waits or runs.
+        """Returns the device seconds of the pool's work that waits or runs, plus a share for its direct calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,12 +143,14 @@ def add_ExternalScalerServicer_to_server(servicer, server):
 class ExternalScaler(object):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
-    Keys of `scalerMetadata`, all others being KEDA's own:
+    Keys of `scalerMetadata`, besides KEDA's own:
+    pool              the pool of the workers that are scaled; `default` where it is left out
+    countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
     secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
     device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
     costs the fastest device that has run it
 
-    Status codes of every method: INVALID_ARGUMENT, one of these keys has another value; UNAVAILABLE, the queue's state
+    Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
     cannot be reached, and the number of workers should stay as it is.
     """
 

@@ -31,12 +31,14 @@ GRPC_VERSION: str
 class ExternalScalerStub:
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
-    Keys of `scalerMetadata`, all others being KEDA's own:
+    Keys of `scalerMetadata`, besides KEDA's own:
+      pool              the pool of the workers that are scaled; `default` where it is left out
+      countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
       secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
       device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
                         costs the fastest device that has run it
 
-    Status codes of every method: INVALID_ARGUMENT, one of these keys has another value; UNAVAILABLE, the queue's state
+    Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
     cannot be reached, and the number of workers should stay as it is.
     """
 
@@ -51,18 +53,20 @@ class ExternalScalerStub:
     GetMetricSpec: _grpc.UnaryUnaryMultiCallable[_external_scaler_pb2.ScaledObjectRef, _external_scaler_pb2.GetMetricSpecResponse]
     """Names the metric by which workers are scaled, and how much of it one worker is for."""
     GetMetrics: _grpc.UnaryUnaryMultiCallable[_external_scaler_pb2.GetMetricsRequest, _external_scaler_pb2.GetMetricsResponse]
-    """Returns the device seconds of all work that waits or runs."""
+    """Returns the device seconds of the pool's work that waits or runs, plus a share for its direct calls."""
 
 @_typing.type_check_only
 class ExternalScalerAsyncStub(ExternalScalerStub):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
-    Keys of `scalerMetadata`, all others being KEDA's own:
+    Keys of `scalerMetadata`, besides KEDA's own:
+      pool              the pool of the workers that are scaled; `default` where it is left out
+      countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
       secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
       device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
                         costs the fastest device that has run it
 
-    Status codes of every method: INVALID_ARGUMENT, one of these keys has another value; UNAVAILABLE, the queue's state
+    Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
     cannot be reached, and the number of workers should stay as it is.
     """
 
@@ -74,17 +78,19 @@ class ExternalScalerAsyncStub(ExternalScalerStub):
     GetMetricSpec: _aio.UnaryUnaryMultiCallable[_external_scaler_pb2.ScaledObjectRef, _external_scaler_pb2.GetMetricSpecResponse]  # type: ignore[assignment]
     """Names the metric by which workers are scaled, and how much of it one worker is for."""
     GetMetrics: _aio.UnaryUnaryMultiCallable[_external_scaler_pb2.GetMetricsRequest, _external_scaler_pb2.GetMetricsResponse]  # type: ignore[assignment]
-    """Returns the device seconds of all work that waits or runs."""
+    """Returns the device seconds of the pool's work that waits or runs, plus a share for its direct calls."""
 
 class ExternalScalerServicer(metaclass=_abc_1.ABCMeta):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
-    Keys of `scalerMetadata`, all others being KEDA's own:
+    Keys of `scalerMetadata`, besides KEDA's own:
+      pool              the pool of the workers that are scaled; `default` where it is left out
+      countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
       secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
       device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
                         costs the fastest device that has run it
 
-    Status codes of every method: INVALID_ARGUMENT, one of these keys has another value; UNAVAILABLE, the queue's state
+    Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
     cannot be reached, and the number of workers should stay as it is.
     """
 
@@ -118,6 +124,6 @@ class ExternalScalerServicer(metaclass=_abc_1.ABCMeta):
         request: _external_scaler_pb2.GetMetricsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_external_scaler_pb2.GetMetricsResponse, _abc.Awaitable[_external_scaler_pb2.GetMetricsResponse]]:
-        """Returns the device seconds of all work that waits or runs."""
+        """Returns the device seconds of the pool's work that waits or runs, plus a share for its direct calls."""
 
 def add_ExternalScalerServicer_to_server(servicer: ExternalScalerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

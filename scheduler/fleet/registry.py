@@ -74,6 +74,8 @@ class WorkerRecord:
         """Make a record from the fields of the worker's hash."""
         message = fleet_pb2.Worker.FromString(fields[b"info"])
         status = fleet_pb2.WorkerStatus.FromString(fields[b"status"])
+        if not 0 <= status.direct_load <= 1:  # such as NaN, which would break the autoscaler's sums
+            status.ClearField("direct_load")
         draining = status.draining or b"drain" in fields
         beat = int(fields[b"beat"])
         loaded = {model.model: model.memory_bytes for model in status.loaded_models}

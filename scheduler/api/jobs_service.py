@@ -80,6 +80,8 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             first = await context.read()
             check_first(jobs_pb2.CreateJobRequest() if first is grpc.aio.EOF else first, "spec")
             upload = self._upload(first.spec, may_resume=first.accepts_resume)
+            if first.validate_only:
+                return await upload.resolved()
             try:
                 staged = await upload.begin(is_short=first.is_short)
                 if first.accepts_batches and not first.is_short:

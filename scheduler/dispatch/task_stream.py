@@ -23,7 +23,8 @@ from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
-from zoofleet._wire.splice import passing_bytes, splice, string_field
+from zoofleet._wire.sources import task_digest
+from zoofleet._wire.splice import find_field, passing_bytes, splice, string_field
 from zoofleet._wire.status import DETAILS_KEY, error_result, from_rpc_error
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.traffic import BULK_METADATA, EACH_ITEM, name_metadata, tenant_metadata
@@ -62,6 +63,7 @@ class Chunk:
     Attributes:
         lease: the chunk's lease.
         model: the model of its task.
+        digest: the digest of its task.
         tenant: the field of an item that says whose it is, serialized.
         weight: for how many plain items each of its items is taken.
         waiting: its items that have no result yet, by index.
@@ -77,6 +79,7 @@ class Chunk:
 
     lease: Lease
     model: str = field(init=False)
+    digest: str = field(init=False)
     tenant: bytes = field(init=False)
     weight: int = field(init=False)
     waiting: dict[int, LeasedItem] = field(init=False)
@@ -91,7 +94,7 @@ class Chunk:
 
     def __post_init__(self) -> None:
         task = vision_pb2.Task.FromString(self.lease.task)
-        self.model, self.weight = task.model, weight_of(task)
+        self.model, self.digest, self.weight = task.model, task_digest(task), weight_of(task)
         self.tenant = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant)
         self.waiting = {item.index: item for item in self.lease.items}
         self.waiting_bytes = sum(item.size for item in self.lease.items)
@@ -105,10 +108,16 @@ class Chunk:
             self.waiting_bytes += len(context)
 
     def settle(self, item: LeasedItem, result: vision_pb2.Result) -> None:
-        """Note an item's result, and give it the item's own id."""
+        """Note an item's result, and give it the item's own id and source."""
         del self.waiting[item.index]
         self.waiting_bytes -= item.size
         result.item_id = item.item_id
+        source = find_field(item.data, vision_pb2.Item.SOURCE_FIELD_NUMBER)
+        if source is not None:
+            result.source.SetInParent()
+            result.source.MergeFromString(source)
+        if source is not None or result.HasField("segment"):
+            result.task_digest = self.digest
         failed = result.HasField("error")
         if failed and result.error.code == InternalError.code:
             _log.error(

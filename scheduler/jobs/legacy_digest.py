@@ -31,7 +31,7 @@ class LegacyDigest:
 
     def add(self, item: StagedItem) -> None:
         """Take the next item."""
-        for field in (item.item_id.encode(), item.data, item.status):
+        for field in (item.item_id.encode(), item.content, item.status):
             self._add(field)
 
     def hexdigest(self) -> str:

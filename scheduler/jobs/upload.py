@@ -28,8 +28,10 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
+from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.reader import check_manifest
+from zoofleet.scheduler.manifests.selection import check_earlier_outputs
 from zoofleet.scheduler.outputs.folder import check_folder, checked_output
 from zoofleet.scheduler.queue.job_policy import set_terms
 from zoofleet.scheduler.queue.queue import Queue
@@ -43,6 +45,7 @@ _BATCH_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items from which on a batch is staged."""
 
 _RESULT_FOLDERS: Final = 16
+_EARLIER_OUTPUTS: Final = 1000
 _FOLDER_CHARACTERS: Final = 4096
 
 
@@ -87,7 +90,9 @@ class Upload:
         self._spec.ttl.FromMilliseconds(round(self._ttl * 1000))
         self._request_id = check_request_id(spec.request_id)
         set_terms(self._spec, spec.job)
-        self._spec.result_folders.extend(_checked_folders(spec.job.result_folders))
+        self._spec.result_folders.extend(_checked_folders("result_folders", spec.job.result_folders, _RESULT_FOLDERS))
+        self._spec.skip_done.extend(_checked_folders("skip_done", spec.job.skip_done, _EARLIER_OUTPUTS))
+        self._skipped = SkippedUploads(self._spec, config)
         if spec.job.HasField("output"):
             self._spec.output.CopyFrom(
                 checked_output(spec.job.output, [kind for _, _, kind in tasks], self._spec.tenant, config)
@@ -101,13 +106,21 @@ class Upload:
         self._batch_bytes = 0
         self._staged = 0
         self._staged_data = 0
-        self._may_resume = may_resume and bool(self._request_id)
+        # Resuming needs both sides to count the same items.
+        self._may_resume = may_resume and bool(self._request_id) and not self._spec.skip_done
         self._offer: Progress | None = None
         self._is_broken = False
         self._staging: asyncio.Task[JobRecord | None] | None = None
         self._spec_digest = hashlib.sha256(self._spec.SerializeToString(deterministic=True)).hexdigest()
         self._items_digest = ""
         self._old_digest: LegacyDigest | None = None
+
+    async def resolved(self) -> jobs_pb2.Job:
+        """Return the spec as a job would have it now, with the digests of custom weights in place of their names."""
+        job = jobs_pb2.Job()
+        job.CopyFrom(self._spec)
+        await self._pin(job)
+        return job
 
     async def begin(self, *, is_short: bool = False) -> Staged | None:
         """Check whether the job is welcome before its items come.
@@ -122,14 +135,17 @@ class Upload:
             ResourceExhaustedError: the tenant has as many unfinished jobs as it may.
             AlreadyExistsError: the folder of its output has that of another job.
             PermissionDeniedError, NotFoundError, ResourceExhaustedError: the folder cannot be written.
+            ZoofleetError: an earlier output cannot be read.
         """
-        if is_short and not self._spec.HasField("output"):
+        if is_short and not self._spec.HasField("output") and not self._spec.skip_done:
             return None
-        await self._pin(jobs_pb2.Job(tasks=self._spec.tasks))  # fails early if the weights do not exist
+        await self.resolved()  # fails early if the weights do not exist
         # A job that was made before is compared by its digest, and its items are not stored again.
         made = await self._made()
         if made is None:
             await self._queue.check_tenant(self._spec.tenant)
+            if self._spec.skip_done:
+                await check_earlier_outputs(self._spec, self._config)
             try:
                 if self._spec.HasField("output"):
                     await check_folder(self._spec.output.uri, self._spec.tenant, self._config)
@@ -162,6 +178,10 @@ class Upload:
             raise InvalidArgumentError(
                 "a message after manifest_uri; accepted: none, because the manifest lists all items"
             )
+        if request.skipped:
+            self._skipped.add(request.skipped)
+            if request.WhichOneof("message") is None:
+                return
         if request.HasField("manifest_uri"):
             await self._take_manifest(request.manifest_uri)
             return
@@ -184,10 +204,11 @@ class Upload:
             AbortedError: the upload has expired, or Redis has lost some of it.
         """
         self._joiner.finish()
-        if not self._staged + len(self._batch) and not self._spec.manifest_uri:
+        if not self._staged + len(self._batch) + self._skipped.counts.total() and not self._spec.manifest_uri:
             raise InvalidArgumentError("the job has no items; accepted: 1 or more, or a manifest_uri")
         # After the spec's digest was taken, so that a repeated request matches even if the name has been replaced.
         await self._pin(self._spec)
+        self._spec.skipped.update(self._skipped.counts)
         last = self._take_batch()
         job = NewJob(
             self._job_id,
@@ -224,7 +245,7 @@ class Upload:
 
     async def _take_manifest(self, uri: str) -> None:
         self._joiner.finish()
-        if not uri or self._staged or self._batch:
+        if not uri or self._staged or self._batch or self._skipped.counts:
             raise InvalidArgumentError(f"manifest_uri {uri[:200]!r}; accepted: a URI in place of all items")
         if not self._known:  # else that job was made, whatever has become of its manifest
             config = self._config
@@ -259,14 +280,20 @@ class Upload:
         return await self._queue.find_request(self._request_id) if self._request_id else None
 
     async def _add_item(self, item_id: str, item: vision_pb2.Item | ItemTooLargeError) -> None:
-        item_id = item_id or str(self._staged + len(self._batch))
+        position = self._staged + len(self._batch) + self._skipped.dropped
+        item_id = item_id or str(position)
         if len(item_id.encode()) > MAX_ITEM_ID_BYTES:
             raise InvalidArgumentError(f"item_id {item_id[:80]!r} has more than {MAX_ITEM_ID_BYTES} bytes")
+        if self._spec.skip_done and self._skipped.done is None and not self._known:
+            await self._skipped.load(await self.resolved())
+        is_done = isinstance(item, vision_pb2.Item) and self._skipped.drops(item_id, item, position)
         staged = StagedItem.of(item_id, item, self._config.max_item_bytes)
         if self._old_digest is None:
-            self._items_digest = chained(self._items_digest, item_id, staged.data)
+            self._items_digest = chained(self._items_digest, item_id, staged.content)
         else:
             self._old_digest.add(staged)
+        if is_done:
+            return
         self._batch.append(staged)
         self._batch_bytes += len(staged.data)
         if len(self._batch) >= _BATCH_ITEMS or self._batch_bytes >= _BATCH_BYTES:
@@ -292,12 +319,12 @@ class Upload:
             await asyncio.shield(self._staging)
 
 
-def _checked_folders(uris: Sequence[str]) -> Sequence[str]:
-    """Return a job's result folders, or raise InvalidArgumentError if they are too many or too long."""
-    if len(uris) > _RESULT_FOLDERS or any(len(uri) > _FOLDER_CHARACTERS for uri in uris):
+def _checked_folders(field: str, uris: Sequence[str], most: int) -> Sequence[str]:
+    """Return the folders in a job's field, or raise InvalidArgumentError if they are too many or too long."""
+    if len(uris) > most or any(len(uri) > _FOLDER_CHARACTERS for uri in uris):
         raise InvalidArgumentError(
-            f"result_folders has {len(uris)} URIs of up to {max(map(len, uris))} characters; accepted: at most "
-            f"{_RESULT_FOLDERS}, of up to {_FOLDER_CHARACTERS}"
+            f"{field} has {len(uris)} URIs of up to {max(map(len, uris))} characters; accepted: at most "
+            f"{most}, of up to {_FOLDER_CHARACTERS}"
         )
     return uris
 

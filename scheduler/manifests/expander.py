@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import json
 import logging
 import time
 import uuid
@@ -17,6 +18,7 @@ from typing import Final
 
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
+from zoofleet._values.done_items import done_count
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
@@ -55,6 +57,10 @@ _LEAST_PAUSE: Final = 0.05
 
 _LEAST_TAKEN: Final = 3
 """Items that a worker takes at once, however much each of them is."""
+
+_SHARD_BYTES: Final = 64 * 1024 * 1024
+_SHARD_BYTES_PER_WORKER: Final = 32 * 1024 * 1024
+"""Bytes of shard members that Redis holds for a job, and further bytes for each worker."""
 
 _FIRST_RETRY: Final = 0.5
 _LONGEST_RETRY: Final = 10.0
@@ -125,7 +131,9 @@ class Expander:
                         else:
                             reader = ManifestReader(storage, job, self._config, self._reading)
                         size = functools.partial(self._window_size, weight)
-                        expansion = _Expansion(job, reader, self._window, self._config, size, change)
+                        expansion = _Expansion(
+                            job, reader, self._window, self._config, size, self._window_bytes, change
+                        )
                         try:
                             failure = await expansion.run()
                         finally:
@@ -149,6 +157,11 @@ class Expander:
         taken = (max(worker.window // weight, _LEAST_TAKEN) for worker in self._fleet.view.values())
         return max(self._config.manifest_window // weight, 2 * sum(taken), 1)
 
+    def _window_bytes(self) -> int:
+        """Return the bytes of shard members at which a job's window is full. Its results need room in the quota too."""
+        wanted = _SHARD_BYTES + _SHARD_BYTES_PER_WORKER * len(self._fleet.view)
+        return min(wanted, self._config.max_tenant_bytes // 4)
+
 
 class _Expansion:
     """One job whose manifest is read.
@@ -159,6 +172,7 @@ class _Expansion:
         window: the steps in Redis.
         config: the scheduler's limits and times.
         size: returns the most items that the job may have from the first one on that lacks a result.
+        max_bytes: returns the most bytes of those items, if they are members of shards.
         change: set at each change of the job.
     """
 
@@ -169,6 +183,7 @@ class _Expansion:
         window: Window,
         config: SchedulerConfig,
         size: Callable[[], int],
+        max_bytes: Callable[[], int],
         change: asyncio.Event,
     ) -> None:
         self._job = job
@@ -176,6 +191,7 @@ class _Expansion:
         self._window = window
         self._config = config
         self._size = size
+        self._max_bytes = max_bytes
         self._change = change
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
@@ -227,7 +243,9 @@ class _Expansion:
 
     async def _wait_for_room(self) -> int:
         """Wait until a good part of the window is free, and return for how many items there is room."""
-        while (state := await self._extend(())).room < max(1, self._size() // 4):
+        while (state := await self._extend(())).room < max(1, self._size() // 4) or (
+            self._reader.cursor and state.item_bytes > self._max_bytes()
+        ):
             try:
                 async with asyncio.timeout(self._config.stream_idle):
                     await self._change.wait()
@@ -244,7 +262,7 @@ class _Expansion:
             await reader.read(most)
         except ZoofleetError as error:
             return error
-        if reader.is_complete and not reader.first + len(reader.page):
+        if reader.is_complete and not reader.first + len(reader.page) + done_count(json.loads(reader.skipped or "{}")):
             skipped = reader.listing.describe_skipped() if reader.listing else ""
             return InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more")
         if reader.first + len(reader.page) > limit:
@@ -254,7 +272,7 @@ class _Expansion:
     async def _extend(self, items: Sequence[StagedItem]) -> Extension:
         reader = self._reader
         complete = reader.is_complete and len(items) == len(reader.page)
-        skipped = reader.listing.total if reader.listing and complete else ""
+        skipped = reader.skipped if complete else ""
         state = await self._window.extend(
             self._job, reader.first, items, window=self._size(), complete=complete, skipped=skipped
         )

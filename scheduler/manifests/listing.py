@@ -1,18 +1,22 @@
-"""Folder and pattern manifests: selects the files that are items of a job, and counts the others."""
+"""Folder, pattern and shard manifests: selects the files that are items of a job, and counts the others."""
 
 from __future__ import annotations
 
 import json
 from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 from urllib.parse import unquote
 
 from zoofleet._media.discovery import HEAD_BYTES, FileKind, describe, frame_pairs, kind_of, output_folders, selects_type
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import LINK_MARK, split_pattern
+from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
+from zoofleet.scheduler.manifests.formats import is_listing
 from zoofleet.scheduler.manifests.formats.rows import to_row
+from zoofleet.scheduler.manifests.shards import Shards, is_shard
 from zoofleet.scheduler.manifests.source import ManifestItem, to_item
 from zoofleet.v1 import jobs_pb2
 
@@ -22,24 +26,31 @@ _NOTHING: Final = "{}"
 class Listing:
     """The items of a job whose manifest is a folder or pattern, chosen by the same rules as on the command line.
 
+    The items are the members of shards if the manifest names shards, or if it has no other items.
+
     Args:
         storage: lists the files.
         job: the job's spec.
+        max_item_bytes: the size above which a member of a shard is not read.
 
     Attributes:
         total: `Job.skipped` as JSON, once `items` has reached the end.
     """
 
-    def __init__(self, storage: Storage, job: jobs_pb2.Job) -> None:
+    def __init__(self, storage: Storage, job: jobs_pb2.Job, max_item_bytes: int = DEFAULT_MAX_ITEM_BYTES) -> None:
         self._storage = storage
         self._uri = job.manifest_uri
+        self._max_item_bytes = max_item_bytes
         self._root, pattern = split_pattern(self._uri)
+        self._names_shards = is_shard(self._uri) or not is_listing(self._uri)
         self._is_named = selects_type(pattern)
         self._is_local = self._uri.startswith("file:")
         takes_videos = any(task.HasField("video") or task.HasField("classify_clip") for task in job.tasks)
         self._wanted = FileKind.VIDEO if takes_videos else FileKind.IMAGE
         self._takes_pairs = not takes_videos and any(task.HasField("estimate_flow") for task in job.tasks)
-        outputs = (self._decoded(uri).rstrip("/") + "/" for uri in (job.output.uri, *job.result_folders) if uri)
+        self._takes_members = not self._takes_pairs and not any(task.HasField("video") for task in job.tasks)
+        folders = (job.output.uri, *job.result_folders, *job.skip_done)
+        outputs = (self._decoded(uri).rstrip("/") + "/" for uri in folders if uri)
         self._left_out = output_folders(self._decoded(self._root), outputs)
         self.total = ""
 
@@ -54,15 +65,45 @@ class Listing:
         Raises:
             ZoofleetError: what `Storage.list` raises, also after some items.
         """
+        if self._names_shards:
+            yield from self.members()
+            return
         counts: Counter[str] = Counter(json.loads(skipped) if after and skipped else {})
         files = self._files(after, counts)
         entries = self._pairs(files, counts) if self._takes_pairs else files
-        text, counted = _NOTHING, 0
+        text, counted, line = _NOTHING, 0, start
         for line, entry in enumerate(entries, start + 1 if after else 1):
             if counted != counts.total():
                 text, counted = json.dumps(counts), counts.total()
             if line > start:
                 yield to_item(to_row(line, entry, ""), skipped=text)
+        self.total = json.dumps(counts)
+        if not line and self._takes_members and (counts[FileKind.ARCHIVE] or counts[FileKind.SIDECAR]):
+            yield from self.members()
+
+    def members(self, cursor: str = "", skipped: str = "") -> Iterator[ManifestItem]:
+        """Yield the items of the shards, starting with the one that has this cursor and these counts, if given.
+
+        Raises:
+            InvalidArgumentError: the job's tasks cannot take members.
+            ZoofleetError: what `Storage.list` and `Shards.items` raise, also after some items.
+        """
+        if not self._takes_members:
+            raise InvalidArgumentError(
+                "shards cannot be used for optical flow or for the frames of videos; extract them and submit the folder"
+            )
+        counts: Counter[str] = Counter(json.loads(skipped or _NOTHING))
+        shards = Shards(self._storage, self._wanted, self._max_item_bytes, counts, cursor)
+        if is_listing(self._uri):
+            later = self._storage.list(self._uri, shards.first, everything=True)
+            for uri in chain([shards.first] if cursor else [], later):
+                kind = self._kind(uri)
+                if is_shard(uri) and kind not in (FileKind.OUTPUT, FileKind.HIDDEN):
+                    yield from shards.items(uri, is_named=self._names_shards)
+                else:
+                    counts[kind] += 1
+        else:
+            yield from shards.items(self._uri, is_named=True)
         self.total = json.dumps(counts)
 
     def describe_skipped(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import hashlib
+import json
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -15,10 +16,14 @@ from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.calls import Call, in_thread, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
+from zoofleet._values.done_items import done_count
 from zoofleet.errors import DataLossError, DeadlineExceededError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.formats import is_listing
+from zoofleet.scheduler.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet.scheduler.manifests.listing import Listing
+from zoofleet.scheduler.manifests.selection import Selection
+from zoofleet.scheduler.manifests.shards import is_tar
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2
@@ -42,9 +47,12 @@ async def check_manifest(storage: Storage, uri: str) -> None:
         NotFoundError: there is no such file.
     """
     storage.check(uri)
-    with suppress(TimeoutError, UnavailableError):
+    with suppress(TimeoutError, UnavailableError, EmbeddedImagesError):
         async with asyncio.timeout(_CHECK_SECONDS):
-            await in_thread(lambda: next(read_manifest(storage, uri, 0), None))
+            if is_tar(uri) and not is_listing(uri):
+                await in_thread(lambda: storage.open(uri).close())
+            else:
+                await in_thread(lambda: next(read_manifest(storage, uri, 0), None))
 
 
 class ManifestReader:
@@ -68,9 +76,14 @@ class ManifestReader:
         """Whether the manifest ends with them."""
         # Older schedulers take every file and count none. A job that one of them began must keep its items' positions.
         is_filtered = is_listing(job.spec.manifest_uri) and bool(job.skipped or not job.items)
-        self.listing = Listing(storage, job.spec) if is_filtered else None
-        """Selects the items of a folder or pattern; None for other manifests."""
-        self._skipped = job.skipped if is_filtered else ""
+        is_filtered |= bool(job.cursor) or (is_tar(job.spec.manifest_uri) and not job.items)
+        self._new_listing = functools.partial(Listing, storage, job.spec, config.max_item_bytes)
+        self.listing = self._new_listing() if is_filtered else None
+        """Selects the items of a folder, pattern or shard; None for lists."""
+        self.cursor = job.cursor
+        """The cursor of the job's last item; empty unless that is a member of a shard."""
+        self._selection = Selection(storage, job.spec, config)
+        self._skipped = job.skipped
         self._storage = storage
         self._manifest_uri = job.spec.manifest_uri
         self._tail = job.tail
@@ -80,6 +93,11 @@ class ManifestReader:
         self._reading = reading
         self._items: Iterator[ManifestItem] | None = None
         self._batch: _Batch | None = None
+
+    @property
+    def skipped(self) -> str:
+        """`Job.skipped` as JSON, once the manifest is complete; it may be empty if nothing was skipped."""
+        return self._selection.with_done(self.listing.total if self.listing else "")
 
     async def read(self, most: int) -> None:
         """Read until the page has `most` items or some MiB, or the manifest ends.
@@ -96,7 +114,9 @@ class ManifestReader:
                 if self._items is None:
                     last = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
                     skipped = self.page[-1].skipped if self.page else self._skipped
-                    self._items = self._after(self.first + len(self.page), *last, skipped)
+                    cursor = self.page[-1].cursor if self.page else self.cursor
+                    start = self.first + len(self.page) + done_count(json.loads(skipped or "{}"))
+                    self._items = self._selection.select(self._after(start, *last, skipped, cursor), skipped)
                 room = PAGE_BYTES - sum(len(item.data) for item in self.page)
                 self._batch = _Batch(functools.partial(self._next, self._items), most - len(self.page), room)
             batch = self._batch
@@ -124,6 +144,7 @@ class ManifestReader:
         if count:
             last = self.page[count - 1]
             self._tail, self._last, self._skipped = digest(last), last.item_id, last.skipped
+            self.cursor = last.cursor
             del self.page[:count]
             self.first += count
 
@@ -139,7 +160,7 @@ class ManifestReader:
             if (entry := next(items, None)) is None:
                 return None
             item = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes)
-            return replace(item, skipped=entry.skipped) if entry.skipped else item
+            return replace(item, skipped=entry.skipped, cursor=entry.cursor) if entry.skipped else item
         except ZoofleetError as error:
             if self.uri in str(error):
                 raise
@@ -149,13 +170,20 @@ class ManifestReader:
 
     def _open(self, start: int, after: str = "", skipped: str = "") -> Iterator[ManifestItem]:
         if self.listing is not None:
-            return self.listing.items(start, after, skipped)
-        if after:
-            return read_manifest(self._storage, self._manifest_uri, start, after)
-        return read_manifest(self._storage, self._manifest_uri, start)
+            yield from self.listing.items(start, after, skipped)
+        elif after:
+            yield from read_manifest(self._storage, self._manifest_uri, start, after)
+        else:
+            try:
+                yield from read_manifest(self._storage, self._manifest_uri, start)
+            except EmbeddedImagesError:
+                if self.first:  # an older scheduler has begun to read the file's column of URIs
+                    raise DataLossError(f"{self.uri} is now read as a shard; submit the job again") from None
+                self.listing = self._new_listing()
+                yield from self.listing.members()
 
-    def _after(self, start: int, name: str, tail: str, skipped: str) -> Iterator[ManifestItem]:
-        """Yield the items after the first `start`, the last of which has this id, digest and skipped counts."""
+    def _after(self, start: int, name: str, tail: str, skipped: str, cursor: str) -> Iterator[ManifestItem]:
+        """Yield the items after the first `start`, the last of which has this id, digest, counts and cursor."""
         if not start:
             yield from self._open(0)
             return
@@ -164,12 +192,12 @@ class ManifestReader:
         if is_listing(self._manifest_uri) and digest(StagedItem.of(name, file, self._max_item_bytes)) == tail:
             yield from self._open(start, name, skipped)
             return
-        items = self._open(start - 1)
+        items = self.listing.members(cursor, skipped) if cursor and self.listing else self._open(start - 1)
         last = next(items, None)
         # An invalid line is compared by its id, since the wording of its error may differ between versions.
         is_same = last is not None and (
             last.item_id == name
-            if isinstance(last.item, ZoofleetError) and name.startswith("line ")
+            if isinstance(last.item, ZoofleetError) and (cursor or name.startswith("line "))
             else digest(StagedItem.of(last.item_id, last.item, self._max_item_bytes)) == tail
         )
         if not is_same:
@@ -197,4 +225,4 @@ class _Batch:
 
 def digest(item: StagedItem) -> str:
     """Return what `lua/manifests/extend.lua` notes of a job's last item."""
-    return hashlib.sha1(item.item_id.encode() + item.data + item.status, usedforsecurity=False).hexdigest()
+    return hashlib.sha1(item.item_id.encode() + item.content + item.status, usedforsecurity=False).hexdigest()

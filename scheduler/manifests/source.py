@@ -30,12 +30,16 @@ class ManifestItem:
         item_id: its id, unique in the manifest; `line N` where the line has an error.
         item: the item without its id, or an error that says the line and what is wrong with it, and that becomes the
             item's result.
-        skipped: for a `Listing`, `Job.skipped` up to this item, as JSON; otherwise empty.
+        skipped: `Job.skipped` up to this item, as JSON. It may be empty if the manifest is a list.
+        cursor: for a member of a shard, where `Shards` finds it again; otherwise empty.
+        uris: the item's URIs as they were listed.
     """
 
     item_id: str
     item: vision_pb2.Item | ZoofleetError
     skipped: str = ""
+    cursor: str = ""
+    uris: Sequence[str] = ()
 
 
 def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> Iterator[ManifestItem]:
@@ -91,7 +95,7 @@ def to_item(row: Row, earlier_line: int | None = None, skipped: str = "") -> Man
         item.media.add().uri = uri
     if row.deadline is not None:
         item.deadline.CopyFrom(row.deadline)
-    return ManifestItem(row.item_id, item, skipped)
+    return ManifestItem(row.item_id, item, skipped, uris=row.uris)
 
 
 class _Ids:

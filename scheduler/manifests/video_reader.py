@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
 from dataclasses import replace
+from itertools import dropwhile
 from typing import Any, Final
 
 from zoofleet._catalog import ModelName
@@ -102,11 +103,11 @@ class VideoReader(ManifestReader):
         """Yield the segments after those that the job has and the page."""
         last, tail = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
         video, start, end = span_of(last)
-        rows = self._open(0)
+        listed = self._open(0)
+        skipped = self.page[-1].skipped if self.page else self._skipped
+        rows = self._selection.select(self._from(video, listed) if last else listed, skipped, keep_first=bool(last))
         while (row := await self._next_row(rows)) is not None:
             name = _name_of(row.item_id)
-            if last and name != video:
-                continue
             if last and start == end:  # that was an error, after which nothing of the video comes
                 last = ""
                 continue
@@ -121,6 +122,10 @@ class VideoReader(ManifestReader):
                     yield replace(item, skipped=row.skipped)
         if last:
             raise DataLossError(f"{self.uri} has changed: {video[:200]!r} no longer exists")
+
+    @staticmethod
+    def _from(video: str, rows: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
+        return dropwhile(lambda row: _name_of(row.item_id) != video, rows)
 
     async def _next_row(self, rows: Any) -> ManifestItem | None:
         async with self._reading:

@@ -40,12 +40,14 @@ class Extension:
         full: the quota that keeps further items out; None where none does.
         alone: whether the job waits for itself there: all its items are done, and its results take most of the quota,
             or what else there is waits likewise.
+        item_bytes: the size of the items that Redis holds of it.
     """
 
     items: int
     room: int
     full: ResourceExhaustedError | None
     alone: bool
+    item_bytes: int = 0
 
 
 class Window:
@@ -84,7 +86,7 @@ class Window:
             items: the items; none to learn how much room there is.
             window: the most items that the job may have from the first one on that lacks a result.
             complete: whether the manifest ends with these items.
-            skipped: `Job.skipped` at the end of a folder manifest, as JSON, if `complete`.
+            skipped: `Job.skipped` at the end of the manifest, as JSON, if `complete`.
 
         Raises:
             JobNotFoundError: there is no such job, or it expects no items.
@@ -93,7 +95,7 @@ class Window:
         """
         config = self._config
         fields = [field for item in items for field in (item.item_id, item.data, item.status)]
-        counts = [*(item.skipped for item in items), skipped]
+        notes = [(item.skipped, item.cursor, item.source_bytes) for item in items]
         outcome, *numbers = await self._store.run(
             "extend",
             job.job_id,
@@ -103,7 +105,7 @@ class Window:
             _share(config.max_tenant_bytes),
             _share(config.max_stored_bytes),
             *fields,
-            json.dumps(counts) if any(counts) else "",
+            json.dumps([*notes, [skipped]]),
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":
@@ -112,9 +114,9 @@ class Window:
             raise AbortedError(f"{name} does not have {first} items")
         if outcome == b"LOST":
             raise DataLossError("Redis has lost items of this job; submit it again")
-        count, room, result_bytes, is_deadlocked = numbers
+        count, room, result_bytes, is_deadlocked, item_bytes = numbers
         if outcome == b"OK" or await self._make_room(job, items[count - first]):
-            return Extension(count, room, None, alone=False)
+            return Extension(count, room, None, alone=False, item_bytes=item_bytes)
         if outcome == b"TENANT":
             limit, held = config.max_tenant_bytes, f"tenant {job.spec.tenant!r} has"
         else:
@@ -122,7 +124,8 @@ class Window:
         full = ResourceExhaustedError(
             f"{held} nearly reached the limit of {limit} bytes of items and results", _QUOTA_RETRY
         )
-        return Extension(count, room, full, alone=room >= window and (2 * result_bytes > limit or bool(is_deadlocked)))
+        alone = room >= window and (2 * result_bytes > limit or bool(is_deadlocked))
+        return Extension(count, room, full, alone, item_bytes)
 
     async def _make_room(self, job: JobRecord, item: StagedItem) -> bool:
         """Delete finished jobs for an item that the quotas keep out, and return whether there is room for it now."""

@@ -12,6 +12,7 @@ from google.rpc import code_pb2, status_pb2
 
 from zoofleet._wire.limits import item_too_large
 from zoofleet._wire.names import job_name
+from zoofleet._wire.splice import bytes_field
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.queue.output_state import OutputRecord
@@ -31,17 +32,26 @@ class StagedItem:
         item_id: the item's id, unique in its job.
         data: the serialized `Item` without its id; empty where `status` is set.
         status: the serialized `google.rpc.Status` that stands for the item's results; empty where the item can run.
-        skipped: for a folder manifest, `Job.skipped` up to this item, as JSON; otherwise empty.
+        skipped: for a manifest, `Job.skipped` up to this item, as JSON; may be empty.
+        cursor: for a member of a shard, where it is found again, as JSON; otherwise empty.
+        source_bytes: the size of the field `source`, with which `data` ends.
     """
 
     item_id: str
     data: bytes
     status: bytes = b""
     skipped: str = ""
+    cursor: str = ""
+    source_bytes: int = 0
+
+    @property
+    def content(self) -> bytes:
+        """`data` without the source. Digests cover only this, so that they equal those of older schedulers."""
+        return self.data[: len(self.data) - self.source_bytes]
 
     @classmethod
     def of(cls, item_id: str, item: vision_pb2.Item | ZoofleetError, max_bytes: int) -> StagedItem:
-        """Make one of an item, whose message loses its id and trace, or of the error that stands for its results.
+        """Make one of an item, whose message loses its id, trace and source, or of the error that is its result.
 
         Args:
             item_id: the item's id.
@@ -51,12 +61,20 @@ class StagedItem:
         if isinstance(item, vision_pb2.Item):
             item.ClearField("item_id")
             item.ClearField("traceparent")
+            source = _source_field(item_id, item.source) if item.HasField("source") else b""
+            item.ClearField("source")
             data = item.SerializeToString(deterministic=True)
             if len(data) <= max_bytes and not item.oversized_bytes:
-                return cls(item_id, data)
+                return cls(item_id, data + source, source_bytes=len(source))
             size = item.oversized_bytes or len(data)
             item = item_too_large(size, max_bytes)
         return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True))
+
+
+def _source_field(item_id: str, source: vision_pb2.Source) -> bytes:
+    if source.name == item_id:  # stored with every result
+        source.ClearField("name")
+    return bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, source.SerializeToString())
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +129,8 @@ class JobRecord:
         paused: whether nothing of it is leased until it is resumed.
         output: how far its output is; None where it has none.
         waits_for_output: whether nothing of it is leased until more of its results are written.
-        skipped: `Job.skipped` up to its last item, as JSON; empty unless it has items from a filtered folder manifest.
+        skipped: `Job.skipped` up to its last item, as JSON; never empty if its items are from a filtered folder.
+        cursor: the `StagedItem.cursor` of that item.
     """
 
     job_id: str
@@ -136,6 +155,7 @@ class JobRecord:
     output: OutputRecord | None = None
     waits_for_output: bool = False
     skipped: str = ""
+    cursor: str = ""
 
     @classmethod
     def parse(cls, job_id: str, fields: Mapping[bytes, bytes]) -> JobRecord:
@@ -168,6 +188,7 @@ class JobRecord:
             waits_for_output=fields.get(b"paused") == b"output",
             output=OutputRecord.parse(fields),
             skipped=fields.get(b"skipped", b"").decode(),
+            cursor=fields.get(b"cursor", b"").decode(),
         )
 
     @classmethod
@@ -220,6 +241,7 @@ class JobRecord:
             expanding=self.expanding,
             paused=self.paused,
             skipped=json.loads(self.skipped) if self.skipped else None,
+            damaged_shards=json.loads(self.cursor)["damaged"] if self.cursor else None,
         )
         job.MergeFrom(self.spec)
         if self.output is not None:

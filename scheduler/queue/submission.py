@@ -187,7 +187,7 @@ class Submission(JobControl):
     def _taker_of(self, job: NewJob, last: Sequence[StagedItem]) -> Taker | None:
         """Return a worker that may get a job as it is published, which saves the job the steps of waiting in a lane."""
         spec, tasks = job.spec, job.spec.tasks
-        is_whole = len(last) == job.item_count == job.data_count
+        is_whole = 0 < len(last) == job.item_count == job.data_count
         is_plain = len(tasks) == 1 and weight_of(tasks[0]) == 1 and not spec.HasField("output")
         is_chunk = len(last) == 1 or sum(len(item.data) for item in last) <= self._config.chunk_bytes
         if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline") or tasks[0].extended or spec.pool:

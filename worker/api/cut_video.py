@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Final
 
 from zoofleet._serving.storage.calls import Call
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.segment_items import failed_segment, segment_item, span_of
+from zoofleet._values.segment_items import failed_segment, segment_item, set_source, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import InternalError, InvalidArgumentError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -110,6 +110,7 @@ class _Segments(DecoderThread[vision_pb2.Item]):
 
     def __init__(self, config: WorkerConfig, request: vision_pb2.CutVideoRequest, start: int, file: BinaryIO) -> None:
         self._name = request.item.item_id
+        self._source = request.item.source
         self._start = start
         self._file = file
         descriptor, size = None, None
@@ -138,7 +139,10 @@ class _Segments(DecoderThread[vision_pb2.Item]):
             if not self._start <= start < end:
                 raise InternalError("the video decoder sent an invalid message")
             self._start = end
-            self._take(segment_item(self._name, start, end, segment))
+            item = segment_item(self._name, start, end, segment)
+            if self._source.name:
+                set_source(item, (self._source.name, self._source.version), fields["last_taken"])
+            self._take(item)
 
     def _read(self, offset: int, size: int) -> None:
         """Give the process a piece of the file."""

@@ -53,7 +53,7 @@ def cut_video(
         if len(data) > max_bytes:
             error = item_too_large(len(data), max_bytes)
             data = vision_pb2.VideoSegment(error=to_status(error)).SerializeToString()
-        output.write_bytes("segment", data, start=start, end=end)
+        output.write_bytes("segment", data, start=start, end=end, last_taken=video.last_taken)
     return {}
 
 

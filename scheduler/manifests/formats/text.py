@@ -30,7 +30,7 @@ _SUBMIT: Final = "submit it as an input, or list it in a manifest"
 _EXPORT: Final = "export the list as CSV, JSON or Parquet"
 
 _BINARY_KINDS: Final = (
-    (rb".{257}ustar", "a tar archive", _EXTRACT),
+    (rb".{257}ustar", "a tar archive", "to read it as a shard, end its name with .tar or .tar.gz"),
     (rb"PK\x03\x04", "a ZIP archive", _EXTRACT),
     (rb"7z\xbc\xaf", "a 7-Zip archive", _EXTRACT),
     (rb"Rar!", "a RAR archive", _EXTRACT),

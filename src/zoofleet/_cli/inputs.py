@@ -9,10 +9,8 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote
 
 import typer
 
@@ -20,6 +18,7 @@ from zoofleet import ClassifyClip, EstimateFlow, Item, Task
 from zoofleet._client.items import item_ids
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
+from zoofleet._wire.sources import LocalSources
 
 _FILE_OVERHEAD: Final = 4096
 """Bytes that each file counts beyond its size, so that very many tiny files are a large upload too."""
@@ -137,11 +136,11 @@ def write_manifest(items: dict[str, tuple[str, ...]]) -> Path:
         with suppress(FileNotFoundError):
             if time.time() - old.stat().st_mtime > _MANIFEST_SECONDS:
                 old.unlink()
-    path = folder / f"{uuid.uuid4().hex}.jsonl"
+    path, uri = folder / f"{uuid.uuid4().hex}.jsonl", LocalSources().uri
     try:
         with path.open("x", encoding="ascii") as file:
             for item_id, (first, *second) in items.items():
-                row = {"item_id": item_id, "uri": _uri(first)} | ({"uri2": _uri(second[0])} if second else {})
+                row = {"item_id": item_id, "uri": uri(first)} | ({"uri2": uri(second[0])} if second else {})
                 file.write(json.dumps(row) + "\n")
             file.flush()
             os.fsync(file.fileno())  # the job survives a power cut
@@ -149,13 +148,3 @@ def write_manifest(items: dict[str, tuple[str, ...]]) -> Path:
         path.unlink(missing_ok=True)
         raise
     return path
-
-
-def _uri(path: str) -> str:
-    folder, name = os.path.split(path)
-    return _folder_uri(folder) + quote(os.fsencode(name))
-
-
-@lru_cache(maxsize=16)
-def _folder_uri(folder: str) -> str:
-    return f"file://{quote(os.fsencode(os.path.realpath(folder))).rstrip('/')}/"

@@ -8,14 +8,16 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
 from zoofleet._cli.console import escape, stderr
+from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._media.images import decode_image
+from zoofleet._values.earlier_outputs import RESULTS_FILE
 from zoofleet._values.pictures import annotate
 from zoofleet._values.records import attachment_of, harmless_name, record_of
 from zoofleet._values.results import Outcome, Result
@@ -152,6 +154,7 @@ class ResultWriter:
         folder: the folder, which is created if it is missing. `results.jsonl` in it is a `ResultFile`.
         picture_of: returns the path of an item's image, or None if there is none to annotate. None to annotate nothing.
         files: the files of each item by its id. The record of a pair names both.
+        merged: the open `results.jsonl`, if earlier results and their files are kept.
 
     Attributes:
         file: `results.jsonl`.
@@ -163,12 +166,14 @@ class ResultWriter:
         folder: Path,
         picture_of: Callable[[str], Path | None] | None,
         files: Mapping[str, Sequence[str]] | None = None,
+        merged: ResultFile | None = None,
     ) -> None:
         self._folder = folder
         self._picture_of = picture_of
         self._files = files or {}
-        self._names = FileNames()
-        self.file = ResultFile(folder / "results.jsonl")
+        kept = (path.stem for name in RESULT_FOLDERS for path in (folder / name).glob("*")) if merged else ()
+        self._names = FileNames(kept)
+        self.file = merged or ResultFile(folder / RESULTS_FILE)
         self.picture_count = 0
         self._drawing = ThreadPoolExecutor(_DRAWING_THREADS, "draw", _lower_priority)
         self._waiting: deque[tuple[dict[str, Any], Future[dict[str, str]] | None]] = deque()
@@ -239,10 +244,10 @@ def _lower_priority() -> None:
 
 
 class FileNames:
-    """Gives out file names that are safe and differ from each other, in constant time each."""
+    """Gives out file names that are safe and differ from each other and from those `taken`, in constant time each."""
 
-    def __init__(self) -> None:
-        self._counts: dict[str, int] = {}
+    def __init__(self, taken: Iterable[str] = ()) -> None:
+        self._counts = dict.fromkeys(taken, 1)
 
     def new(self, item_id: str, model: str) -> str:
         """Return a name without a suffix for a result, such as `photos_cat-resnet50`.

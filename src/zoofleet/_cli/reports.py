@@ -21,7 +21,10 @@ _SHOWN_ERRORS: Final = 20
 
 _POLL_SECONDS: Final = 0.5
 
-_SKIP_HINTS: Final = {"video": " (pass --frame-step 1 to analyze the videos instead)"}
+_SKIP_HINTS: Final = {
+    "video": " (pass --frame-step 1 to analyze the videos instead)",
+    "archive": " (to read tar shards, pass a glob such as 'shards/*.tar' as --manifest)",
+}
 
 
 def wait_notice(job: Job) -> str:
@@ -107,11 +110,13 @@ def result_noun(job: Job) -> str:
 
 
 def print_details(job: Job) -> None:
-    """Print why a job ended early and which files of its manifest it skipped, if any."""
+    """Print why a job ended early, which shards are damaged, and which files it skipped, if any."""
     from zoofleet._media.discovery import describe
 
     if job.error is not None:
         stdout().print(f"[red]{escape(str(job.error))}[/]", soft_wrap=True)
+    for damage in job.damaged_shards:
+        stdout().print(f"[red]damaged shard {escape(damage)}[/]", soft_wrap=True)
     for kind, count in job.skipped.items():
         stdout().print(escape(f"skipped {describe(kind, count)}{_SKIP_HINTS.get(kind, '')}"), soft_wrap=True)
 

@@ -10,6 +10,7 @@ from glob import has_magic
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
+from urllib.parse import unquote
 
 import typer
 
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
     from zoofleet._cli.inputs import Selection
     from zoofleet._cli.output import ResultWriter
 
-_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz"})
+_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 
 _UPLOAD_BYTES: Final = 8 << 20
 """Above this size, a cluster that can read the files in place does so. An upload can cost more than the model."""
@@ -98,11 +99,19 @@ def submit(
         str,
         typer.Option(
             metavar="PATH|URI",
-            help="Instead of uploading files, let the scheduler read a list (.csv, .jsonl, .parquet or text), a folder "
-            "or a quoted glob while the job runs.",
+            help="Instead of uploading files, let the scheduler read a list (.csv, .jsonl, .parquet or text), a shard "
+            "(.tar, or .parquet with images), a folder or a quoted glob while the job runs.",
         ),
     ] = "",
     out: Annotated[Path, typer.Option("--out", "-o", help="Folder for results.jsonl and images.")] = Path("out"),
+    skip_done: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATH|URI",
+            help="Skip unchanged items that succeeded with the same weights and options in this earlier --out or "
+            "--output-uri. Repeatable. If it is also --out, new results are merged into it.",
+        ),
+    ] = None,
     top_k: TopK = None,
     embed: Embed = None,
     normalize: Normalize = None,
@@ -181,14 +190,15 @@ def submit(
     frame option such as --frame-step 1.
 
     A manifest may have millions of items; the total grows while the scheduler
-    reads it. Paths for --manifest and --output-uri are on the scheduler's
-    machine and must be allowed there. [bold]zoofleet up[/] allows all of yours.
+    reads it. Paths for --manifest, its --skip-done and --output-uri are on the
+    scheduler's machine and must be allowed there. [bold]zoofleet up[/] allows all of yours.
 
     The exit code is 1 if any item failed or the job ended early, and 130 after
     Ctrl-C, which leaves the job running.
     """
     from zoofleet import ClassifyClip, FlowEncoding, Manifest, MaskEncoding, Output, OutputFormat
     from zoofleet._cli.inputs import Selection, select
+    from zoofleet._cli.merged_results import open_merged
     from zoofleet._cli.output import ResultWriter
     from zoofleet._cli.video_jobs import names_videos
 
@@ -220,13 +230,15 @@ def submit(
         "deadline": deadline_at(deadline) if deadline else None,
         "max_error_share": max_error_share,
         "max_item_retries": retries,
+        "skip_done": skip_done or (),
     }
     sources = map(
         context.get_parameter_source, ("frame_step", "frames_per_second", "key_frames", "track", "lines", "zones")
     )
     sampled = any(source is not None and source.name != "DEFAULT" for source in sources)
     as_clips = all(isinstance(task, ClassifyClip) for task in tasks)
-    outputs = [out, *([Path(output_uri.removeprefix("file://")).expanduser()] if output_uri else [])]
+    earlier = [_local_path(each) for each in skip_done or ()]
+    outputs = [out, *earlier, *([_local_path(output_uri)] if output_uri else [])]
     found = select(paths, tasks, outputs, sampled=sampled) if paths else Selection({}, [], [], [])
     if found.items and found.videos and find_spec("av") is None:
         note = f"skipped {counted(len(found.videos), 'video')}: they need PyAV; run pip install '.[video]' in a clone"
@@ -245,7 +257,8 @@ def submit(
         writer = None
         if not detach and not output_uri:  # locked first, so that a second run queues nothing
             draws = (not embed if annotate is None else annotate) and not as_clips
-            writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items)))
+            merged = open_merged(out, earlier)
+            writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items, merged)))
         try:
             if manifest:
                 uri = to_uri(manifest)
@@ -266,6 +279,10 @@ def submit(
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
     raise typer.Exit(0 if all(succeeded) else 1)
+
+
+def _local_path(text: str) -> Path:
+    return Path(unquote(text.removeprefix("file://")) if text.startswith("file://") else text).expanduser()
 
 
 def _refuse_lists(paths: Sequence[str]) -> None:

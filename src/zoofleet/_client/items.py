@@ -17,10 +17,12 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet._client.pil_images import encode_image
+from zoofleet._client.skip_done import Skipper
 from zoofleet._media.pixels import from_array
 from zoofleet._media.sources import read_error
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
+from zoofleet._wire.sources import Identity, identity_of, joined
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -52,7 +54,8 @@ class Manifest:
 
     Attributes:
         uri: the URI of the file, or of a folder or pattern of items, such as `s3://bucket/list.jsonl`, or of a single
-            video. The scheduler's operator must have allowed a prefix of it.
+            video. Tar shards and Parquet files with embedded images are manifests too, as are folders and patterns of
+            them. The scheduler's operator must have allowed a prefix of it.
         result_folders: the URIs of up to 16 folders that you write results to. A folder or pattern skips their files,
             as it does those of the job's `Output`.
     """
@@ -169,6 +172,7 @@ class ItemReader:
         sources: the items, or their messages.
         limit: for a job, returns the scheduler's maximum item size, or None if it does not tell. It is called in a
             thread, and only for large files. Files over the limit are not read.
+        skipper: for a job, gives files their sources and leaves out items that are done.
 
     Raises:
         InvalidArgumentError: `sources` is a single item.
@@ -178,6 +182,7 @@ class ItemReader:
         self,
         sources: Iterable[ItemSource | vision_pb2.Item] | AsyncIterable[ItemSource],
         limit: Callable[[], int | None] | None = None,
+        skipper: Skipper | None = None,
     ) -> None:
         if isinstance(sources, str | bytes | os.PathLike | Image.Image | np.ndarray | Item):
             raise InvalidArgumentError(f"a single {type(sources).__name__}; accepted: an iterable of items")
@@ -186,6 +191,7 @@ class ItemReader:
         self._source = aiter(sources) if isinstance(sources, AsyncIterable) else iter(sources)
         self._loop = asyncio.get_running_loop()
         self._limit = limit
+        self._skipper = skipper
         self._position = 0
         self._is_closed = False
         self._is_exhausted = False
@@ -253,9 +259,9 @@ class ItemReader:
                 self._is_exhausted = True
                 return
             if _is_at_hand(item_source):
-                size += self._add(_read_one(item_source, self._position))
+                size += self._add(self._read_next(item_source))
             else:
-                size += self._add(await asyncio.to_thread(_read_one, item_source, self._position, self._limit))
+                size += self._add(await asyncio.to_thread(self._read_next, item_source))
             self._changed.set()
             most -= 1
 
@@ -268,15 +274,36 @@ class ItemReader:
             except StopIteration:
                 self._is_exhausted = True
                 return
-            size += self._add(_read_one(item_source, self._position, self._limit))
-            if not self._is_waking:
+            size += self._add(self._read_next(item_source))
+            if not self._is_waking and self.ready:
                 self._is_waking = True
                 self._loop.call_soon_threadsafe(self._wake)
             most -= 1
 
-    def _add(self, read: tuple[str, vision_pb2.Item | ZoofleetError]) -> int:
+    def _read_next(self, source: ItemSource | vision_pb2.Item) -> tuple[str, vision_pb2.Item | ZoofleetError] | None:
+        """Return the next item's id and message, or None if it is done."""
+        skipper = self._skipper
+        if skipper is None or isinstance(source, vision_pb2.Item):
+            return _read_one(source, self._position, self._limit)
+        own_id = source.item_id if isinstance(source, Item) else ""
+        identity = _file_identity(source, skipper)  # before the files are read, so that a later change is not missed
+        if identity is not None and skipper.skips(own_id, identity):
+            return None
+        item_id, item = _read_one(source, self._position, self._limit)
+        if isinstance(item, vision_pb2.Item):
+            if identity is None and skipper.done is not None:
+                name, version = identity = identity_of(item)
+                if skipper.skips(own_id, (name or item_id, version)):
+                    return None
+            if identity is not None:
+                item.source.name, item.source.version = identity
+        return item_id, item
+
+    def _add(self, read: tuple[str, vision_pb2.Item | ZoofleetError] | None) -> int:
         """Make an item ready, and return its bytes."""
         self._position += 1
+        if read is None:
+            return 0
         self.ready.append(read)
         return 0 if isinstance(read[1], ZoofleetError) else read[1].ByteSize()
 
@@ -311,6 +338,17 @@ async def read_item(source: ItemSource) -> vision_pb2.Item:
 def _is_at_hand(source: ItemSource | vision_pb2.Item) -> bool:
     """Return whether nothing of an item would keep the event loop waiting."""
     return isinstance(source.media if isinstance(source, Item) else source, bytes | Uri)
+
+
+def _file_identity(source: ItemSource, skipper: Skipper) -> Identity | None:
+    """Return the identity of an item whose media are all files that exist; None for other items."""
+    media = source.media if isinstance(source, Item) else source
+    identities = []
+    for one in media if isinstance(media, tuple) else (media,):
+        if not isinstance(one, str | os.PathLike) or (identity := skipper.files.identity(one)) is None:
+            return None
+        identities.append(identity)
+    return joined(identities)
 
 
 def _file_bytes(source: ItemSource) -> int:

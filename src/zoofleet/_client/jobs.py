@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator, Sized
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator, Sequence, Sized
 from contextlib import aclosing
 from datetime import datetime, timedelta
 from functools import cache
@@ -17,6 +18,7 @@ from zoofleet._client.items import ItemReader, ItemSource, Manifest, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
 from zoofleet._client.short_jobs import ShortJobs
+from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
 from zoofleet._values.frames_in_order import FramesInOrder
 from zoofleet._values.resources import Job, Output, UploadLimits
@@ -44,6 +46,8 @@ _FEW_ITEMS: Final = 8
 
 _OUTPUT_PAUSE: Final = 0.5
 """Seconds between two questions whether an output is complete."""
+
+_NO_SKIP_DONE: Final = "the scheduler does not support skip_done; upgrade it"
 
 
 class JobsCalls(Connection):
@@ -73,6 +77,7 @@ class JobsCalls(Connection):
         request_id: str | None = None,
         output: Output | None = None,
         pool: str | None = None,
+        skip_done: Sequence[str | os.PathLike[str]] = (),
     ) -> Job:
         """Queue a job. Once this returns, all of the job is stored, and the client is no longer needed.
 
@@ -104,13 +109,17 @@ class JobsCalls(Connection):
                 `read_results`. `wait_output` waits for it. None to write nothing.
             pool: the worker pool that runs the job, which waits while the pool has no workers. Empty for any worker.
                 None for the client's pool.
+            skip_done: earlier outputs: URIs of an `Output` in JSON Lines or Parquet, or paths of such a folder or of a
+                command's `--out`. An item is left out if its content is unchanged and every task has succeeded on it
+                there, with the same weights and options; `Job.skipped` counts these. The scheduler reads URIs, and
+                with a `Manifest` also paths. An output that cannot be read fails the call or the job.
 
         Returns:
             The queued job.
 
         Raises:
             MediaNotFoundError, PermissionDeniedError, InvalidMediaError: a file is not there or cannot be read.
-            NotFoundError: there is no manifest at the URI.
+            NotFoundError: there is no manifest at the URI, or no earlier output.
             InvalidArgumentError: an argument is out of range, or two items have one id.
             UnknownModelError, UnknownWeightsError: there is no such model or weight set.
             AlreadyExistsError: the request id belongs to a different job, or the output's folder has another job's.
@@ -123,6 +132,7 @@ class JobsCalls(Connection):
         of_videos = isinstance(items, Videos) or (
             isinstance(items, Manifest) and any(isinstance(task, VideoTask) for task in tasks)
         )
+        done_uris, done_paths = split_outputs(skip_done, on_scheduler=isinstance(items, Manifest))
         try:
             job = jobs_pb2.Job(
                 tasks=video_tasks(tasks) if of_videos else _plain(tasks),
@@ -133,6 +143,7 @@ class JobsCalls(Connection):
                 max_error_share=max_error_share,
                 max_item_retries=max_item_retries,
                 result_folders=items.result_folders if isinstance(items, Manifest) else (),
+                skip_done=done_uris,
             )
             if ttl is not None:
                 job.ttl.FromTimedelta(timedelta(seconds=ttl))
@@ -144,7 +155,9 @@ class JobsCalls(Connection):
             ) from None
         spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()))
         (spec.strict_job if job.pool else spec.job).CopyFrom(job)
-        sent = SegmentItems(items, job.tasks) if isinstance(items, Videos) else items
+        done = await asyncio.to_thread(read_done, done_paths, await self._resolved(spec)) if done_paths else None
+        skipper = Skipper(done)
+        sent = SegmentItems(items, job.tasks, skipper) if isinstance(items, Videos) else items
         is_passing = isinstance(items, Iterator | AsyncIterator)
         resumption = Resumption(Backoff(0 if is_passing else self._retry_timeout), is_new=request_id is None)
         while True:
@@ -153,7 +166,7 @@ class JobsCalls(Connection):
                     if isinstance(sent, Manifest):
                         created = await self._send_manifest(spec, sent, metadata)
                     else:
-                        created = await self._upload(spec, sent, resumption, metadata)
+                        created = await self._upload(spec, sent, skipper, resumption, metadata)
                 break
             except OtherItemsError:
                 if is_passing:  # those that were read are gone
@@ -170,10 +183,24 @@ class JobsCalls(Connection):
         if output is not None and queued.output is None:  # an older scheduler passes over what it does not know
             await self.cancel_job(queued.name)
             raise UnimplementedError(f"the scheduler cannot write results to {output.uri!r}; upgrade it")
+        if done_uris and not created.skip_done:
+            await self.cancel_job(queued.name)
+            raise UnimplementedError(_NO_SKIP_DONE)
         if of_videos and not queued.of_videos:
             await self.cancel_job(queued.name)
             raise UnimplementedError("the scheduler does not support video jobs; upgrade it")
         return queued
+
+    async def _resolved(self, spec: jobs_pb2.JobSpec) -> Sequence[vision_pb2.Task]:
+        """Return a job's tasks with the scheduler's defaults and the current digests of custom weights."""
+        request = jobs_pb2.CreateJobRequest(spec=spec, validate_only=True)
+        try:
+            job = await self._call(lambda each: self._jobs.CreateJob(iter([each])), request)
+        except InvalidArgumentError as error:
+            if "the job has no items" in str(error):  # an older scheduler has tried to create it
+                raise UnimplementedError(_NO_SKIP_DONE) from None
+            raise
+        return list(job.tasks)
 
     async def _send_manifest(self, spec: jobs_pb2.JobSpec, manifest: Manifest, metadata: Carried) -> jobs_pb2.Job:
         requests = (
@@ -187,6 +214,7 @@ class JobsCalls(Connection):
         self,
         spec: jobs_pb2.JobSpec,
         items: Iterable[ItemSource | vision_pb2.Item] | AsyncIterable[ItemSource],
+        skipper: Skipper,
         resumption: Resumption,
         metadata: Carried,
     ) -> jobs_pb2.Job:
@@ -199,9 +227,10 @@ class JobsCalls(Connection):
             except UnimplementedError:
                 return None
 
-        reader = ItemReader(items, limit)
+        skipper.counts.clear()
+        reader = ItemReader(items, limit, skipper)
         is_short = isinstance(items, Sized) and len(items) <= _FEW_ITEMS and not resumption.may_find
-        if is_short and await reader.read_all(_FEW_ITEMS):
+        if is_short and skipper.done is None and await reader.read_all(_FEW_ITEMS):
             batch = vision_pb2.ItemBatch(items=taken_from(reader))
             # Metadata, which take a trace along, are those of a call and not of a job.
             job = None if metadata else await self._short_jobs.create(spec, batch)
@@ -226,6 +255,9 @@ class JobsCalls(Connection):
                         if last is not None:
                             await call.write(last)
                         last = request
+                if skipper.counts:
+                    last = jobs_pb2.CreateJobRequest() if last is None else last
+                    last.skipped.update(skipper.counts)
                 if last is not None:
                     last.last = True
                     await call.write(last)

@@ -10,8 +10,9 @@ from typing import BinaryIO
 
 from zoofleet._catalog import ModelName
 from zoofleet._client.items import item_ids
+from zoofleet._client.skip_done import Skipper
 from zoofleet._media.sources import read_error
-from zoofleet._values.segment_items import failed_segment, span_of
+from zoofleet._values.segment_items import failed_segment, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
@@ -70,12 +71,13 @@ class SegmentItems:
     Args:
         videos: the videos.
         tasks: the job's tasks, as `video_tasks` returns them.
+        skipper: leaves out the videos that are done.
 
     Raises:
         FailedPreconditionError: PyAV is not installed.
     """
 
-    def __init__(self, videos: Videos, tasks: Sequence[vision_pb2.Task]) -> None:
+    def __init__(self, videos: Videos, tasks: Sequence[vision_pb2.Task], skipper: Skipper | None = None) -> None:
         try:
             import av  # noqa: F401
         except ImportError:
@@ -87,6 +89,7 @@ class SegmentItems:
         self._files = item_ids((Path(path) for path in videos.paths), room=SEGMENT_ID_BYTES)
         self._videos = videos
         self._tasks = tasks
+        self._skipper = skipper or Skipper(None)
         self._cut: dict[str, SegmentedVideo] = {}
 
     def __iter__(self) -> Iterator[vision_pb2.Item]:
@@ -96,10 +99,14 @@ class SegmentItems:
         go on.
         """
         for name, path in self._files.items():
-            end = 0
+            end, identity = 0, self._skipper.files.identity(path)
+            if identity is not None and self._skipper.skips(name, identity):
+                continue
             try:
                 with path.open("rb") as file:
                     for item in self._segments(name, file):
+                        if identity is not None:
+                            set_source(item, identity, self._cut[name].last_taken)
                         yield item
                         end = span_of(item.item_id)[2]
             except (OSError, ValueError) as error:

@@ -40,6 +40,8 @@ class FileKind(StrEnum):
     UNPAIRED = "unpaired"
     LINKED_FOLDER = "linked_folder"
     UNREADABLE = "unreadable"
+    DONE = "done"
+    DONE_BY_NAME = "done_by_name"
 
 
 _NOUNS: Final[Mapping[str, str]] = {
@@ -54,11 +56,13 @@ _NOUNS: Final[Mapping[str, str]] = {
     FileKind.UNPAIRED: "image{s} without a second frame in the same folder",
     FileKind.LINKED_FOLDER: "linked folder{s}",
     FileKind.UNREADABLE: "unreadable path{s}",
+    FileKind.DONE: "item{s} already done",
+    FileKind.DONE_BY_NAME: "item{s} already done, matched by name only: changes cannot be detected",
 }
 
 _OTHER_SUFFIXES: Final = {
-    FileKind.SIDECAR: "aae ass cfg csv db dop ini json jsonl log lrf lrv md md5 ndjson parquet pp3 sha256 srt thm toml "
-    "tsv txt vtt xml xmp yaml yml",
+    FileKind.SIDECAR: "aae ass cfg cls csv db dop idx ini json jsonl log lrf lrv md md5 ndjson parquet pp3 sha256 srt "
+    "thm toml tsv txt vtt xml xmp yaml yml",
     FileKind.RAW: "3fr arw cr2 cr3 crw dng erf gpr iiq mrw nef nrw orf pef raf raw rw2 rwl sr2 srw x3f",
     FileKind.ARCHIVE: "7z bz2 gz rar tar tgz xz zip zst",
     FileKind.UNSUPPORTED: "aac doc docx flac flo htm html m4a mp3 npy npz pdf psd svg wav xls xlsx",

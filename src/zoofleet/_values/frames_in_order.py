@@ -16,6 +16,15 @@ from zoofleet.v1 import vision_pb2
 __all__ = ["FramesInOrder"]
 
 
+def _label_frames(name: str, result: vision_pb2.Result) -> None:
+    """Give a segment's frames its task's digest. Only a video's last frame gets the source, to mark its end."""
+    found = [each for frame in result.segment.frames for each in frame.results]
+    for each in found:
+        each.task_digest = result.task_digest
+    if found and result.HasField("source") and not result.source.partial:
+        found[-1].source.name, found[-1].source.version = result.source.name or name, result.source.version
+
+
 @dataclass(slots=True)
 class _Place:
     """How far the results of one task on one video have come.
@@ -94,6 +103,7 @@ class FramesInOrder:
         if result.HasField("error"):
             yield FrameResults(start, place.pts, (Result.from_proto(result),), video=name)
             return
+        _label_frames(name, result)
         for frame in result.segment.frames:
             place.pts = frame.pts.seconds + frame.pts.nanos / 1e9
             for found in frame.results:

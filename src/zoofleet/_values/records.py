@@ -28,7 +28,13 @@ def record_of(result: Result) -> dict[str, Any]:
     record: dict[str, Any] = {"item": result.item_id, "model": result.model}
     outcome = result.outcome
     if isinstance(outcome, ZoofleetError):
-        return record | {"error": {"type": type(outcome).__name__, "message": str(outcome)}}
+        record["error"] = {"type": type(outcome).__name__, "message": str(outcome)}
+    # `earlier_outputs` parses a line only up to the digest.
+    for key in ("source", "source_version", "task_digest"):
+        if value := getattr(result, key):
+            record[key] = value
+    if isinstance(outcome, ZoofleetError):
+        return record
     fields = _fields(outcome)
     return record | {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
 

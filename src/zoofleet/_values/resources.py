@@ -167,8 +167,10 @@ class Job:
         output: the files that its results are written to. None where there are none.
         of_videos: whether its items are segments of videos, whose results `read_video_results` gives frame by frame.
         skipped: for a folder or pattern `Manifest`, the number of files so far that are not items, by reason, such as
-            `{"sidecar": 3}`.
+            `{"sidecar": 3}`. With `skip_done`, any job also has `done`, and `done_by_name` for items whose changes
+            cannot be detected.
         pool: the worker pool that runs it. Empty for any worker.
+        damaged_shards: the first 10 damaged parts of the manifest's shards, with the members that are unreadable.
     """
 
     name: str
@@ -197,6 +199,7 @@ class Job:
     of_videos: bool = False
     skipped: Mapping[str, int] = field(default_factory=dict, hash=False)
     pool: str = ""
+    damaged_shards: tuple[str, ...] = ()
 
     @property
     def finished(self) -> bool:
@@ -241,6 +244,7 @@ class Job:
             of_videos=any(task.HasField("video") for task in proto.tasks),
             skipped=dict(sorted(proto.skipped.items())),
             pool=proto.pool,
+            damaged_shards=tuple(proto.damaged_shards),
         )
 
 

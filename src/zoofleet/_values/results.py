@@ -350,6 +350,10 @@ class Result(_Viewable):
         outcome: the result, or the error that stands in its place.
         duration: seconds from the item's arrival at the worker to its result. 0 where the item never got there.
         precision: what the model ran at: the name of a value of the enum `Precision`, such as `PRECISION_EXACT`.
+        source: in a job, the item's location, such as its file's URI. Empty if unknown. Of a video, only the last
+            frame's results have it.
+        source_version: changes with the content at `source`. Empty if unknown.
+        task_digest: a hash of the task's weights and options. With the source, it lets `skip_done` recognize a result.
     """
 
     item_id: str
@@ -357,6 +361,9 @@ class Result(_Viewable):
     outcome: Outcome | ZoofleetError
     duration: float = 0.0
     precision: str = "PRECISION_EXACT"
+    source: str = ""
+    source_version: str = ""
+    task_digest: str = ""
 
     @property
     def error(self) -> ZoofleetError | None:
@@ -382,7 +389,11 @@ class Result(_Viewable):
         outcome: Outcome | ZoofleetError
         outcome = from_status(proto.error) if field == "error" else _OUTCOMES[field].from_proto(getattr(proto, field))
         duration = proto.duration.ToNanoseconds() / 1e9
-        return cls(proto.item_id, proto.model, outcome, duration, vision_pb2.Precision.Name(proto.precision))
+        precision = vision_pb2.Precision.Name(proto.precision)
+        source = (proto.source.name or proto.item_id) if proto.HasField("source") else ""
+        return cls(
+            proto.item_id, proto.model, outcome, duration, precision, source, proto.source.version, proto.task_digest
+        )
 
 
 def categories_of(labels: Int64, names: Sequence[str]) -> tuple[str, ...]:

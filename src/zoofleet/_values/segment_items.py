@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from zoofleet._wire.sources import Identity
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["failed_segment", "segment_item", "span_of"]
+__all__ = ["failed_segment", "segment_item", "set_source", "span_of"]
 
 _SEGMENT: Final = re.compile(r"(.*)#(\d{1,15})-(\d{1,15})", re.DOTALL | re.ASCII)
 
@@ -26,6 +27,13 @@ def span_of(item_id: str) -> tuple[str, int, int]:
 def segment_item(name: str, start: int, end: int, segment: vision_pb2.VideoSegment) -> vision_pb2.Item:
     """Return the item of the frames from `start` to the one before `end`."""
     return vision_pb2.Item(item_id=f"{name}#{start}-{end}", media=[vision_pb2.Media(segment=segment)])
+
+
+def set_source(item: vision_pb2.Item, identity: Identity, last_taken: int) -> None:
+    """Give a segment the source of its video, of which tasks take the frames up to `last_taken`."""
+    _, start, end = span_of(item.item_id)
+    item.source.name, item.source.version = identity
+    item.source.partial = not start <= last_taken < end
 
 
 def failed_segment(name: str, start: int, error: ZoofleetError) -> vision_pb2.Item:

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 
-__all__ = ["bytes_field", "number_field", "passing_bytes", "splice", "string_field"]
+__all__ = ["bytes_field", "find_field", "number_field", "passing_bytes", "splice", "string_field"]
 
 _SHORT: Final = tuple(bytes((length,)) for length in range(128))
 
@@ -49,6 +49,27 @@ def bytes_field(number: int, data: bytes) -> bytes:
 def number_field(number: int, value: int) -> bytes:
     """Return a field with a whole number that is not negative."""
     return _varint(number << 3) + _varint(value)
+
+
+def find_field(data: bytes, number: int) -> bytes | None:
+    """Return a field of a serialized message that has only whole numbers and fields with a length; None if absent."""
+    position = 0
+    while position < len(data):
+        tag, position = _read_varint(data, position)
+        if tag < 8 or tag & 7 not in (0, 2):
+            return None
+        value, position = _read_varint(data, position)
+        if tag == number << 3 | 2:
+            return data[position : position + value]
+        position += value if tag & 7 else 0
+    return None
+
+
+def _read_varint(data: bytes, position: int) -> tuple[int, int]:
+    number = shift = 0
+    while (digit := data[position]) >= 128:
+        number, shift, position = number | (digit & 127) << shift, shift + 7, position + 1
+    return number | digit << shift, position + 1
 
 
 def splice(envelope: type[Message], wholes: Iterable[bytes]) -> tuple[bytes, int]:

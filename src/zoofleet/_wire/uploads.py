@@ -47,8 +47,9 @@ class Staged:
         return None
 
     def hashed(self, digest: str, items: Iterable[vision_pb2.Item]) -> str:
-        """Return a digest with further items, as the server has made it. The items lose their ids."""
+        """Return a digest with further items, as the server has made it. The items lose their ids and sources."""
         for item in items:
+            item.ClearField("source")
             item_id, size = item.item_id, item.ByteSize()
             item.ClearField("item_id")
             data = item.SerializeToString(deterministic=True)

@@ -111,6 +111,7 @@ class Job(message.Message):
     SKIPPED_FIELD_NUMBER: builtins.int
     RESULT_FOLDERS_FIELD_NUMBER: builtins.int
     SKIP_DONE_FIELD_NUMBER: builtins.int
+    DAMAGED_SHARDS_FIELD_NUMBER: builtins.int
     POOL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
@@ -206,6 +207,12 @@ class Job(message.Message):
         item is skipped if they have a successful result of each task for its `Source`. An unreadable output fails the job.
         """
 
+    @builtins.property
+    def damaged_shards(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Output only. The first 10 damaged parts of the manifest's shards, each with the members that it makes unreadable.
+        Every such part also has an error result.
+        """
+
     def __init__(
         self,
         *,
@@ -235,11 +242,12 @@ class Job(message.Message):
         skipped: abc.Mapping[builtins.str, builtins.int] | None = ...,
         result_folders: abc.Iterable[builtins.str] | None = ...,
         skip_done: abc.Iterable[builtins.str] | None = ...,
+        damaged_shards: abc.Iterable[builtins.str] | None = ...,
         pool: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015

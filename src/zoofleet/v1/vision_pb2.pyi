@@ -403,9 +403,7 @@ class Item(message.Message):
 
     @builtins.property
     def source(self) -> Source:
-        """In a job: where the item comes from. Its results repeat this, so that `Job.skip_done` can recognize it later. Of a
-        video, set it only on the segment with the last frame that a task takes.
-        """
+        """In a job: where the item comes from. Its results repeat this, so that `Job.skip_done` can recognize it later."""
 
     def __init__(
         self,
@@ -432,19 +430,23 @@ class Source(message.Message):
 
     NAME_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
+    PARTIAL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The item's location, such as the URI of its file. Its `item_id` if empty. At most 16 KiB."""
     version: builtins.str
     """Changes when the content does, such as a size and modification time, or an ETag. Empty if unknown. At most 256 bytes."""
+    partial: builtins.bool
+    """Set on every segment of a video except the one with the last frame that a task takes."""
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         version: builtins.str = ...,
+        partial: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,8 +54,6 @@ def test_sample_files():
     assert summary(INPUTS / "captions.tsv") == [(uri, uri) for uri in FRAMES]
     assert summary(INPUTS / "header-words.csv") == [("first", FRAMES[0]), ("second", FRAMES[1])]
     assert summary(INPUTS / "array.json") == [(uri, uri) for uri in FRAMES[:3]]
-    with pytest.raises(InvalidArgumentError, match="the file is a tar archive, not a manifest; extract it"):
-        summary(INPUTS / "shard.tar")
 
 
 @pytest.mark.parametrize(
@@ -173,7 +171,7 @@ NOT_MANIFESTS = {
     "a.pdf": (image("PDF"), "a PDF document"),
     "a.zip": (zipped(), "a ZIP archive"),
     "a.xlsx": (zipped(), "a spreadsheet, not a manifest; save it as CSV"),
-    "a.tar.gz": (gzip.compress((INPUTS / "shard.tar").read_bytes()), "a tar archive"),
+    "a.gz": (gzip.compress((INPUTS / "shard.tar").read_bytes()), "a tar archive"),
     "a.csv.bz2": (bz2.compress(b"uri\na.jpg"), "a bzip2 file"),
     "a.csv.xz": (lzma.compress(b"uri\na.jpg"), "an xz file"),
     "a.pkl": (pickle.dumps(FRAMES), "a Python pickle"),

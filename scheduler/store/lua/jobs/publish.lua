@@ -58,7 +58,7 @@ if refused then
   return refused
 end
 -- Whatever may have taken some of the upload away, a job that is acknowledged has all that was sent.
-local complete = is_short or expanding or is_uploading(job)
+local complete = is_short or items == 0 or is_uploading(job)
   and redis.call('LLEN', name .. ':ids') == items
   and redis.call('HLEN', name .. ':items') == tonumber(ARGV[10])
   and redis.call('XLEN', name .. ':results') == (items - ARGV[10]) * tasks
@@ -206,11 +206,12 @@ end
 for task = 0, items > 0 and tasks - 1 or -1 do
   enqueue(tenant, job, ARGV[17 + 2 * task], whole(score + 2 * task), task, 0, items)
 end
--- Items over the size limit have their results already; where all are, or too many, this ends the job.
+-- Items over the size limit have their results already; where all are, or too many, this ends the job. So it
+-- does where all items were skipped.
 local failed = expanding and 0 or items - ARGV[10]
 local latest = failed > 0 and redis.call('XREVRANGE', name .. ':results', '+', '-', 'COUNT', 1)[1]
 for task = 0, tasks - 1 do
-  if failed > 0 and is_active(job) then
+  if (failed > 0 or items == 0 and not expanding) and is_active(job) then
     count_results(job, task, failed, failed, 0, latest and latest[2][2])
   end
 end

@@ -9,17 +9,18 @@
 -- ARGV[6]  most bytes of items and results over all tenants
 -- ARGV[7.. in threes]  item id; serialized item without its id; '' or the serialized status that stands for its results;
 --          STEP of them at most
--- last     '' or, for a folder manifest, a JSON list of texts: its skipped files up to each of the items, and to its end
+-- last     a JSON list: for each item [skipped files up to it or '', cursor or '', bytes of the source at its end], and
+--          then [skipped files of the whole manifest or '']
 --
--- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0}; the same with TENANT or
--- ALL, where that limit keeps further ones out, and with 1 in the end where nothing else of the tenant will make room; MOVED: the job has another number of items; LOST: Redis has lost some of the job; GONE: there is no
+-- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0, bytes of its items};
+-- the same with TENANT or ALL, where that limit keeps further ones out, and with 1 for the 0 where nothing else of the tenant will make room; MOVED: the job has another number of items; LOST: Redis has lost some of the job; GONE: there is no
 -- such job, or it expects no items.
 
 -- Most arguments of one command, since Lua's stack is bounded.
 local STEP = 1024
 
 local job, first, window = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[4])
-local given, skipped = (#ARGV - 7) / 3, ARGV[#ARGV] ~= '' and cjson.decode(ARGV[#ARGV])
+local given, notes = (#ARGV - 7) / 3, cjson.decode(ARGV[#ARGV])
 local name = key('job', job)
 local expanding, tenant, items, tasks, base, score =
   unpack(redis.call('HMGET', name, 'expanding', 'tenant', 'items', 'tasks', 'base', 'score'))
@@ -86,7 +87,8 @@ local function store()
     redis.call('HSET', name .. ':items', unpack(fields))
   end
   local last = 4 + 3 * #ids
-  redis.call('HSET', name, 'tail', redis.sha1hex(ARGV[last] .. ARGV[last + 1] .. ARGV[last + 2]), 'last', ARGV[last])
+  local content = string.sub(ARGV[last + 1], 1, #ARGV[last + 1] - notes[#ids][3]) -- a file may change while the job runs
+  redis.call('HSET', name, 'tail', redis.sha1hex(ARGV[last] .. content .. ARGV[last + 2]), 'last', ARGV[last])
   redis.call('HINCRBY', name, 'bytes', bytes)
   redis.call('HINCRBY', name, 'result_bytes', id_bytes)
   count_bytes(tenant, bytes + id_bytes)
@@ -128,8 +130,11 @@ items = items + taken
 if taken > 0 then
   redis.call('HSET', name, 'items', items, 'results', items * tasks)
   redis.call('HDEL', name, 'hindrance')
-  if skipped then -- with the items, so that a scheduler that takes over counts each file once
-    redis.call('HSET', name, 'skipped', skipped[taken])
+  -- With the items, so that a scheduler that takes over counts each file once.
+  for place, field in ipairs({'skipped', 'cursor'}) do
+    if notes[taken][place] ~= '' then
+      redis.call('HSET', name, field, notes[taken][place])
+    end
   end
   for task = 0, tasks - 1 do
     redis.call('HINCRBY', name, 'left:' .. task, taken)
@@ -148,8 +153,8 @@ for task = 0, #failed > 0 and tasks - 1 or -1 do
   end
 end
 if ARGV[3] == '1' and taken == given then
-  if skipped then
-    redis.call('HSET', name, 'skipped', skipped[given + 1])
+  if notes[given + 1][1] ~= '' then
+    redis.call('HSET', name, 'skipped', notes[given + 1][1])
   end
   redis.call('HDEL', name, 'expanding', 'hindrance')
   redis.call('ZREM', key('expanding'), job)
@@ -157,5 +162,5 @@ if ARGV[3] == '1' and taken == given then
 end
 return {
   over or 'OK', items, window - (items - base), tonumber(redis.call('HGET', name, 'result_bytes')),
-  over == 'TENANT' and is_deadlocked() and 1 or 0,
+  over == 'TENANT' and is_deadlocked() and 1 or 0, tonumber(redis.call('HGET', name, 'bytes')),
 }

@@ -10,18 +10,18 @@ from typing import Any, Final, TypeAlias
 from fsspec.asyn import sync
 
 from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.uris import filters
+from zoofleet._serving.storage.uris import Listed, filters
 
 __all__ = ["list_objects"]
 
-_Pages: TypeAlias = Iterator[list[str]]
+_Pages: TypeAlias = Iterator[list[Listed]]
 """Keys in the order of their code points. A page may be empty."""
 
 _LAST_CHARACTER: Final = "\U0010ffff"
 _MAX_KEY_BYTES: Final = 1024
 
 
-def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: bool) -> Iterator[str]:
+def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: bool) -> Iterator[Listed]:
     """List the objects under a folder, with the same paths and order as `uris.walk`.
 
     Args:
@@ -54,7 +54,7 @@ def list_objects(files: Any, folder: str, pattern: str, after: str, *, hidden: b
                 excluded = _excluded_folder(name, is_entered, hidden=hidden)
                 last = name.rpartition("/")[2]  # empty for the marker object of a folder
                 if last and (hidden or not last.startswith(".")) and not excluded and name > after and is_listed(name):
-                    yield name
+                    yield Listed(name, key.version)
             # A whole page in a folder that cannot match: jump over the rest of it, if the store can.
             if excluded and len(page) > 1 and page[0].startswith(top + excluded) and pages in (_s3_pages, _gcs_pages):
                 beyond = top + excluded + _LAST_CHARACTER
@@ -81,14 +81,14 @@ def _s3_pages(files: Any, bucket: str, prefix: str, start: str) -> _Pages:
     position = {"StartAfter": start} if start else {}
     while True:
         page = files.call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, **position)
-        keys = sorted(each["Key"] for each in page.get("Contents", ()))
+        keys = sorted(Listed(each["Key"], each.get("ETag")) for each in page.get("Contents", ()))
         yield keys
         if not page.get("IsTruncated"):
             return
         if token := page.get("NextContinuationToken"):
             position = {"ContinuationToken": token}
         elif keys:
-            position = {"StartAfter": keys[-1]}
+            position = {"StartAfter": str(keys[-1])}
         else:
             raise OSError("the listing is truncated but has no continuation token")
 
@@ -99,10 +99,10 @@ def _directory_bucket_pages(files: Any, bucket: str, prefix: str, _: str) -> _Pa
 
 
 def _gcs_pages(files: Any, bucket: str, prefix: str, start: str) -> _Pages:
-    query = {"prefix": prefix or None, "startOffset": start or None, "fields": "items(name),nextPageToken"}
+    query = {"prefix": prefix or None, "startOffset": start or None, "fields": "items(name,generation),nextPageToken"}
     while True:
         page = files.call("GET", "b/{}/o", bucket, json_out=True, **query)
-        yield [each["name"] for each in page.get("items", ())]
+        yield [Listed(each["name"], each.get("generation")) for each in page.get("items", ())]
         query["pageToken"] = page.get("nextPageToken")
         if not query["pageToken"]:
             return
@@ -117,9 +117,12 @@ def _azure_pages(files: Any, container: str, prefix: str, _: str) -> _Pages:
     client = files.service_client.get_container_client(container)
     blob_pages = client.list_blobs(name_starts_with=prefix or None, include=["metadata"]).by_page()
 
-    async def next_page() -> list[str] | None:
+    async def next_page() -> list[Listed] | None:
         with suppress(StopAsyncIteration):
-            return [blob.name + "/" * _is_azure_folder(blob.metadata or {}) async for blob in await anext(blob_pages)]
+            return [
+                Listed(blob.name + "/" * _is_azure_folder(blob.metadata or {}), blob.etag)
+                async for blob in await anext(blob_pages)
+            ]
         return None
 
     pages = iter(lambda: sync(files.loop, next_page), None)
@@ -135,11 +138,12 @@ def _is_azure_folder(metadata: Mapping[str, str]) -> bool:
 
 
 def _memory_pages(files: Any, bucket: str, prefix: str, _: str) -> _Pages:
-    keys = (path.removeprefix(f"/{bucket}/") for path in files.find(f"/{bucket}/{prefix.rpartition('/')[0]}"))
+    found = files.find(f"/{bucket}/{prefix.rpartition('/')[0]}", detail=True)
+    keys = (Listed(path.removeprefix(f"/{bucket}/"), info.get("created")) for path, info in found.items())
     yield sorted(key for key in keys if key.startswith(prefix))
 
 
-def _sorted(pages: _Pages, first: list[str] | None = None) -> _Pages:
+def _sorted(pages: _Pages, first: list[Listed] | None = None) -> _Pages:
     keys = list(first or ())
     for page in pages:
         progress()

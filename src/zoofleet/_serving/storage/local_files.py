@@ -37,6 +37,10 @@ class LocalFiles:
         """Raise PermissionDeniedError where no prefix allows the URI. It does not look at the disk."""
         self._path(uri)
 
+    def real_path(self, uri: str) -> str:
+        """Return the path of a file or folder once links are followed."""
+        return str(self._place(uri, self._path(uri)))
+
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of a regular file."""
         with self.open(uri) as file:

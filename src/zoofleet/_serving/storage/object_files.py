@@ -16,7 +16,16 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from zoofleet._serving.storage.bucket_listing import list_objects
 from zoofleet._serving.storage.schemes import BUCKETS
-from zoofleet._serving.storage.uris import denied, not_a_file, shown, split, split_pattern, status_error, too_large
+from zoofleet._serving.storage.uris import (
+    Listed,
+    denied,
+    not_a_file,
+    shown,
+    split,
+    split_pattern,
+    status_error,
+    too_large,
+)
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 
 if TYPE_CHECKING:
@@ -86,7 +95,7 @@ class ObjectFiles:
         folder, pattern = split_pattern(uri)
         with self._files(folder) as files:
             for path in list_objects(files, folder, pattern, after.removeprefix(folder), hidden=everything):
-                yield folder + path
+                yield Listed(folder + path, path.version)
 
     def write(self, uri: str, data: bytes, _: str) -> None:
         """Write an object whole. There are no folders."""

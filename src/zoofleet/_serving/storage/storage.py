@@ -148,6 +148,11 @@ class Storage:
         with _errors(uri):
             return cast(BinaryIO, io.BufferedReader(_Reader(uri, self._store(uri).open(uri)), _BUFFER_BYTES))
 
+    def real_path(self, uri: str) -> str:
+        """Return the path that a `file:` URI leads to once links are followed. It need not exist."""
+        with _errors(uri):
+            return self._files.real_path(uri)
+
     def is_web(self, uri: str) -> bool:
         """Return whether a URI is on a web server, and so can be passed to `download`."""
         return split(uri).scheme in ("http", "https")
@@ -165,7 +170,7 @@ class Storage:
         """List the URIs of the files under a folder, or of those that match a glob, while they are asked for.
 
         They come in the order of their paths' code points, which stays the same while files come and go. Names that
-        begin with a dot are left out, as are files in folders that are links.
+        begin with a dot are left out, as are files in folders that are links. A bucket's URIs are `uris.Listed`.
 
         Args:
             uri: ends with `/`, or has `*`, `?`, `[...]` or `**` in its path. `*` stops at a `/`, `**` does not.

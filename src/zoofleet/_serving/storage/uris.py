@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, Self
 from urllib.parse import SplitResult, urlsplit
 
 from fsspec.utils import glob_translate
@@ -21,6 +21,7 @@ from zoofleet.errors import (
 __all__ = [
     "ITEM_LIMIT",
     "LINK_MARK",
+    "Listed",
     "denied",
     "filters",
     "not_a_file",
@@ -44,6 +45,22 @@ _SHOWN: Final = 200
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 _SECRETS: Final = re.compile(r"(?<=//)[^/\s@]*@|(?<=\S)\?[^\s\"')]+")
 """User names with passwords, and queries, which may be signatures."""
+
+
+class Listed(str):
+    """A key or URI from a bucket's listing.
+
+    Attributes:
+        version: changes when the object does, such as its ETag; empty if the listing does not tell.
+    """
+
+    __slots__ = ("version",)
+    version: str
+
+    def __new__(cls, text: str, version: object) -> Self:
+        listed = super().__new__(cls, text)
+        listed.version = str(version or "").strip('"')
+        return listed
 
 
 def redacted(text: str) -> str:

@@ -1,0 +1,80 @@
+"""`skip_done` for a job whose items are uploaded."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet._values.done_items import DONE_REASONS, DoneItems
+from zoofleet._values.segment_items import span_of
+from zoofleet._wire.sources import identity_of
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.selection import earlier_outputs
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+_MAX_NAME_BYTES: Final = 16 * 1024
+_MAX_VERSION_BYTES: Final = 256
+_MAX_COUNT: Final = 2**48
+
+
+class SkippedUploads:
+    """Decides which of a job's items to drop as they arrive.
+
+    Args:
+        spec: the job's spec.
+        config: the scheduler's settings.
+
+    Attributes:
+        counts: `Job.skipped`, in which a video counts once.
+        dropped: the number of items that arrived and were dropped.
+        done: what the job's `skip_done` has finished; None before `load`.
+    """
+
+    def __init__(self, spec: jobs_pb2.Job, config: SchedulerConfig) -> None:
+        self._spec = spec
+        self._config = config
+        self.counts: Counter[str] = Counter()
+        self.dropped = 0
+        self.done: DoneItems | None = None
+
+    async def load(self, pinned: jobs_pb2.Job) -> None:
+        """Read the earlier outputs for the tasks of `pinned`, or raise as `read_output` does."""
+        self.done = await in_thread(lambda: DoneItems(pinned.tasks, earlier_outputs(self._spec, self._config)))
+
+    def add(self, counts: Mapping[str, int]) -> None:
+        """Count the items that the client has left out, or raise InvalidArgumentError."""
+        for reason, count in counts.items():
+            if reason not in DONE_REASONS or self.counts[reason] + count > _MAX_COUNT:
+                raise InvalidArgumentError(
+                    f"skipped has {count} of {reason[:80]!r}; accepted: up to {_MAX_COUNT} of "
+                    f"{' or '.join(DONE_REASONS)}"
+                )
+            self.counts += Counter({reason: count})
+
+    def drops(self, item_id: str, item: vision_pb2.Item, position: int) -> bool:
+        """Return whether an item is done. One without a source gets one if the job has an output or `skip_done`.
+
+        Raises:
+            InvalidArgumentError: the item's source is too long.
+        """
+        source, is_segment = item.source, self._spec.tasks[0].HasField("video")
+        if item.HasField("source"):
+            if len(source.name.encode()) > _MAX_NAME_BYTES or len(source.version.encode()) > _MAX_VERSION_BYTES:
+                raise InvalidArgumentError(
+                    f"the source of item {item_id[:80]!r} is too long; accepted: a name of at most {_MAX_NAME_BYTES} "
+                    f"bytes and a version of at most {_MAX_VERSION_BYTES}"
+                )
+        elif item.media and not is_segment and (self._spec.skip_done or self._spec.HasField("output")):
+            name, source.version = identity_of(item)
+            source.name = name[: _MAX_NAME_BYTES // 4]
+        if self.done is None or not item.HasField("source"):
+            return False
+        own_id = span_of(item_id)[0] if is_segment else item_id
+        reason = self.done.reason("" if own_id == str(position) else own_id, source.name or own_id, source.version)
+        if reason is not None:
+            self.counts[reason] += not source.partial
+            self.dropped += 1
+        return reason is not None

@@ -1,0 +1,49 @@
+"""Finds the name and version of the files that a manifest lists."""
+
+from __future__ import annotations
+
+import os
+import stat
+from functools import lru_cache
+from urllib.parse import quote, unquote_to_bytes
+
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import Listed
+from zoofleet._wire.sources import Identity, file_version, folder_uri, uri_name
+from zoofleet.errors import ZoofleetError
+
+
+class Identities:
+    """Identifies the files of one job. It asks no server: a bucket's objects have a version only if they were listed.
+
+    Args:
+        storage: decides which local files may be examined.
+    """
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._folder = lru_cache(1024)(self._find_folder)
+
+    def of(self, uri: str) -> Identity:
+        """Return the identity of a file. Its version is empty if the scheduler cannot examine the file."""
+        if not uri.startswith("file:"):
+            return uri_name(uri), uri.version if isinstance(uri, Listed) else ""
+        parent, _, quoted = uri.rpartition("/")
+        folder, name = self._folder(parent), unquote_to_bytes(quoted)
+        if folder is None or b"/" in name or name in (b"", b".", b".."):
+            return uri, ""
+        path, prefix = folder
+        try:
+            status = os.lstat(path + name)
+            if stat.S_ISLNK(status.st_mode):
+                status = os.lstat(self._storage.real_path(uri))
+        except (OSError, ValueError, ZoofleetError):
+            return prefix + quote(name), ""
+        return prefix + quote(name), file_version(status)
+
+    def _find_folder(self, uri: str) -> tuple[bytes, str] | None:
+        try:
+            path = self._storage.real_path(f"{uri}/")
+        except ZoofleetError:
+            return None
+        return os.fsencode(path) + b"/", folder_uri(path)

@@ -1,0 +1,92 @@
+"""Gives a manifest's items their sources, and leaves out those that the job's `skip_done` outputs have finished."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from zoofleet._serving.storage.calls import in_thread, progress
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import shown
+from zoofleet._values.done_items import DONE_REASONS, DoneItems
+from zoofleet._values.earlier_outputs import Entry, read_output
+from zoofleet._wire.sources import joined
+from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.identities import Identities
+from zoofleet.scheduler.manifests.source import ManifestItem
+from zoofleet.v1 import jobs_pb2
+
+_CHECK_SECONDS: Final = 5.0
+"""How long a client waits for the earlier outputs to be opened. Later errors fail the job."""
+
+
+def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator[Entry]]:
+    """Return lazy readers of a job's `skip_done`. They may be wherever its tenant may read or write."""
+    prefixes = (*config.uri_prefixes, *config.output_prefixes)
+    storage = Storage(prefixes, config.uri_networks, config.anonymous_prefixes).of(job.tenant)
+    return [read_output(uri, storage.open, shown(uri)) for uri in job.skip_done]
+
+
+async def check_earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> None:
+    """Raise what `read_output` does for a job's `skip_done`, as far as that shows within seconds."""
+    with suppress(TimeoutError, UnavailableError):
+        async with asyncio.timeout(_CHECK_SECONDS):
+            await in_thread(lambda: [next(entries, None) for entries in earlier_outputs(job, config)])
+
+
+class Selection:
+    """Selects the items of one job.
+
+    Args:
+        storage: examines the items' files.
+        job: the job's spec.
+        config: the scheduler's settings.
+    """
+
+    def __init__(self, storage: Storage, job: jobs_pb2.Job, config: SchedulerConfig) -> None:
+        self._identities = Identities(storage)
+        self._job = job
+        self._config = config
+        self._done: DoneItems | None = None
+        self._counts: Counter[str] = Counter()
+
+    def select(
+        self, entries: Iterator[ManifestItem], skipped: str, *, keep_first: bool = False
+    ) -> Iterator[ManifestItem]:
+        """Yield the entries that must run. This blocks.
+
+        Args:
+            entries: the manifest from some item on.
+            skipped: `Job.skipped` up to that item, as JSON.
+            keep_first: whether the job has begun with the first entry, so that it is never left out.
+
+        Raises:
+            ZoofleetError: an earlier output cannot be read.
+        """
+        if self._job.skip_done and self._done is None:
+            self._done = DoneItems(self._job.tasks, earlier_outputs(self._job, self._config))
+        before = json.loads(skipped or "{}")
+        self._counts = counts = Counter({reason: before[reason] for reason in DONE_REASONS if reason in before})
+        for place, entry in enumerate(entries):
+            item, done = entry.item, None if keep_first and not place else self._done
+            if not isinstance(item, ZoofleetError):
+                if item.HasField("source"):
+                    name, version = item.source.name, item.source.version
+                else:
+                    name, version = joined([self._identities.of(uri) for uri in entry.uris])
+                if done is not None and (reason := done.reason(entry.item_id, name, version)):
+                    counts[reason] += 1
+                    progress()
+                    continue
+                item.source.name, item.source.version = name, version
+            yield replace(entry, skipped=self.with_done(entry.skipped)) if counts else entry
+
+    def with_done(self, skipped: str) -> str:
+        """Add the items that were left out so far to a `Job.skipped` in JSON."""
+        return json.dumps(json.loads(skipped or "{}") | self._counts) if self._counts else skipped

@@ -1,0 +1,80 @@
+"""Identifies items and tasks across jobs, so that a later job can skip what an earlier one has done."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import zlib
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+from urllib.parse import quote
+
+from zoofleet.v1 import vision_pb2
+
+_DIGEST_CHARACTERS: Final = 16
+
+Identity = tuple[str, str]
+"""The name and version of a `Source`."""
+
+
+def task_digest(task: vision_pb2.Task) -> str:
+    """Return a hash of a resolved task. It covers every field, so it differs for other weights or options."""
+    return hashlib.sha256(task.SerializeToString(deterministic=True)).hexdigest()[:_DIGEST_CHARACTERS]
+
+
+def file_version(status: os.stat_result) -> str:
+    """Return the version of a local file: its size and modification time."""
+    return f"{status.st_size}-{status.st_mtime_ns}"
+
+
+def content_version(data: bytes) -> str:
+    """Return the version of bytes that are not a file of their own: their size and checksum."""
+    return f"{len(data)}-crc{zlib.crc32(data):08x}"
+
+
+def uri_name(uri: str) -> str:
+    """Return a URI as the name of a source. A web URI's query is hashed, because it may hold a signature."""
+    if not uri.startswith("http") or "?" not in uri:
+        return uri
+    location, _, query = uri.partition("?")
+    return f"{location}?{hashlib.sha256(query.encode()).hexdigest()[:_DIGEST_CHARACTERS]}"
+
+
+def folder_uri(real_path: str) -> str:
+    """Return the URI of a local folder, with a final `/`."""
+    return f"file://{quote(os.fsencode(real_path)).rstrip('/')}/"
+
+
+def joined(identities: Sequence[Identity]) -> Identity:
+    """Return the identity of an item from those of its media. It has a version only if each of them does."""
+    if len(identities) == 1:
+        return identities[0]
+    versions = [version for _, version in identities]
+    return " ".join(name for name, _ in identities).strip(), " ".join(versions) if all(versions) else ""
+
+
+def identity_of(item: vision_pb2.Item) -> Identity:
+    """Return the item's source, or else the identity that its media alone give it."""
+    if item.HasField("source"):
+        return item.source.name, item.source.version
+    return joined([(uri_name(each.uri), content_version(each.data) if each.data else "") for each in item.media])
+
+
+class LocalSources:
+    """Identifies the files of one job on this machine, by the same names as a scheduler that reads them in place."""
+
+    def __init__(self) -> None:
+        self._folder_uri = lru_cache(64)(lambda folder: folder_uri(os.path.realpath(folder)))
+
+    def uri(self, path: str | os.PathLike[str]) -> str:
+        """Return a file's URI, with the links in its folder's path resolved."""
+        folder, name = os.path.split(path)
+        return self._folder_uri(folder) + quote(os.fsencode(name))
+
+    def identity(self, path: str | os.PathLike[str]) -> Identity | None:
+        """Return a file's identity, or None if it cannot be found."""
+        try:
+            return self.uri(path), file_version(os.stat(path))  # noqa: PTH116 - faster than Path
+        except (OSError, ValueError):
+            return None

@@ -12,7 +12,7 @@ import time
 import urllib.request
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import IO, Any, Final
 from urllib.parse import SplitResult, unquote
@@ -97,27 +97,34 @@ class Connections:
         self._tls: ssl.SSLContext | None = None
         weakref.finalize(self, _close_all, self._idle)
 
-    @contextmanager
     def get(
         self, origin: Origin, target: str, headers: Mapping[str, str], deadline: float
+    ) -> AbstractContextManager[urllib3.HTTPResponse]:
+        """Send a GET request, as `request` describes."""
+        return self.request(origin, target, headers, deadline, None)
+
+    @contextmanager
+    def request(
+        self, origin: Origin, target: str, headers: Mapping[str, str], deadline: float, body: bytes | None
     ) -> Iterator[urllib3.HTTPResponse]:
-        """Send a GET request, and yield the response with its body unread. Redirects are not followed.
+        """Send a request, and yield the response with its body unread. Redirects are not followed.
 
         Args:
             origin: the server.
             target: the path and query, percent-encoded.
             headers: request headers besides Host and User-Agent.
             deadline: the `time.monotonic()` after which reading the response fails, however steadily bytes arrive.
+            body: the body of a POST request, which may be sent twice. None for a GET request.
         """
         headers = {"Host": origin.authority, "User-Agent": "zoofleet", **headers}
         response = None
         if (connection := self._take(origin)) is not None:
             # The server may have closed the connection while the request was on its way.
             with suppress(ConnectionError, ssl.SSLError):
-                response = _request(connection, target, headers, deadline)
+                response = _request(connection, target, headers, deadline, body)
         if connection is None or response is None:
             connection = self._connect(origin, deadline)
-            response = _request(connection, target, headers, deadline)
+            response = _request(connection, target, headers, deadline, body)
         is_reusable = False
         try:
             yield response
@@ -230,11 +237,11 @@ def receive(
 
 
 def _request(
-    connection: HTTPConnection, target: str, headers: Mapping[str, str], deadline: float
+    connection: HTTPConnection, target: str, headers: Mapping[str, str], deadline: float, body: bytes | None
 ) -> urllib3.HTTPResponse:
     _set_deadline(connection, deadline)
     try:
-        connection.request("GET", target, headers=headers, preload_content=False)
+        connection.request("GET" if body is None else "POST", target, body, headers, preload_content=False)
         return connection.getresponse()
     except BaseException:
         connection.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import io
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import lru_cache
 from typing import BinaryIO, Final, cast
@@ -165,6 +165,11 @@ class Storage:
         """
         with _errors(uri):
             self._web.download(uri, into, allow_endless=True)
+
+    def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> None:
+        """Send a POST request to a web server, which must answer with a 2xx status within a timeout."""
+        with _errors(uri):
+            self._web.post(uri, body, headers, seconds)
 
     def list(self, uri: str, after: str = "", *, everything: bool = False) -> Iterator[str]:
         """List the URIs of the files under a folder, or of those that match a glob, while they are asked for.

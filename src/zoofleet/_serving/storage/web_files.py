@@ -5,9 +5,9 @@ from __future__ import annotations
 import io
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import IO, BinaryIO, Final
-from urllib.parse import urljoin
+from urllib.parse import SplitResult, urljoin
 
 from zoofleet._serving.storage.connections import PORTS, READ_SECONDS, Connections, Origin, receive
 from zoofleet._serving.storage.hosts import Hosts, quoted
@@ -77,6 +77,15 @@ class WebFiles:
         """Write what a server has at a URI into a file, as it arrives."""
         self._copy(uri, into, _COPY_BYTES, "the limit for downloads", _COPY_SECONDS, _COPY_PATIENCE, allow_endless)
 
+    def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> None:
+        """Send a POST request that must get a 2xx status in time. Redirects are not followed."""
+        self.check(uri)
+        parts = split(uri)
+        origin = Origin.of(parts, self._hosts.addresses)
+        with self._connections.request(origin, _target(parts), headers, time.monotonic() + seconds, body) as response:
+            if not 200 <= response.status < 300:
+                raise status_error(uri, response.status)
+
     def _copy(
         self,
         uri: str,
@@ -97,9 +106,8 @@ class WebFiles:
             longest = min(patience, give_up - time.monotonic())
             if (pause := self._throttle.wait(host, max(longest, 0.1))) is not None:
                 raise ThrottledError(f"{shown(uri)}: the server limits the request rate; retry in {pause:.0f} s", pause)
-            target = quoted(f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}")
             sent_at = time.monotonic()
-            with self._connections.get(origin, target, {}, sent_at + seconds) as response:
+            with self._connections.get(origin, _target(parts), {}, sent_at + seconds) as response:
                 if 200 <= response.status < 300:
                     if not allow_endless and response.headers.get("Content-Type", "").lower().startswith(_ENDLESS):
                         raise InvalidMediaError(
@@ -119,3 +127,7 @@ class WebFiles:
             else:
                 raise status_error(uri, response.status)
         raise UnavailableError(f"{shown(uri)}: more than {_MAX_REDIRECTS} redirects")
+
+
+def _target(parts: SplitResult) -> str:
+    return quoted(f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}")

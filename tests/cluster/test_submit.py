@@ -5,9 +5,12 @@ import os
 import shutil
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
+from pyarrow import parquet
 from tests.support.cluster import Cluster
 from tests.support.forked import PYTHON
 
@@ -166,3 +169,50 @@ def test_submit_says_why_a_job_waits(cluster, tmp_path, monkeypatch):
             assert any("zoofleet models pull alexnet" in line for line in run.stderr)
         finally:
             run.kill()
+
+
+@pytest.mark.parametrize("option", [(), ("--manifest",)])
+def test_a_second_run_merges_only_the_changes_into_its_folder(submit, option):
+    Path("photos").mkdir()
+    for name in ("same", "replaced", "deleted"):
+        shutil.copy("scene.jpg", f"photos/{name}.jpg")
+    Path("photos/repaired.jpg").write_text("not an image")
+    submit("photos", code=1)
+    Path("photos/deleted.jpg").unlink()
+    for name in ("added", "replaced", "repaired"):
+        shutil.copy("frames/1.jpg", f"photos/{name}.jpg")
+    printed = submit(*option, "photos", "--skip-done", "out").stdout
+    assert "3 results" in printed and "skipped 1 item already done\n" in printed
+    names = [Path(record["item"]).stem for record in records() if "error" not in record]
+    assert (sorted(names[:2]), sorted(names[2:])) == (["deleted", "same"], ["added", "repaired", "replaced"])
+    assert len(records()) == 5
+
+
+def test_a_second_run_skips_whole_videos(submit):
+    submit("camcorder", "--frame-step", "5", "--output-uri", "first", "--output-format", "parquet")
+    os.utime("camcorder/00001.MTS")
+    printed = submit("--manifest", "camcorder", "--frame-step", "5", "--skip-done", "first").stdout
+    assert "3 frames" in printed and "skipped 1 item already done\n" in printed
+    printed = submit(
+        "camcorder", "--frame-step", "5", "--skip-done", Path("first").absolute().as_uri(), "--skip-done", "out"
+    )
+    assert "0 frames" in printed.stdout and "skipped 2 items already done\n" in printed.stdout
+    assert len(records()) == 3
+
+
+def test_shards_give_the_results_of_a_folder(submit):
+    paths = sorted(Path("frames").iterdir())
+    Path("shards").mkdir()
+    with tarfile.open("shards/0.tar", "w") as archive:
+        for path in paths[:6]:
+            archive.add(path)
+    images = [{"bytes": path.read_bytes(), "path": path.name} for path in paths[6:]]
+    parquet.write_table(pa.table({"image": images}), "shards/1.parquet")
+    Path("shards/2.tar").write_bytes(Path("shards/0.tar").read_bytes()[:3000])
+    submit("frames", "--no-annotate")
+    assert "damaged shard" in submit("--manifest", "shards", "--output-uri", "lake", code=1).stdout
+    expected = {Path(record["item"]).name: record for record in records()}
+    found = [record for record in records("lake/part-00000.jsonl") if "error" not in record]
+    assert sorted(Path(record["item"]).name for record in found) == sorted(expected)
+    for record in found:
+        assert record["scores"] == pytest.approx(expected[Path(record["item"]).name]["scores"], abs=1e-4)

@@ -59,6 +59,7 @@ nav:
           - Tracking and counting: counting.md
       - Models:
           - Embeddings: embeddings.md
+          - Categories, tiles and crops: detection.md
           - Custom weights: custom-weights.md
           - Measuring accuracy: evaluate.md
           - Tuning: tuning.md

@@ -38,6 +38,7 @@ MODELS = {
 
 TEXTS = {
     "--precision fast": "--precision exact",  # the search for a plan takes a process of its own
+    '["person", "car"]': '["circle", "square"], score_threshold=0.05',
     "zoofleet bench": "zoofleet bench --duration 5 --warmup 0 --count 2 --job-items 2",
     "file:///data/out": "file://{home}/data",
     "s3://bucket/list.jsonl": "file://{home}/list.jsonl",
@@ -164,6 +165,11 @@ def test_near_duplicates(home: tuple[Path, Up]) -> None:
     assert vector.split()[0] == "(1024,)" and float(vector.split()[1]) == pytest.approx(1)
     pairs = [line.split()[1:] for line in lines if re.match(r"\d\.\d{3} ", line)]
     assert pairs == [["archive/rectangle.png", "archive/small.jpg"]]
+
+
+@pytest.mark.cluster
+def test_detection(home: tuple[Path, Up]) -> None:
+    assert run("docs/detection.md", *home).splitlines()[-1].endswith("(1024,)")
 
 
 @pytest.mark.cluster

@@ -26,6 +26,7 @@ RUN: Final = {
     "docs/bulk.md": "tests/docs/test_bulk.py",
     "docs/counting.md": GUIDES,
     "docs/custom-weights.md": "tests/cluster/test_custom_weights.py",
+    "docs/detection.md": GUIDES,
     "docs/embeddings.md": GUIDES,
     "docs/from-celery.md": GUIDES,
     "docs/from-torchvision.md": GUIDES,

@@ -5,9 +5,12 @@ steps:
 
 1. A cut detection is dropped if the next tile shows all of its box. This does not depend on its category, which is
    often wrong for part of an object.
-2. Detections of one category from different tiles are grouped if they agree within the area that both tiles show. A
-   group has at most one detection per tile, so objects that the detector tells apart stay apart.
+2. Detections from different tiles are grouped if their boxes agree within the area that both tiles show, those of equal
+   category first. A group has at most one detection per tile, so objects that the detector tells apart stay apart.
 3. A group becomes its best uncut detection, or the union of its parts if all are cut.
+
+The whole image takes part like one more tile, for objects that no tile holds. What it finds counts only if a tile
+agrees, since detectors invent objects in images that are reduced so far.
 
 Shapes: N and M detections, T tiles, K keypoints.
 """
@@ -115,15 +118,14 @@ def merge(grid: Grid, in_tiles: Sequence[Detections], in_image: Detections, limi
     height, width = grid.image_size
     whole = _View((0, 0, width, height), in_image, in_image.boxes, np.zeros((len(in_image), 4), np.bool_))
     tiles = (_view(grid, window, found) for window, found in zip(grid.tiles, in_tiles, strict=True))
-    groups = _groups([view for view in (*tiles, whole) if len(view.found)], grid.size * _SEAM_WIDTH)
-    groups.sort(key=_score, reverse=True)
-    del groups[limit:]
-    objects = [_best_parts(group, whole) for group in groups]
+    groups = _groups([*(view for view in tiles if len(view.found)), whole], grid.size * _SEAM_WIDTH)
+    confirmed = (_best_parts(group, whole) for group in groups if any(view is not whole for view, _ in group))
+    objects = sorted(confirmed, key=_score, reverse=True)[:limit]
     firsts = [(view.found, index) for (view, index), *_ in objects]
     merged = replace(
         in_image,
         boxes=np.array([_joined_box(parts) for parts in objects], np.float32).reshape(-1, 4),
-        scores=np.array([_score(group) for group in groups], np.float32),
+        scores=np.array([_score(parts) for parts in objects], np.float32),
         labels=np.array([found.labels[index] for found, index in firsts], np.int64),
         categories=tuple(found.categories[index] for found, index in firsts),
     )
@@ -169,7 +171,7 @@ def _groups(views: Sequence[_View], margin: float) -> list[list[_Part]]:
 
 
 def _matches(views: Sequence[_View], margin: float) -> Iterator[tuple[float, _Part, _Part]]:
-    """Yield the pairs of detections from different views that may be one object, with their IoU where both see."""
+    """Yield the pairs of detections from different views that may be one object, each after its quality."""
     # Windows and cut boxes are extended past the seams, so that tiles without overlap have a strip in common.
     outward = np.array([-margin, -margin, margin, margin])
     windows = np.array([view.window for view in views]).reshape(-1, 4) + outward  # (T, 4)
@@ -183,14 +185,12 @@ def _matches(views: Sequence[_View], margin: float) -> Iterator[tuple[float, _Pa
             common = _area(_intersection(ours[:, None], theirs))  # (N, M)
             our_area, their_area = _area(ours)[:, None], _area(theirs)
             union = our_area + their_area - common
-            # A part need only lie within the other detection; two complete ones must coincide.
-            base = np.minimum(
-                np.where(first.cut.any(axis=1)[:, None], our_area, union),
-                np.where(second.cut.any(axis=1), their_area, union),
-            )
-            agree = (common > _MIN_AGREEMENT * base) & (first.found.labels[:, None] == second.found.labels)
-            for a, b in np.argwhere(agree).tolist():
-                yield float(common[a, b] / union[a, b]), (first, a), (second, b)
+            same = first.found.labels[:, None] == second.found.labels
+            # The boxes of two parts of an object enclose different pixels, so one need only lie within the other.
+            are_parts = same & first.cut.any(axis=1)[:, None] & second.cut.any(axis=1)
+            base = np.where(are_parts, np.minimum(our_area, their_area), union)
+            for a, b in np.argwhere(common > _MIN_AGREEMENT * base).tolist():
+                yield float(same[a, b] + common[a, b] / union[a, b]), (first, a), (second, b)
 
 
 def _intersection(first: npt.NDArray[Any], second: npt.NDArray[Any]) -> npt.NDArray[Any]:
@@ -207,9 +207,9 @@ def _score(parts: Sequence[_Part]) -> float:
 
 
 def _best_parts(group: Sequence[_Part], whole: _View) -> Sequence[_Part]:
-    """Return the best uncut detection, preferring tiles for their resolution. Return all if there is none."""
-    uncut = [(view, index) for view, index in group if not view.cut[index].any()]
-    return [max(uncut, key=lambda part: (part[0] is not whole, _score([part])))] if uncut else group
+    """Return the best uncut detection, preferring tiles for their resolution. Without one, return all, best first."""
+    ranked = sorted(group, key=lambda part: (part[0] is whole, -_score([part])))
+    return [(view, index) for view, index in ranked if not view.cut[index].any()][:1] or ranked
 
 
 def _joined_box(parts: Sequence[_Part]) -> Float32:

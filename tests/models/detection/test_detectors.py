@@ -20,6 +20,7 @@ from zoofleet.models.detection import (
     SSD,
     AnchorGenerator,
     Detector,
+    Limits,
     RetinaNet,
     fasterrcnn_mobilenet_v3_large_320_fpn,
     fasterrcnn_mobilenet_v3_large_fpn,
@@ -161,6 +162,20 @@ def test_thresholds_and_limits_are_kept(ssdlite: SSD) -> None:
         single = scenes.small("ssdlite320_mobilenet_v3_large", score_thresh=0.0, nms_thresh=0.0, topk_candidates=1)
         labels = single.predict(scenes.images())[0]["labels"].tolist()
     assert len(labels) == len(set(labels)) == 90  # one candidate a class
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["ssdlite320_mobilenet_v3_large", "retinanet_resnet50_fpn", "fcos_resnet50_fpn", "maskrcnn_resnet50_fpn"]
+)
+def test_labels_are_filtered_before_the_detectors_own_limit(name: str) -> None:
+    model, image = _model(name), scenes.images()[0]
+    with torch.inference_mode():
+        (plain,) = model.predict([image])
+        absent = tuple(sorted(set(range(1, 91)) - set(plain["labels"].tolist()))[:2])
+        filtered, unfiltered = model.predict([image, image], limits=[Limits(labels=absent), Limits()])
+    assert len(filtered["labels"]) == LIMIT and set(filtered["labels"].tolist()) <= set(absent)
+    torch.testing.assert_close(unfiltered["scores"], plain["scores"], atol=1e-4, rtol=0)
 
 
 IMAGE = torch.zeros(3, 8, 8)

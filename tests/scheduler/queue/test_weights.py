@@ -7,7 +7,7 @@ import pytest
 from tests.support.scheduler.cluster import SHORT_TIMEOUTS
 from tests.support.waiting import until
 
-from zoofleet import AsyncClient, Classify
+from zoofleet import AsyncClient, Classify, Detect
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import FORMAT
 from zoofleet.errors import (
@@ -64,8 +64,11 @@ async def test_weights_stay_while_a_name_job_or_dead_letter_refers_to_them(sched
     request_id = "5b1c2b9e-4d0c-4d7c-9d5e-0d5a3c1f7a11"
     async with AsyncClient(scheduler.address) as client:
         of_job = await add(scheduler, b"job")
-        job = await client.create_job([b"x"], [Classify(str(NAME))], request_id=request_id)
-        assert job.tasks[0].model == str(of_job)
+        of_crops = await add(scheduler, b"c", ModelName.parse("resnet18@crops"))
+        tasks = [Classify(str(NAME)), Detect("ssd300_vgg16", crop_task=Classify("resnet18@crops"))]
+        job = await client.create_job([b"x"], tasks, request_id=request_id)
+        assert (job.tasks[0].model, job.tasks[1].crop_task.model) == (str(of_job), str(of_crops))
+        await client.remove_weights("resnet18@crops")
         of_letter = await add(scheduler, b"letter", ModelName.parse("resnet18@letter"))
         await store.call(
             "HSET", keys.letter("9" * 16), "task", vision_pb2.Task(model=str(of_letter)).SerializeToString()
@@ -77,9 +80,9 @@ async def test_weights_stay_while_a_name_job_or_dead_letter_refers_to_them(sched
         await client.remove_weights("resnet18@one")
         await add(scheduler, b"gone")
         await client.remove_weights(str(NAME))
-        await until(lambda: stored(tmp_path) == sorted(each.digest for each in (of_job, of_letter, named)))
+        await until(lambda: stored(tmp_path) == sorted(e.digest for e in (of_job, of_crops, of_letter, named)))
         assert [await read(scheduler, each) for each in (of_job, of_letter, named)] == [b"job", b"letter", b"named"]
-        assert (await client.create_job([b"x"], [Classify(str(NAME))], request_id=request_id)).name == job.name
+        assert (await client.create_job([b"x"], tasks, request_id=request_id)).name == job.name
         await client.cancel_job(job.name)
         await store.call("DEL", keys.letter("9" * 16), keys.tenant_letters("default"))
         await until(lambda: stored(tmp_path) == [named.digest])

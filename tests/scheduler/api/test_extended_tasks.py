@@ -1,0 +1,57 @@
+"""Tasks with options that older workers would ignore never reach those."""
+
+import pytest
+from tests.support.scheduler.cluster import numbered
+from tests.support.scheduler.queue_steps import MODEL
+
+from zoofleet import AsyncClient, Classify
+from zoofleet.errors import UnavailableError, UnimplementedError
+from zoofleet.scheduler.jobs import upload
+
+PLAIN, EXTENDED = Classify(MODEL), Classify(MODEL, embed=True)
+ITEMS = numbered("item", 3)
+
+
+async def workers_of(results):
+    return {result.outcome.categories[0] async for result in results}
+
+
+@pytest.mark.slow
+async def test_only_new_workers_get_extended_tasks(cluster):
+    scheduler = await cluster.start()
+    await cluster.start_worker("old", "--loaded", MODEL)
+    async with AsyncClient(cluster.address, retry_timeout=0) as client:
+        await workers_of(client.read_results((await client.create_job(ITEMS, [PLAIN])).name))
+        job = await client.create_job(ITEMS, [EXTENDED])
+        behind = await client.create_job(ITEMS, [PLAIN])
+        assert await workers_of(client.read_results(behind.name)) == {"workers/old"}
+        job = await client.get_job(job.name)
+        assert job.committed_count == 0 and "with these options; upgrade the workers" in str(job.wait_reason)
+        with pytest.raises(UnavailableError, match="upgrade the workers"):
+            await workers_of(client.stream(EXTENDED, ITEMS))
+        with pytest.raises(UnavailableError, match="upgrade the workers"):
+            await anext(client.analyze_video(b"video", [EXTENDED]))
+
+        await cluster.start_worker("new", "--extended")
+        assert await workers_of(client.read_results(job.name)) == {"workers/new"}
+        assert await workers_of(client.stream(EXTENDED, numbered("item", 200))) == {"workers/new"}
+
+    async with AsyncClient(scheduler._fleet.view["old"].address) as client:
+        with pytest.raises(UnimplementedError, match="the worker is too old"):
+            await workers_of(client.stream(EXTENDED, ITEMS))
+        with pytest.raises(UnimplementedError, match="the worker is too old"):
+            await client.embed(b"item", model=MODEL)
+
+
+async def test_a_job_that_the_scheduler_does_not_confirm_is_cancelled(cluster, monkeypatch):
+    def as_released(*arguments, resolve_all=upload.resolve_all):
+        resolved = resolve_all(*arguments)
+        resolved[0][0].ClearField("extended")
+        return resolved
+
+    monkeypatch.setattr(upload, "resolve_all", as_released)
+    await cluster.start()
+    async with AsyncClient(cluster.address) as client:
+        with pytest.raises(UnimplementedError, match="the scheduler is too old"):
+            await client.create_job(ITEMS, [EXTENDED])
+        assert [job.state.name async for job in client.list_jobs()] == ["CANCELLED"]

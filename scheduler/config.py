@@ -130,7 +130,9 @@ class SchedulerConfig(LimitSettings):
         unset="none",
         option="--anonymous-prefix",
     )
-    default_ttl: float = setting(24 * _HOUR, "Default retention time of a finished job.", unit="seconds", more_than=0)
+    default_ttl: float = setting(
+        24 * _HOUR, "Default retention time of finished jobs and stream records.", unit="seconds", more_than=0
+    )
     default_precision: str = setting(
         "exact",
         "Default precision of tasks: exact, or fast for the fastest optimized variant within tolerance.",
@@ -307,6 +309,16 @@ class SchedulerConfig(LimitSettings):
         minimum=1,
         panel=_LIMITS,
     )
+    max_tenant_streams: int = setting(
+        64, "Maximum camera streams per tenant, including paused ones.", unit="streams", minimum=0, panel=_LIMITS
+    )
+    max_stream_bytes: int = setting(
+        32 * _MIB,
+        "Maximum bytes of a camera stream's records in Redis. The oldest expire first.",
+        unit="bytes",
+        minimum=1,
+        panel=_LIMITS,
+    )
     max_dead_letters: int = setting(
         10_000,
         "Maximum dead letters per tenant. The oldest are deleted first.",
@@ -323,7 +335,11 @@ class SchedulerConfig(LimitSettings):
         panel=_LIMITS,
     )
     max_ttl: float = setting(
-        30 * 24 * _HOUR, "Maximum retention time that a job may request.", unit="seconds", more_than=0, panel=_LIMITS
+        30 * 24 * _HOUR,
+        "Maximum retention time that a job or stream may request.",
+        unit="seconds",
+        more_than=0,
+        panel=_LIMITS,
     )
 
     # Leases must not expire unnoticed while Redis hangs.

@@ -26,6 +26,7 @@ from zoofleet.scheduler.api.inference_proxy import InferenceProxy
 from zoofleet.scheduler.api.jobs_service import JobsService
 from zoofleet.scheduler.api.models_service import ModelsService
 from zoofleet.scheduler.api.scaler_service import ScalerService
+from zoofleet.scheduler.api.streams_service import StreamsService
 from zoofleet.scheduler.api.weights_service import WeightsService
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.dispatcher import Dispatcher
@@ -41,12 +42,15 @@ from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.store.acl import check_rights
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.store import StreamStore
+from zoofleet.scheduler.streams.supervisor import Supervisor
 from zoofleet.v1 import (
     dead_letters_pb2_grpc,
     external_scaler_pb2_grpc,
     fleet_pb2_grpc,
     jobs_pb2_grpc,
     models_pb2_grpc,
+    streams_pb2_grpc,
 )
 
 if TYPE_CHECKING:
@@ -63,6 +67,7 @@ _REDIS_SERVICES: Final = (
     "zoofleet.v1.DeadLetters",
     "zoofleet.v1.Fleet",
     "zoofleet.v1.Weights",
+    "zoofleet.v1.Streams",
     "externalscaler.ExternalScaler",
 )
 """Its names for what needs Redis."""
@@ -100,8 +105,11 @@ class Scheduler:
         self._expander = Expander(queue, self._fleet, self._store, config)
         self._jobs = JobsService(queue, self._fleet, self._store, config)
         self._letters = DeadLetters(queue, self._store, config)
+        self._streams = StreamStore(self._store, config)
+        self._supervisor = Supervisor(self._streams, self._fleet, self._store, config)
+        self._streams_service = StreamsService(self._streams, queue.weights, config)
         self._watchdog = Watchdog(self._store, self._fleet, queue.counts)
-        self._scaler = ScalerService(self._store, self._fleet, config)
+        self._scaler = ScalerService(self._store, self._fleet, self._streams, config)
         self._health = health.aio.HealthServicer()
         self._server = grpc.aio.server(
             interceptors=tuple(interceptors(config, config.callers)),
@@ -152,6 +160,8 @@ class Scheduler:
         self._parts.start("fleet", self._fleet.run())
         self._parts.start("dispatcher", self._dispatcher.run())
         self._parts.start("expander", self._expander.run())
+        self._parts.start("stream supervisor", self._supervisor.run())
+        self._parts.start("stream balancer", self._supervisor.balance())
         self._parts.start("dead letters", self._letters.run())
         for _ in range(PARALLEL):
             self._parts.start("output writer", self._outputs.run())
@@ -178,11 +188,12 @@ class Scheduler:
             # 2. Streams that only wait would keep the server up for nothing; their readers go on elsewhere.
             self._jobs.close,
             self._scaler.close,
+            self._streams_service.close,
             lambda: self._page.close() if self._page else None,
             # 3. No new calls and no new chunks. Those in flight may end; leases are still renewed meanwhile. What is
             #    not done in time is handed back, so that another replica has it at once, and not when its lease
             #    expires.
-            lambda: together(self._server.stop(grace), self._dispatcher.stop(grace)),
+            lambda: together(self._server.stop(grace), self._dispatcher.stop(grace), self._supervisor.stop()),
             # 4. Nothing is left that events, sweeps or the fleet's view are for.
             self._parts.cancel,
             # 5. What all of them stood on.
@@ -221,6 +232,7 @@ class Scheduler:
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)
         weights = WeightsService(queue.weights, router, self._store, self._config)
         models_pb2_grpc.add_WeightsServicer_to_server(weights, self._server)
+        streams_pb2_grpc.add_StreamsServicer_to_server(self._streams_service, self._server)
         fleet_pb2_grpc.add_FleetServicer_to_server(FleetService(self._fleet, self._config), self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)
         external_scaler_pb2_grpc.add_ExternalScalerServicer_to_server(self._scaler, self._server)

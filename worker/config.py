@@ -175,6 +175,13 @@ class WorkerConfig(LimitSettings):
         unset="none",
         option="--uri-network",
     )
+    camera_secrets_file: str | None = setting(
+        None,
+        "TOML file with camera logins that streams refer to by name (docs/cameras.md). Read again for each connection.",
+        metavar="FILE",
+        accepts="a path",
+        unset="none",
+    )
     anonymous_prefixes: tuple[str, ...] = setting(
         (),
         "Prefix of public buckets, which are read without credentials. Repeatable. A URI prefix must allow them too.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.v1 import external_scaler_pb2 as pb
 from zoofleet.v1 import external_scaler_pb2_grpc as pb_grpc
 
@@ -118,12 +120,14 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
     Args:
         store: the connection to Redis.
         fleet: the live workers.
+        streams: the camera streams.
         config: the time between sweeps, which is also that between two looks at the queue.
     """
 
-    def __init__(self, store: Store, fleet: Fleet, config: SchedulerConfig) -> None:
+    def __init__(self, store: Store, fleet: Fleet, streams: StreamStore, config: SchedulerConfig) -> None:
         self._store = store
         self._fleet = fleet
+        self._streams = streams
         self._config = config
         self._closing = False
 
@@ -175,6 +179,8 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
     async def _is_active(self, trigger: _Trigger) -> bool:
         if any(_has_direct_calls(worker) for worker in self._workers(trigger)) or await self._is_wanted(trigger):
             return True
+        if await self._stream_loads(trigger):
+            return True
         lanes = await self._store.call("SMEMBERS", f"{keys.ROOT}:models")
         if any(trigger.takes(keys.pool_of(queued), keys.model_of(queued)) for queued in lanes):
             return True  # without counting, which is slow for a long queue
@@ -189,10 +195,25 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
             for model, count in await self._results(trigger)
         )
         seconds += await self._is_wanted(trigger)  # any work at all asks for one worker
+        loads = await self._stream_loads(trigger)
+        seconds += trigger.seconds * loads.get("", 0.0) / _DIRECT_LOAD
         if not known:  # where nobody has run anything yet, one worker finds out what it costs
             seconds = min(seconds, trigger.seconds)
-        direct = sum(worker.message.status.direct_load for worker in self._workers(trigger))
+        # The measured load includes streams, but not the frames that an overloaded worker drops.
+        direct = sum(
+            max(worker.message.status.direct_load, loads.get(worker.worker_id, 0.0))
+            for worker in self._workers(trigger)
+        )
         return seconds + trigger.seconds * direct / _DIRECT_LOAD
+
+    async def _stream_loads(self, trigger: _Trigger) -> dict[str, float]:
+        """Return the device shares that camera streams need, by scaled worker; under "" if they have no worker."""
+        loads: defaultdict[str, float] = defaultdict(float)
+        for placement in (await self._streams.placements()).values():
+            worker = self._fleet.view.get(placement.worker_id)
+            if trigger.concerns(worker) if worker else placement.pool in trigger.pools:
+                loads[worker.worker_id if worker else ""] += min(placement.load, _DIRECT_LOAD)  # one worker at most
+        return loads
 
     def _workers(self, trigger: _Trigger) -> list[WorkerRecord]:
         return [worker for worker in self._fleet.view.values() if trigger.concerns(worker)]

@@ -126,7 +126,7 @@ def encode_part(
             time.sleep(BREATH)
 
     names = part_names(output_format, number)
-    with _in_parallel(write) as write_later:
+    with in_parallel(write) as write_later:
         rows = records(write_later)
         if output_format == Format.FORMAT_PARQUET:
             data: tuple[bytes, ...] = (parquet.encode(rows),)
@@ -141,7 +141,7 @@ def encode_part(
 
 
 @contextmanager
-def _in_parallel(write: Callable[[File], None]) -> Iterator[Callable[[File], None]]:
+def in_parallel(write: Callable[[File], None]) -> Iterator[Callable[[File], None]]:
     """Yield a function that writes a file in the background. The block ends when all are written, or one has failed."""
     pending: deque[tuple[Future[None], int]] = deque()
 

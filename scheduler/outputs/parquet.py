@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from importlib.util import find_spec
 from itertools import islice
@@ -24,10 +24,11 @@ def require_pyarrow() -> None:
         )
 
 
-def encode(records: Iterable[Mapping[str, Any]]) -> bytes:
+def encode(records: Iterable[Mapping[str, Any]], columns: Callable[[], Any] | None = None) -> bytes:
     """Return records as a Parquet file.
 
-    Its columns are the same for every kind of task, and null where a record has no such key.
+    Its columns are the same for every kind of task, and null where a record has no such key. `columns` returns
+    another schema than that of jobs.
 
     Raises:
         FailedPreconditionError: pyarrow is not installed.
@@ -36,18 +37,30 @@ def encode(records: Iterable[Mapping[str, Any]]) -> bytes:
     import pyarrow as pa
     from pyarrow import parquet
 
+    schema = (columns or _schema)()
     rows = map(_row, records)
     batches = []
     while batch := list(islice(rows, _BATCH)):
-        batches.append(pa.RecordBatch.from_pylist(batch, schema=_schema()))
+        batches.append(pa.RecordBatch.from_pylist(batch, schema=schema))
     buffer = io.BytesIO()
-    parquet.write_table(pa.Table.from_batches(batches, schema=_schema()), buffer)
+    parquet.write_table(pa.Table.from_batches(batches, schema=schema), buffer)
     return buffer.getvalue()
 
 
 def _row(record: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a record with its mapping as pyarrow takes one."""
     return {**record, "pixels": list(record["pixels"].items())} if "pixels" in record else record
+
+
+@cache
+def stream_schema() -> Any:
+    """Return the columns of a camera stream: its own, and those of a job."""
+    import pyarrow as pa
+
+    text, time = pa.string(), pa.timestamp("us", "UTC")
+    outage = pa.struct([("cause", text), ("start", time), ("end", time), ("error", text)])
+    own = [("latency", pa.float64()), ("dropped", pa.int64()), ("outage", outage), ("expired", pa.int64())]
+    return pa.schema([("stream", text), ("time", time), *own, *_schema()])
 
 
 @cache

@@ -1,7 +1,7 @@
 """The registry of custom weights: tenants' names and records in Redis, and the files in the blob store.
 
 A name points at a digest. Jobs, queues and workers see only the digest, which covers the tenant, so tenants never
-collide. Weights are deleted once no name, unfinished job or dead letter refers to them.
+collide. Weights are deleted once no name, unfinished job, stream or dead letter refers to them.
 """
 
 from __future__ import annotations
@@ -198,12 +198,15 @@ class WeightsRegistry:
                     await self._store.run("done", "weights_trash", *taken)
 
     async def _is_used(self, digest: bytes) -> bool:
-        """Return whether an unfinished job or a dead letter refers to a digest."""
+        """Return whether an unfinished job, a stream or a dead letter refers to a digest."""
         tenant = (await self._store.call("HGET", keys.weights(digest.decode()), "tenant") or b"").decode()
         # Jobs first: an item may become a dead letter meanwhile. The other way, requeuing looks the weights up.
         jobs = await self._store.call("SMEMBERS", keys.tenant_active(tenant))
         fields = [f"task:{task}" for task in range(MAX_TASKS)]
         if await self._mention([("HMGET", keys.job(job.decode()), *fields) for job in jobs], digest):
+            return True
+        streams = await self._store.call("ZRANGEBYLEX", keys.STREAMS, *keys.streams_of(tenant))
+        if await self._mention([("HMGET", keys.stream(stream.decode()), "settings") for stream in streams], digest):
             return True
         letters = await self._store.call("ZRANGE", keys.tenant_letters(tenant), 0, -1)
         return await self._mention([("HMGET", keys.letter(letter.decode()), "task") for letter in letters], digest)

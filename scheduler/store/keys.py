@@ -141,6 +141,21 @@ make the names below from it. The Lua scripts in `lua/` write them.
     letters:grown       set     tenants that got dead letters since they were last      member when looked at by sweep
                                 held to their limits
 
+    streams             zset    camera streams as s = tenant:name, by name              member with its stream
+    stream:{s}          hash    settings (serialized Stream), uid, create, update,      DeleteStream
+                                retention, paused, token, commits (of that token),
+                                cause (Outage.Cause of a user's change that is not
+                                recorded yet), status (serialized StreamStatus),
+                                latest (serialized StreamRecord: the checkpoint),
+                                records:id and records:bytes (the log's last id and
+                                all its bytes ever), output:cursor, output:status
+    stream:{s}:records  stream  offset (bytes before it), data (serialized              entries by retention and size
+                                StreamRecord); ids are milliseconds-sequence
+    stream:{s}:preview  string  the latest annotated frame as a JPEG                    PX retention
+    streams:leases      zset    all streams by lease expiry; 0 if released              member with its stream
+    streams:placed      hash    s -> worker, load and pool, joined by spaces            member when paused, deleted
+    streams:moving      string  a stream is moving to another worker                    PX 5 sweeps
+
     workers             set     ids of registered workers                               member with its worker
     worker:{w}          hash    instance, info (serialized Worker), status (serialized  PEXPIRE heartbeat_timeout,
                                 WorkerStatus), drain, suspect, register, beat           unregistered
@@ -161,7 +176,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
 
     events              channel "work"; "expand"; "job {j}" changed; "start {j}": it runs, which readers of its results
                                 need not know; "cancel {j}"; "worker {w}" changed; "look {t}": somebody looks at
-                                the status page
+                                the status page; "streams": a lease of one was released
 
 What a sweep deletes by its index (endings, uploads) also has an expiry of its own an hour later, should there be no
 scheduler to sweep.
@@ -207,6 +222,9 @@ BLOBS_HELD: Final = f"{ROOT}:blobs:held"
 LEASES: Final = f"{ROOT}:leases"
 LETTERS: Final = f"{ROOT}:letters"
 LETTER_BYTES: Final = f"{ROOT}:letters:bytes"
+STREAMS: Final = f"{ROOT}:streams"
+STREAMS_PLACED: Final = f"{ROOT}:streams:placed"
+STREAMS_MOVING: Final = f"{ROOT}:streams:moving"
 QUEUED: Final = f"{ROOT}:queued"
 COSTS: Final = f"{ROOT}:costs"
 WEIGHTS_BYTES: Final = f"{ROOT}:weights_bytes"
@@ -327,6 +345,16 @@ def tenant_letters(tenant: str) -> str:
 def picture_data(whose: str) -> str:
     """Return the key of the hash of results that were drawn for a tenant's status page, or for * to see all."""
     return f"{ROOT}:pictures:{whose}:data"
+
+
+def stream(key: str) -> str:
+    """Return the key of the hash of the camera stream `TENANT:NAME`."""
+    return f"{ROOT}:stream:{key}"
+
+
+def streams_of(tenant: str) -> tuple[str, str]:
+    """Return the bounds of a tenant's members of `STREAMS` for ZRANGEBYLEX."""
+    return f"({tenant}:", f"({tenant};"
 
 
 def worker(worker_id: str) -> str:

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
         WorkerState,
     )
     from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
+    from zoofleet._values.stream_records import Outage, OutageCause, StreamRecord
+    from zoofleet._values.streams import Stream, StreamOutput, StreamState
     from zoofleet._values.tasks import (
         Classify,
         ClassifyClip,
@@ -86,6 +88,8 @@ __all__ = [
     "MaskEncoding",
     "MediaSource",
     "Model",
+    "Outage",
+    "OutageCause",
     "Outcome",
     "Output",
     "OutputFormat",
@@ -97,6 +101,10 @@ __all__ = [
     "Result",
     "Segment",
     "Segmentation",
+    "Stream",
+    "StreamOutput",
+    "StreamRecord",
+    "StreamState",
     "Task",
     "TaskName",
     "UploadLimits",
@@ -137,6 +145,8 @@ _HOMES: Final = {
         "WorkerState",
     ),
     "_values.results": ("Classification", "Detections", "Flow", "Outcome", "Result", "Segmentation"),
+    "_values.stream_records": ("StreamRecord", "Outage", "OutageCause"),
+    "_values.streams": ("Stream", "StreamState", "StreamOutput"),
     "_values.tasks": (
         "Classify",
         "ClassifyClip",

@@ -18,6 +18,7 @@
     ├── FailedPreconditionError         a valid request in the wrong state
     ├── ResourceExhaustedError          try again after `retry_after`
     ├── UnavailableError                try again
+    │   ├── SourceUnavailableError      a camera is unreachable, or has stopped sending
     │   ├── ThrottledError              a web server limits the request rate; try again after `retry_after`
     │   └── WeightsUnavailableError
     ├── DeadlineExceededError
@@ -62,6 +63,7 @@ __all__ = [
     "PermissionDeniedError",
     "PoisonItemError",
     "ResourceExhaustedError",
+    "SourceUnavailableError",
     "ThrottledError",
     "UnauthenticatedError",
     "UnavailableError",
@@ -190,6 +192,10 @@ class UnavailableError(ZoofleetError):
     """The server is unreachable or shutting down. The call can be retried."""
 
     code = 14
+
+
+class SourceUnavailableError(UnavailableError):
+    """A camera is unreachable, or has stopped sending."""
 
 
 class ThrottledError(UnavailableError):

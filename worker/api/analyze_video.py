@@ -40,6 +40,7 @@ from zoofleet.worker.ffmpeg import forkserver
 from zoofleet.worker.runtime.model_cache import Residency
 from zoofleet.worker.runtime.runner import FrameWindow
 from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.video.camera_secrets import with_login
 from zoofleet.worker.video.frames import TakenFrame, VideoFrames
 from zoofleet.worker.video.live_frames import LiveFrames
 
@@ -129,6 +130,7 @@ class VideoCall:
         residency: loads the models.
         header: what to do with the video, as the client sent it.
         context: the call that results are written to.
+        tenant: whose URIs and secrets the call may use; empty for none.
 
     Raises:
         InvalidArgumentError: there are not 1 to 8 tasks, or one is not valid.
@@ -145,9 +147,10 @@ class VideoCall:
         residency: Residency,
         header: vision_pb2.VideoHeader,
         context: grpc.aio.ServicerContext[Any, Any],
+        tenant: str,
     ) -> None:
         self._config = config
-        self._storage = storage
+        self._storage = storage = storage.of(tenant)
         self._pipeline = pipeline
         self._residency = residency
         self._context = context
@@ -170,17 +173,17 @@ class VideoCall:
             self._preview_interval = _seconds("preview_interval", live.preview_interval, 1, 3600)
         self._options = options
         self._uri = header.uri
-        if self._uri:
-            storage.check(self._uri)
+        self._reconnects = not live.end_on_loss
         self._max_frames = header.max_frames or None
         self._counted_drops = 0
         self._resume_after = header.resume_after if header.HasField("resume_after") else -1
         self._max_delay = _max_delay(header.live) if header.HasField("live") else None
         if self._max_delay is not None and header.HasField("resume_after"):
             raise InvalidArgumentError("resume_after cannot be used with a live source")
-        if self._uri and storage.is_live(self._uri) != (self._max_delay is not None):
-            what = "a live source; set live" if self._max_delay is None else "a file; accepted for live: rtsp, rtsps"
-            raise InvalidArgumentError(f"{shown(self._uri)} names {what}")
+        if self._uri:
+            _check_uri(storage, self._uri, live=self._max_delay is not None)
+            if live.secret:
+                self._uri = with_login(self._uri, live.secret, tenant, config.camera_secrets_file)
 
     async def run(self, requests: AsyncIterator[Any], draining: asyncio.Event) -> None:
         """Serve the call to its end.
@@ -203,7 +206,14 @@ class VideoCall:
         frames = (
             VideoFrames(self._config, self._options, min_side=min_side)
             if self._max_delay is None
-            else LiveFrames(self._config, self._options, self._max_delay, is_remote=bool(self._uri), min_side=min_side)
+            else LiveFrames(
+                self._config,
+                self._options,
+                self._max_delay,
+                is_remote=self._storage.is_live(self._uri),
+                reconnects=self._reconnects,
+                min_side=min_side,
+            )
         )
         filling = asyncio.create_task(self._fill(frames, requests, draining))
         try:
@@ -351,12 +361,22 @@ class VideoCall:
         )
         response.pts.FromNanoseconds(int(frame.pts * 1e9))
         if self._max_delay is not None:
-            response.latency.FromNanoseconds(int((time.monotonic() - frame.arrived) * 1e9))
+            latency = int((time.monotonic() - frame.arrived) * 1e9)
+            response.latency.FromNanoseconds(latency)
+            response.time.FromNanoseconds(time.time_ns() - latency)
             response.dropped_frame_count = frame.dropped_count
             response.reconnection_count = frame.reconnection_count
         self._pipeline.batcher.measurements.video_frames += 1
         for message in cut(vision_pb2.AnalyzeVideoResponse, response):
             await self._context.write(message)
+
+
+def _check_uri(storage: Storage, uri: str, *, live: bool) -> None:
+    is_camera = storage.is_live(uri) or (live and storage.is_web(uri))
+    (storage.check_camera if is_camera else storage.check)(uri)
+    if is_camera != live:
+        what = "a file; accepted for live: rtsp, rtsps, http, https" if live else "a live source; set live"
+        raise InvalidArgumentError(f"{shown(uri)} names {what}")
 
 
 def _max_delay(live: vision_pb2.LiveOptions) -> float:

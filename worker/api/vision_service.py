@@ -152,8 +152,15 @@ class VisionService:
         async with aborting(context):
             with self.admitted():
                 first = await self._first(requests, "header")
-                storage = self._storage.of(_tenant(context))
-                call = VideoCall(self._config, storage, self._pipeline, self._residency, first.header, context)
+                call = VideoCall(
+                    self._config,
+                    self._storage,
+                    self._pipeline,
+                    self._residency,
+                    first.header,
+                    context,
+                    _tenant(context),
+                )
                 await call.run(requests, self._draining)
 
     async def _cut_video(self, request: vision_pb2.CutVideoRequest, context: _Context) -> None:

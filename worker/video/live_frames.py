@@ -10,9 +10,10 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
+from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.backoff import backoff
-from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.errors import SourceUnavailableError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.ffmpeg.decode_live import decode_live
@@ -42,7 +43,8 @@ class LiveFrames(VideoFrames):
         config: the worker's settings, for its limits.
         options: what each task does in the video.
         max_delay: seconds after a frame's arrival in which its results should come.
-        is_remote: whether the source is at a URI, and not in the caller's messages.
+        is_remote: whether FFmpeg connects to the source (RTSP), instead of being given its bytes.
+        reconnects: whether to connect again when an RTSP source is lost.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Attributes:
@@ -57,9 +59,11 @@ class LiveFrames(VideoFrames):
         max_delay: float,
         *,
         is_remote: bool,
+        reconnects: bool = True,
         min_side: int | None = None,
     ) -> None:
         self._max_delay = max_delay
+        self._reconnects = reconnects
         self._lost: asyncio.Future[ZoofleetError]
         self._skipped_count = 0
         """Frames that were not decoded."""
@@ -80,13 +84,26 @@ class LiveFrames(VideoFrames):
         return self._skipped_count + self._unwanted_count
 
     async def fetch(self, storage: Storage, uri: str) -> None:
-        """Watch a source, and connect to it again whenever it is lost.
+        """Watch a source until it is lost.
 
         Raises:
             InvalidMediaError: the source refuses, or is no video.
-            UnavailableError: it does not answer, or was away for too long.
+            SourceUnavailableError: it does not answer, has ended, or was away for too long.
             ZoofleetError: whatever `Storage.relay` raises.
         """
+        try:
+            await (self._read_http(storage, uri) if storage.is_web(uri) else self._relay_rtsp(storage, uri))
+        except UnavailableError as error:
+            raise SourceUnavailableError(str(error)) from None
+
+    async def _read_http(self, storage: Storage, uri: str) -> None:
+        def put(data: bytes) -> None:
+            asyncio.run_coroutine_threadsafe(self._process.put(data), self._loop).result()
+
+        await in_thread(lambda: storage.watch(uri, put))
+        raise UnavailableError("the source has ended")
+
+    async def _relay_rtsp(self, storage: Storage, uri: str) -> None:
         given_up_at = -math.inf
         while True:
             count = self.decoded_count
@@ -100,7 +117,7 @@ class LiveFrames(VideoFrames):
             if self.decoded_count > count:
                 given_up_at = time.monotonic() + _AWAY_SECONDS
                 pauses = backoff(_FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5)
-            if time.monotonic() > given_up_at:
+            if not self._reconnects or time.monotonic() > given_up_at:
                 raise error
             await asyncio.sleep(next(pauses))
 

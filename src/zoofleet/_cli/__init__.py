@@ -11,7 +11,20 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from zoofleet._cli import bench, dead_letters, doctor, evaluate, jobs, models, serve, submit, top, video, workers
+from zoofleet._cli import (
+    bench,
+    dead_letters,
+    doctor,
+    evaluate,
+    jobs,
+    models,
+    serve,
+    streams,
+    submit,
+    top,
+    video,
+    workers,
+)
 from zoofleet._cli.console import fail
 from zoofleet._media.quiet import quiet_pillow
 from zoofleet._wire.tracing import start_tracing
@@ -144,6 +157,7 @@ _WORK, _MANAGE, _RUN = "Run models", "Manage a cluster", "Run a cluster"
 
 _commands.command(rich_help_panel=_WORK)(submit.submit)
 _commands.command(rich_help_panel=_WORK)(video.video)
+_commands.add_typer(streams.app, name="streams", rich_help_panel=_WORK)
 _commands.command(rich_help_panel=_WORK)(evaluate.evaluate)
 _commands.command(rich_help_panel=_WORK)(evaluate.compare)
 _commands.command(rich_help_panel=_MANAGE)(bench.bench)

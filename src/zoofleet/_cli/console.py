@@ -143,6 +143,10 @@ _STATE_STYLES = {
     "CANCELLED": "magenta",
     "READY": "green",
     "DRAINING": "yellow",
+    "STARTING": "yellow",
+    "DOWN": "red",
+    "WAITING": "yellow",
+    "PAUSED": "magenta",
 }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from zoofleet._client.dead_letters import DeadLettersCalls
 from zoofleet._client.fleet import FleetCalls
 from zoofleet._client.jobs import JobsCalls
+from zoofleet._client.streams import StreamsCalls
 from zoofleet._client.vision import VisionCalls
 from zoofleet._client.weights import WeightsCalls
 from zoofleet._wire.credentials import Credentials
@@ -12,7 +13,7 @@ from zoofleet._wire.credentials import Credentials
 __all__ = ["AsyncClient"]
 
 
-class AsyncClient(VisionCalls, JobsCalls, DeadLettersCalls, FleetCalls, WeightsCalls):
+class AsyncClient(VisionCalls, JobsCalls, StreamsCalls, DeadLettersCalls, FleetCalls, WeightsCalls):
     """A connection to a Zoofleet scheduler, or to a single worker, which serves `Vision` and `Models` alone.
 
     Calls that fail because the server cannot be reached are repeated, with growing pauses. Use the client as an

@@ -243,6 +243,14 @@ class Client:
     read_results = _blocking(AsyncClient.read_results)
     read_video_results = _blocking(AsyncClient.read_video_results)
 
+    add_stream = _blocking(AsyncClient.add_stream)
+    get_stream = _blocking(AsyncClient.get_stream)
+    list_streams = _blocking(AsyncClient.list_streams)
+    pause_stream = _blocking(AsyncClient.pause_stream)
+    resume_stream = _blocking(AsyncClient.resume_stream)
+    remove_stream = _blocking(AsyncClient.remove_stream)
+    read_records = _blocking(AsyncClient.read_records)
+
     list_dead_letters = _blocking(AsyncClient.list_dead_letters)
     get_dead_letter = _blocking(AsyncClient.get_dead_letter)
     read_dead_letter_item = _blocking(AsyncClient.read_dead_letter_item)

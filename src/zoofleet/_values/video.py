@@ -55,6 +55,20 @@ class VideoTask:
         if (self.frame_step != 1) + (self.frames_per_second is not None) + self.key_frames > 1:
             raise InvalidArgumentError(f"{self}; accepted: one of frame_step, frames_per_second and key_frames")
 
+    @classmethod
+    def from_proto(cls, task: Task, options: vision_pb2.VideoTaskOptions) -> VideoTask:
+        """Make one from a task and the message that says what it does in the video."""
+        return cls(
+            task,
+            frame_step=options.frame_step or 1,
+            frames_per_second=options.frames_per_second or None,
+            key_frames=options.key_frames,
+            clip_stride=options.clip_stride,
+            track=options.track,
+            lines=tuple(map(Line.from_proto, options.lines)),
+            zones=tuple(map(Zone.from_proto, options.zones)),
+        )
+
     def to_proto(self) -> vision_pb2.VideoTaskOptions:
         """Return the message that says what the task does in the video.
 

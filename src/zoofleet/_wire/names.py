@@ -13,6 +13,9 @@ _WORKER_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 WORKER_ID_RULE: Final = "1 to 128 letters, digits, '.', '_' or '-'"
 """What `is_worker_id` accepts, in words; the first character is a letter or digit."""
 
+_STREAM_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+STREAM_ID_RULE: Final = "1 to 63 ASCII letters, digits, '.', '_' or '-', beginning with a letter or digit"
+
 _TENANT: Final = re.compile(r"[a-z0-9-]{1,63}")
 TENANT_RULE: Final = "1 to 63 of a-z, 0-9 and '-'"
 """What `is_tenant` accepts, in words."""
@@ -46,6 +49,16 @@ def is_tenant(text: str) -> bool:
 def is_worker_id(text: str) -> bool:
     """Return whether a worker may have this id."""
     return _WORKER_ID.fullmatch(text) is not None
+
+
+def is_stream_id(text: str) -> bool:
+    """Return whether a stream may have this id."""
+    return _STREAM_ID.fullmatch(text) is not None
+
+
+def stream_name(stream_id: str) -> str:
+    """Return `streams/{stream_id}`."""
+    return f"streams/{stream_id}"
 
 
 def job_name(job_id: str) -> str:
@@ -106,6 +119,21 @@ def parse_worker_name(name: str) -> str:
             f"worker name {name[:80]!r} is invalid; accepted: 'workers/ID' with {WORKER_ID_RULE}", "name"
         )
     return worker_id
+
+
+def parse_stream_name(name: str) -> str:
+    """Return the id in `streams/{stream}`.
+
+    Raises:
+        InvalidArgumentError: the name is not of that form.
+    """
+    stream_id = _id_in("streams", name)
+    if not is_stream_id(stream_id):
+        shown = "(a URL, not shown)" if "://" in name else repr(name[:80])  # swapped arguments may have a password
+        raise InvalidArgumentError(
+            f"stream name {shown} is invalid; accepted: 'streams/ID' with {STREAM_ID_RULE}", "name"
+        )
+    return stream_id
 
 
 def parse_model_name(name: str) -> str:

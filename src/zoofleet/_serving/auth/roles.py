@@ -12,9 +12,9 @@ class Role(Enum):
     """What a caller may do. Each caller has one or more."""
 
     SUBMIT = "submit"
-    """Run models, and create, change and delete jobs of its tenant."""
+    """Run models, and create, change and delete jobs and streams of its tenant."""
     READ = "read"
-    """See the jobs, results and dead letters of its tenant, and the cluster's models and workers."""
+    """See the jobs, streams, results and dead letters of its tenant, and the cluster's models and workers."""
     OPERATE = "operate"
     """All of that for every tenant, and manage models and workers."""
     WORKER = "worker"
@@ -57,6 +57,16 @@ _ROLES: Final = {
         "ReadDeadLetterItem": _READ,
         "RequeueDeadLetters": _SUBMIT,
         "DeleteDeadLetters": _SUBMIT,
+    },
+    "zoofleet.v1.Streams": {
+        "CreateStream": _SUBMIT,
+        "UpdateStream": _SUBMIT,
+        "GetStream": _READ,
+        "ListStreams": _READ,
+        "PauseStream": _SUBMIT,
+        "ResumeStream": _SUBMIT,
+        "DeleteStream": _SUBMIT,
+        "ReadRecords": _READ,
     },
     "zoofleet.v1.Models": {
         "ListModels": _READ,

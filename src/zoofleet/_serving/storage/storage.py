@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import io
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import lru_cache
 from typing import BinaryIO, Final, cast
@@ -13,6 +13,7 @@ from typing import BinaryIO, Final, cast
 from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.connections import Connections
 from zoofleet._serving.storage.local_files import LocalFiles
+from zoofleet._serving.storage.mjpeg import WebCameras
 from zoofleet._serving.storage.object_files import ObjectFiles
 from zoofleet._serving.storage.rtsp import LiveSources
 from zoofleet._serving.storage.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RULE, is_uri_prefix
@@ -44,7 +45,7 @@ _REFUSED: Final = frozenset({errno.EROFS, errno.ELOOP})
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _WRONG: Final = frozenset({errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTEMPTY})
 
-_Stores = tuple[LocalFiles, WebFiles, ObjectFiles, LiveSources]
+_Stores = tuple[LocalFiles, WebFiles, ObjectFiles, LiveSources, WebCameras]
 
 
 class Storage:
@@ -89,13 +90,15 @@ class Storage:
                 WebFiles(allowed, networks, pool, throttle),
                 ObjectFiles(allowed, anonymous, connections),
                 LiveSources(allowed, networks),
+                WebCameras(allowed, networks, pool),
             )
 
         self._stores_of = lru_cache(_TENANTS)(
             lambda tenant: stores([each.replace(TENANT, tenant) for each in prefixes])
         )
         self._differs = any(TENANT in prefix for prefix in prefixes)
-        self._files, self._web, self._objects, self._live = stores([each for each in prefixes if TENANT not in each])
+        shared = [each for each in prefixes if TENANT not in each]
+        self._files, self._web, self._objects, self._live, self._cameras = stores(shared)
 
     def of(self, tenant: str) -> Storage:
         """Return what a tenant may read and write. The tenant must be who it says it is; empty for none."""
@@ -103,12 +106,16 @@ class Storage:
             return self
         own = copy.copy(self)
         own._differs = False
-        own._files, own._web, own._objects, own._live = self._stores_of(tenant)
+        own._files, own._web, own._objects, own._live, own._cameras = self._stores_of(tenant)
         return own
 
     def check(self, uri: str) -> None:
         """Check whether a URI is allowed, without reading anything or asking anyone."""
         (self._live if self.is_live(uri) else self._store(uri)).check(uri)
+
+    def check_camera(self, uri: str) -> None:
+        """Check whether a live source is allowed, as `check` does. An HTTP camera's URI may have a login."""
+        (self._cameras if self.is_web(uri) else self._live).check(uri)
 
     def check_folder(self, uri: str) -> None:
         """Check whether files may be written under a URI, as `check` does."""
@@ -127,6 +134,15 @@ class Storage:
         with _errors(uri):
             async with self._live.relay(uri) as url:
                 yield url
+
+    def watch(self, uri: str, consume: Callable[[bytes], None]) -> None:
+        """Pass the bytes of an HTTP camera to `consume` as they arrive, until the camera ends the response.
+
+        Raises:
+            InvalidMediaError: the camera refuses the request, or the URI is that of a file.
+        """
+        with _errors(uri):
+            self._cameras.watch(uri, consume)
 
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of a file.

@@ -43,8 +43,9 @@ _SHOWN: Final = 200
 """Most characters of a URI in a message."""
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
-_SECRETS: Final = re.compile(r"(?<=//)[^/\s@]*@|(?<=\S)\?[^\s\"')]+")
-"""User names with passwords, and queries, which may be signatures."""
+_LOGIN: Final = re.compile(r"(?<=//)[^/\s]*@")
+_AFTER_HOST: Final = re.compile(r"((?<=\S)\?|(?<=[/&_;])(?:pass(?:word|wd)?|pwd)=)\S*[^\s\"'):]", re.IGNORECASE)
+"""Queries, which may be signatures, and the passwords that some cameras take in the path."""
 
 
 class Listed(str):
@@ -65,7 +66,7 @@ class Listed(str):
 
 def redacted(text: str) -> str:
     """Return a text without the secrets of the URIs in it: user names, passwords and queries."""
-    return _SECRETS.sub(lambda match: "…@" if match[0].endswith("@") else "?…", text)
+    return _AFTER_HOST.sub(r"\1…", _LOGIN.sub("…@", text))
 
 
 def shown(uri: str) -> str:

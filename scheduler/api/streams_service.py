@@ -1,0 +1,187 @@
+"""The `Streams` service: cameras that the cluster analyzes without a client."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+import grpc.aio
+from google.protobuf.empty_pb2 import Empty
+
+from zoofleet._serving.handlers import aborting
+from zoofleet._wire import pages
+from zoofleet._wire.limits import PART_BYTES
+from zoofleet._wire.names import parse_stream_name
+from zoofleet._wire.parts import split
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, UnavailableError
+from zoofleet.scheduler.api.tenancy import chosen_tenant, tenant_of_job
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.jobs.validation import check_tenant
+from zoofleet.scheduler.outputs.folder import check_folder
+from zoofleet.scheduler.queue.weights import WeightsRegistry
+from zoofleet.scheduler.streams.log import START, Position
+from zoofleet.scheduler.streams.settings import checked_settings, hide_secrets
+from zoofleet.scheduler.streams.store import StoredStream, StreamStore
+from zoofleet.v1 import streams_pb2 as pb
+from zoofleet.v1 import streams_pb2_grpc
+
+_Context = grpc.aio.ServicerContext[Any, Any]
+
+_DEFAULT_PAGE: Final = 200
+_READ_RECORDS: Final = 64
+
+_POLL_SECONDS: Final = 0.2
+"""Readers poll, because an event for each frame would cost every scheduler time whether or not anybody reads."""
+
+_POSITION: Final = re.compile(r"\d{1,15}-\d{1,15}", re.ASCII)
+
+
+def _tenant(asked: str) -> str:
+    return check_tenant(tenant_of_job(asked) or "default")
+
+
+class StreamsService(streams_pb2_grpc.StreamsServicer):
+    """Manages streams and returns their records.
+
+    Args:
+        streams: the streams in Redis.
+        weights: resolves the names of custom weights.
+        config: the scheduler's limits and defaults.
+    """
+
+    def __init__(self, streams: StreamStore, weights: WeightsRegistry, config: SchedulerConfig) -> None:
+        self._streams = streams
+        self._weights = weights
+        self._config = config
+        self._is_closing = False
+
+    def close(self) -> None:
+        """End the calls that follow records. Their readers continue on another scheduler."""
+        self._is_closing = True
+
+    async def CreateStream(self, request: pb.CreateStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
+        async with aborting(context):
+            settings = await self._checked(request.stream)
+            return (await self._streams.put(settings, create=True, update=False)).to_proto()
+
+    async def UpdateStream(self, request: pb.UpdateStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
+        async with aborting(context):
+            settings = await self._checked(request.stream)
+            if request.validate_only:
+                return hide_secrets(settings)
+            return (await self._streams.put(settings, create=request.allow_missing, update=True)).to_proto()
+
+    async def GetStream(self, request: pb.GetStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
+        async with aborting(context):
+            return (await self._streams.get(_tenant(request.tenant), parse_stream_name(request.name))).to_proto()
+
+    async def ListStreams(  # noqa: D102, N802
+        self, request: pb.ListStreamsRequest, context: _Context
+    ) -> pb.ListStreamsResponse:
+        async with aborting(context):
+            count = pages.size(request.page_size, _DEFAULT_PAGE)
+            tenant = chosen_tenant(check_tenant(request.tenant) if request.tenant else "")
+            scope = f"streams {tenant}"
+            after = pages.decode("page_token", scope, request.page_token) if request.page_token else ""
+            found = await self._streams.list(tenant, after, count + 1)
+            response, size = pb.ListStreamsResponse(), 0
+            for stream in found:
+                if len(response.streams) == count or size > PART_BYTES:
+                    response.next_page_token = pages.encode(scope, after)
+                    break
+                response.streams.append(stream.to_proto())
+                after, size = stream.key, size + response.streams[-1].ByteSize()
+            return response
+
+    async def PauseStream(self, request: pb.PauseStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
+        async with aborting(context):
+            tenant, name = _tenant(request.tenant), parse_stream_name(request.name)
+            return (await self._streams.set_paused(tenant, name, paused=True)).to_proto()
+
+    async def ResumeStream(self, request: pb.ResumeStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
+        async with aborting(context):
+            tenant, name = _tenant(request.tenant), parse_stream_name(request.name)
+            return (await self._streams.set_paused(tenant, name, paused=False)).to_proto()
+
+    async def DeleteStream(self, request: pb.DeleteStreamRequest, context: _Context) -> Empty:  # noqa: D102, N802
+        async with aborting(context):
+            tenant, name = _tenant(request.tenant), parse_stream_name(request.name)
+            stream = await self._streams.set_paused(tenant, name, paused=True)
+            deadline = time.monotonic() + 2 * self._config.lease
+            while not (request.force or stream.is_flushed):
+                if time.monotonic() > deadline:
+                    shown = stream.to_proto()
+                    reason = shown.output.error.message or shown.webhook.error.message or "still in progress"
+                    raise FailedPreconditionError(
+                        f"stream {name!r} is paused, but has records that are not written or delivered yet ({reason}); "
+                        "try again, or discard them with force (--force)"
+                    )
+                await asyncio.sleep(_POLL_SECONDS)
+                stream = await self._streams.get(tenant, name)
+            await self._streams.delete(stream)
+            return Empty()
+
+    async def ReadRecords(  # noqa: D102, N802
+        self, request: pb.ReadRecordsRequest, context: _Context
+    ) -> AsyncIterator[pb.ReadRecordsResponse]:
+        async with aborting(context):
+            stream = await self._streams.get(_tenant(request.tenant), parse_stream_name(request.name))
+            end = stream.position("records:id")
+            if request.cursor:
+                position = _position(stream, request.cursor)
+            else:
+                position = end if request.only_new else (await self._streams.read(stream, START, 1)).start
+            yield pb.ReadRecordsResponse(cursor=_cursor(stream, position))
+            while request.follow or position < end:
+                if self._is_closing:
+                    raise UnavailableError("the scheduler is shutting down; continue from the last cursor")
+                page = await self._streams.read(stream, position, _READ_RECORDS)
+                if page.expired:
+                    record = pb.StreamRecord(stream=stream.settings.name, expired_count=page.expired)
+                    record.time.FromMilliseconds(page.now)
+                    yield pb.ReadRecordsResponse(record=record, cursor=_cursor(stream, page.start))
+                for entry in page.entries:
+                    for response in _responses(entry.data, _cursor(stream, entry.position)):
+                        yield response
+                position = page.entries[-1].position if page.entries else page.start
+                if len(page.entries) < _READ_RECORDS:
+                    if not request.follow:
+                        return
+                    await asyncio.sleep(_POLL_SECONDS)
+
+    async def _checked(self, asked: pb.Stream) -> pb.Stream:
+        tenant, name = _tenant(asked.tenant), parse_stream_name(asked.name)
+        stored = None
+        with suppress(NotFoundError):
+            stored = (await self._streams.get(tenant, name)).settings
+        settings = checked_settings(asked, tenant, stored, self._config)
+        await self._weights.pin(settings.tasks, tenant)
+        if settings.output.uri and (stored is None or stored.output.uri != settings.output.uri):
+            await check_folder(f"{settings.output.uri}/{name}", tenant, self._config)
+        return settings
+
+
+def _cursor(stream: StoredStream, position: Position) -> str:
+    return pages.encode(stream.uid, str(position))
+
+
+def _position(stream: StoredStream, cursor: str) -> Position:
+    with suppress(InvalidArgumentError):
+        if _POSITION.fullmatch(text := pages.decode("cursor", stream.uid, cursor)):
+            return Position.parse(text)
+    raise InvalidArgumentError(
+        f"cursor {cursor[:80]!r} is not one of stream {stream.name!r}; a stream that is added again has new cursors",
+        "cursor",
+    )
+
+
+def _responses(record: bytes, cursor: str) -> Iterator[pb.ReadRecordsResponse]:
+    if len(record) <= PART_BYTES:
+        yield pb.ReadRecordsResponse(record=pb.StreamRecord.FromString(record), cursor=cursor)
+        return
+    for part in split("", record):
+        yield pb.ReadRecordsResponse(part=part, cursor=cursor if part.last else "")

@@ -1,0 +1,43 @@
+-- Camera streams. `stream` is always TENANT:NAME.
+
+-- Whether a scheduler still holds a stream's lease: its token is the last one issued.
+local function holds_stream(stream, token)
+  return redis.call('HGET', key('stream', stream), 'token') == token
+end
+
+-- Ends a stream's lease at once, so that any scheduler claims it anew. `cause` is a zoofleet.v1.Outage.Cause, or nil.
+local function release_stream(stream, cause)
+  redis.call('HDEL', key('stream', stream), 'token')
+  if cause then
+    redis.call('HSET', key('stream', stream), 'cause', cause)
+  end
+  redis.call('ZADD', key('streams', 'leases'), 0, stream)
+  tell('streams')
+end
+
+-- Drops the entries of a stream's log that are older than its retention.
+local function trim_log(stream, log)
+  local oldest = now_ms() - redis.call('HGET', key('stream', stream), 'retention')
+  redis.call('XTRIM', key('stream', stream, log), 'MINID', whole(math.max(oldest, 0)))
+end
+
+-- Appends to a stream's log, and drops the oldest entries beyond `max_bytes`, but never the new one.
+--
+-- An id is MILLISECONDS-SEQUENCE. The sequence counts all entries ever, so readers see how many they have missed. Each
+-- entry stores the bytes before it, so the log's size needs no counter that trimming would have to update.
+local function append_log(stream, log, data, max_bytes)
+  local name, entries = key('stream', stream), key('stream', stream, log)
+  local last, before = unpack(redis.call('HMGET', name, log .. ':id', log .. ':bytes'))
+  local time, sequence = string.match(last or '0-0', '(%d+)-(%d+)')
+  local id = whole(math.max(now_ms(), tonumber(time))) .. '-' .. whole(sequence + 1)
+  local total = (before or 0) + #data
+  redis.call('XADD', entries, id, 'offset', before or 0, 'data', data)
+  redis.call('HSET', name, log .. ':id', id, log .. ':bytes', whole(total))
+  while total > max_bytes do
+    local first = redis.call('XRANGE', entries, '-', '+', 'COUNT', 1)[1]
+    if first[1] == id or total - first[2][2] <= max_bytes then
+      break
+    end
+    redis.call('XTRIM', entries, 'MAXLEN', redis.call('XLEN', entries) - 1)
+  end
+end

@@ -1,0 +1,21 @@
+-- Renews the leases of streams and applies their retention, or releases them.
+--
+-- ARGV[1]  milliseconds that they last from now; 0 to release them
+-- ARGV[2.. in pairs]  stream, token
+--
+-- Returns 1 for each lease that held, else 0.
+
+run_when_full()
+local held = {}
+for place = 2, #ARGV, 2 do
+  local stream = ARGV[place]
+  local holds = holds_stream(stream, ARGV[place + 1])
+  if holds and ARGV[1] == '0' then
+    release_stream(stream)
+  elseif holds then
+    redis.call('ZADD', key('streams', 'leases'), now_ms() + ARGV[1], stream)
+    trim_log(stream, 'records')
+  end
+  held[#held + 1] = holds and 1 or 0
+end
+return held

@@ -1,0 +1,229 @@
+"""Keeps one stream's `AnalyzeVideo` call running on a worker, and commits its frames."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+import grpc.aio
+
+from zoofleet._wire.backoff import backoff
+from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.limits import MAX_RESULT_BYTES
+from zoofleet._wire.parts import Joiner
+from zoofleet._wire.status import DETAILS_KEY, from_rpc_error, from_status
+from zoofleet._wire.traffic import tenant_metadata
+from zoofleet.errors import (
+    InvalidMediaError,
+    ItemTooLargeError,
+    LeaseLostError,
+    SourceUnavailableError,
+    UnavailableError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.fleet.routing import WorkerLostError, losing
+from zoofleet.scheduler.streams.placement import Costs, frame_rate, models_of, reachable_workers
+from zoofleet.scheduler.streams.recorder import Recorder
+from zoofleet.scheduler.streams.store import Lease, StreamStore
+from zoofleet.v1 import models_pb2, models_pb2_grpc, vision_pb2, vision_pb2_grpc
+from zoofleet.v1.streams_pb2 import Outage
+
+_FIRST_PAUSE: Final = 0.25
+_LONGEST_PAUSE: Final = 5.0
+"""Seconds between attempts after a failure."""
+
+_HEALTHY_SECONDS: Final = 10.0
+"""Seconds of frames after which a call counts as a success, which resets the backoff."""
+
+_FREE_CRASHES: Final = 3
+_LONGEST_CRASH_PAUSE: Final = 300.0
+"""A stream may be what kills its workers. After so many have died under it in a row, its backoff grows to this."""
+
+_SILENCE_SECONDS: Final = 60.0
+"""Time without a frame, beyond the expected interval, after which a camera that keeps its connection open is down."""
+
+_MOVE_RETRY_SECONDS: Final = 600.0
+"""Minimum time between moves of a stream to the same worker, which may be unable to reach the camera."""
+
+_PREVIEW_SECONDS: Final = 3
+
+_SOURCE_ERRORS: Final = (SourceUnavailableError, InvalidMediaError, ItemTooLargeError)
+
+
+class Analysis:
+    """Runs one leased stream.
+
+    Workers do not reconnect to the camera themselves, so that every outage takes one path and is recorded.
+
+    Args:
+        lease: the stream's lease.
+        store: the streams in Redis.
+        fleet: the live workers.
+        costs: estimates the stream's load.
+        config: the scheduler's timeouts.
+    """
+
+    def __init__(self, lease: Lease, store: StreamStore, fleet: Fleet, costs: Costs, config: SchedulerConfig) -> None:
+        self._lease = lease
+        self._settings = lease.stream.settings
+        self._store = store
+        self._fleet = fleet
+        self._costs = costs
+        self._config = config
+        self._recorder = Recorder(store, lease)
+        self._call: grpc.aio.StreamStreamCall[Any, Any] | None = None
+        self._first_frame_at: float | None = None
+        self._refused: set[str] = set()
+        """The workers that have failed to run it. Others are tried first."""
+        self._moving_to: WorkerRecord | None = None
+        self._moved_at: dict[tuple[str, str], float] = {}
+
+    async def run(self) -> None:
+        """Analyze the stream until cancelled, or return once its pause is recorded.
+
+        Raises:
+            LeaseLostError: the lease has ended.
+        """
+        await self._recorder.take_over(self._load())
+        pauses, crashes = backoff(_FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5), 0
+        while not self._lease.stream.is_paused:
+            worker = await self._place()
+            error, has_crashed = await self._attempt(worker)
+            if self._first_frame_at is not None and time.monotonic() - self._first_frame_at >= _HEALTHY_SECONDS:
+                pauses, crashes = backoff(_FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5), 0
+                self._refused.clear()
+            if self._moving_to is not None:
+                await self._recorder.interrupt(Outage.CAUSE_MOVED, None, self._load(worker))
+                continue
+            pause = next(pauses)
+            crashes += has_crashed
+            if has_crashed and crashes >= _FREE_CRASHES:
+                pause = min(pause * 2 ** min(crashes, 16), _LONGEST_CRASH_PAUSE)
+                error = UnavailableError(
+                    f"{crashes} workers in a row were lost while running it, the last one {worker.name}; retrying in "
+                    f"{pause:.0f} s"
+                )
+            cause = Outage.CAUSE_SOURCE if isinstance(error, _SOURCE_ERRORS) else Outage.CAUSE_WORKER
+            if cause == Outage.CAUSE_WORKER:
+                self._refused.add(worker.worker_id)
+            await self._recorder.interrupt(cause, error, self._load(worker))
+            await asyncio.sleep(pause)
+
+    def moves(self) -> list[tuple[str, str, float]]:
+        """Return the moves that are possible now, as `best_move` takes them."""
+        if not self._recorder.running_on:
+            return []
+        now = time.monotonic()
+        self._moved_at = {process: at for process, at in self._moved_at.items() if now - at < _MOVE_RETRY_SECONDS}
+        return [
+            (self._lease.stream.key, worker.worker_id, self._load(worker))
+            for worker in reachable_workers(self._fleet, self._settings)
+            if worker.worker_id != self._recorder.running_on and worker.process not in self._moved_at
+        ]
+
+    async def move(self, worker: WorkerRecord) -> None:
+        """Load the models on another worker, so that the outage is short, and then reconnect from there.
+
+        Raises:
+            ZoofleetError: the worker cannot load them.
+        """
+        self._moved_at[worker.process] = time.monotonic()
+        stub: Any = models_pb2_grpc.ModelsStub(self._fleet.channel(worker.worker_id))
+        for task in self._settings.tasks:
+            with typed_errors():
+                request = models_pb2.LoadModelRequest(model=task.model, worker=worker.name)
+                await stub.LoadModel(request, timeout=self._config.load_timeout)
+        if self._recorder.running_on and self._call is not None:
+            self._moving_to = worker
+            self._call.cancel()
+
+    def _load(self, worker: WorkerRecord | None = None) -> float:
+        return self._costs.load(self._settings, self._recorder.source_rate, worker)
+
+    async def _place(self) -> WorkerRecord:
+        """Wait until a worker can run the stream, and place it on the least loaded one."""
+        target, self._moving_to = self._moving_to, None
+        began, is_recorded = time.monotonic(), False
+        while not (workers := reachable_workers(self._fleet, self._settings)):
+            # A scheduler that has just started needs a moment to see and dial its workers.
+            if not is_recorded and time.monotonic() - began > self._config.heartbeat_interval:
+                error = self._fleet.none_able(*models_of(self._settings), pool=self._settings.pool)
+                await self._recorder.interrupt(Outage.CAUSE_WORKER, error, self._load())
+                is_recorded = True
+            await asyncio.sleep(_FIRST_PAUSE)
+        if all(worker.worker_id in self._refused for worker in workers):
+            self._refused.clear()
+        chosen = {worker.worker_id: worker for worker in workers if worker.worker_id not in self._refused}
+        if target is not None and target.worker_id in chosen:
+            chosen = {target.worker_id: chosen[target.worker_id]}
+        loads = {worker_id: self._load(worker) for worker_id, worker in chosen.items()}
+        return chosen[await self._store.place(self._lease, loads)]
+
+    async def _attempt(self, worker: WorkerRecord) -> tuple[ZoofleetError, bool]:
+        """Run one call to its end. Return why it ended, and whether the worker was lost without a word."""
+        self._first_frame_at = None
+        try:
+            stub: Any = vision_pb2_grpc.VisionStub(self._fleet.channel(worker.worker_id))
+            call = self._call = stub.AnalyzeVideo(metadata=tenant_metadata(self._settings.tenant))
+            with losing(worker, Ending(call)):
+                with suppress(*HAS_ENDED):  # reading the call tells why it has ended
+                    await call.write(vision_pb2.AnalyzeVideoRequest(header=self._header()))
+                    await call.done_writing()
+                return await self._receive(call, worker), False
+        except WorkerLostError as lost:
+            trailers = () if lost.error is None else tuple(lost.error.trailing_metadata() or ())
+            if lost.error is not None and any(key == DETAILS_KEY for key, _ in trailers):
+                return from_rpc_error(lost.error), False
+            return lost.for_client(), True
+        except LeaseLostError:
+            raise
+        except ZoofleetError as error:
+            return error, False
+        finally:
+            if self._call is not None:
+                self._call.cancel()
+                self._call = None
+
+    async def _receive(self, call: grpc.aio.StreamStreamCall[Any, Any], worker: WorkerRecord) -> ZoofleetError:
+        """Commit a call's frames one by one, and return why there are no more.
+
+        While a commit waits, flow control holds the worker back, which then drops frames and reports their number.
+        """
+        joiner = Joiner(vision_pb2.FrameResults, MAX_RESULT_BYTES)
+        patience = self._config.load_timeout + _SILENCE_SECONDS
+        while True:
+            try:
+                async with asyncio.timeout(patience):
+                    response: Any = await call.read()
+            except TimeoutError:
+                return SourceUnavailableError(f"the source sent no frame for {patience:.0f} s")
+            if response is grpc.aio.EOF or response.HasField("summary"):
+                has_error = response is not grpc.aio.EOF and response.summary.HasField("error")
+                return from_status(response.summary.error) if has_error else SourceUnavailableError("the source ended")
+            if response.HasField("info") or (joined := joiner.add(response)) is None:
+                continue
+            if isinstance(frame := joined[1], ZoofleetError):
+                return frame
+            self._first_frame_at = self._first_frame_at or time.monotonic()
+            await self._recorder.add(frame, worker.worker_id, self._load(worker))
+            rate = max(frame_rate(task.video, self._recorder.source_rate) for task in self._settings.tasks)
+            patience = _SILENCE_SECONDS + 2 / rate
+
+    def _header(self) -> vision_pb2.VideoHeader:
+        settings = self._settings
+        live = vision_pb2.LiveOptions(
+            max_delay=settings.max_delay,
+            resume_from=self._recorder.checkpoint,
+            end_on_loss=True,
+            secret=settings.secret,
+        )
+        live.preview_interval.seconds = _PREVIEW_SECONDS
+        options = [task.video for task in settings.tasks]
+        header = vision_pb2.VideoHeader(tasks=settings.tasks, task_options=options, uri=settings.source, live=live)
+        for task in header.tasks:
+            task.ClearField("video")
+        return header

@@ -1,0 +1,177 @@
+"""Writes a stream's records to files that roll by time.
+
+A file's name and content follow from the cursor and the log alone. If a scheduler dies after writing a file but before
+moving the cursor, the next one writes the same file again, so no record appears twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import chain
+from typing import Any, Final
+
+from zoofleet._serving.faults import fault
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._values.records import attachment_of
+from zoofleet._values.stream_records import StreamRecord, json_line, rows_of
+from zoofleet._wire.backoff import backoff
+from zoofleet._wire.status import to_status
+from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.outputs import parquet
+from zoofleet.scheduler.outputs.folder import Folder
+from zoofleet.scheduler.outputs.formats import SUFFIXES, File, in_parallel
+from zoofleet.scheduler.outputs.videos import BREATH
+from zoofleet.scheduler.outputs.writer import PARALLEL
+from zoofleet.scheduler.queue.output_state import PART_RESULTS
+from zoofleet.scheduler.streams.log import Entry, Position
+from zoofleet.scheduler.streams.store import Lease, StoredStream, StreamStore
+from zoofleet.v1 import jobs_pb2, streams_pb2
+
+_log: Final = logging.getLogger(__name__)
+
+_PAGE: Final = 256
+_PAUSED: Final = streams_pb2.Outage.CAUSE_PAUSED
+
+
+class StreamOutputs:
+    """Writes the outputs of the streams that this scheduler holds.
+
+    Args:
+        store: the streams in Redis.
+        config: the scheduler's limits and allowed folders.
+    """
+
+    def __init__(self, store: StreamStore, config: SchedulerConfig) -> None:
+        self._store = store
+        self._storage = Storage(config.output_prefixes)
+        self._poll = config.sweep_interval
+        # Well below the log's limit, so that records are written before they are trimmed.
+        self._file_bytes = min(config.output_part_bytes, config.max_stream_bytes // 4)
+        self._room = asyncio.Semaphore(PARALLEL)
+
+    async def run(self, lease: Lease) -> None:
+        """Write one stream's files until cancelled. Failures are retried, and shown in its output's status.
+
+        Raises:
+            LeaseLostError: the lease has ended.
+        """
+        stream = lease.stream
+        cursor = stream.position("output:cursor")
+        status = streams_pb2.StreamOutput.FromString(stream.fields.get(b"output:status", b""))
+        pauses = backoff(self._poll, 30.0, jitter=0.5)
+        while True:
+            try:
+                written = await self._write_next(stream, cursor)
+            except ZoofleetError as error:
+                _log.warning("%s cannot write its output yet: %s", stream.settings.name, error)
+                status.error.CopyFrom(to_status(error))
+                await self._store.save(lease, {"output:status": status.SerializeToString()})
+                await asyncio.sleep(next(pauses))
+                continue
+            if written is None:
+                await asyncio.sleep(self._poll)
+                continue
+            cursor, expired = written
+            status.ClearField("error")
+            status.file_count += 1
+            status.expired_count += expired
+            await self._store.save(lease, {"output:cursor": str(cursor), "output:status": status.SerializeToString()})
+            pauses = backoff(self._poll, 30.0, jitter=0.5)
+
+    async def _write_next(self, stream: StoredStream, cursor: Position) -> tuple[Position, int] | None:
+        """Write the next file if it is complete. Return the new cursor, and the records that had expired before it."""
+        try:
+            if not await self._may_be_complete(stream, cursor):
+                return None
+        except ZoofleetError:  # Redis is unavailable, or the stream was deleted: the supervisor deals with both
+            return None
+        async with self._room:
+            if (found := await self._collect(stream, cursor)) is None:
+                return None
+            entries, start = found
+            expired = start.sequence - cursor.sequence
+            try:
+                await asyncio.to_thread(self._write, stream, start, expired, entries)
+            except ZoofleetError:
+                raise
+            except Exception:  # noqa: BLE001 - must not stop the analysis
+                raise fault("writing an output") from None
+        return entries[-1].position if entries else start, expired
+
+    async def _may_be_complete(self, stream: StoredStream, cursor: Position) -> bool:
+        page = await self._store.read(stream, cursor, 1)
+        if not page.entries:
+            return page.expired > 0
+        first = page.entries[0]
+        return (
+            stream.is_paused
+            or page.now >= _interval_end(stream, first)
+            or self._is_full(first, page.end.sequence, page.end_offset)
+        )
+
+    def _is_full(self, first: Entry, sequence: int, offset: int) -> bool:
+        return sequence - first.position.sequence + 1 >= PART_RESULTS or offset - first.offset >= self._file_bytes
+
+    async def _collect(self, stream: StoredStream, cursor: Position) -> tuple[list[Entry], Position] | None:
+        """Return the entries of the next file and the position before them, or None if more may belong to it.
+
+        A file ends with its interval, when it is full, or with a pause.
+        """
+        page = await self._store.read(stream, cursor, _PAGE)
+        entries: list[Entry] = []
+        start = page.start
+        if not page.entries:
+            return entries, start
+        first = page.entries[0]
+        end = _interval_end(stream, first)
+        while page.entries:
+            for entry in page.entries:
+                if entry.position.milliseconds >= end:
+                    return entries, start
+                entries.append(entry)
+                is_pause = streams_pb2.StreamRecord.FromString(entry.data).outage.cause == _PAUSED
+                if is_pause or self._is_full(first, entry.position.sequence, entry.offset + len(entry.data)):
+                    return entries, start
+            page = await self._store.read(stream, entries[-1].position, _PAGE)
+            if page.expired:  # trimmed meanwhile; the next file reports it
+                return entries, start
+        return (entries, start) if page.now >= end else None
+
+    def _write(self, stream: StoredStream, start: Position, expired: int, entries: Sequence[Entry]) -> None:
+        output = stream.settings.output
+        folder = Folder(self._storage.of(stream.settings.tenant), f"{output.uri}/{stream.name}")
+        begin = datetime.fromtimestamp((entries[0].position if entries else start).milliseconds / 1000, UTC)
+        name = f"{begin:%Y-%m-%d/%H%M%S}-{stream.uid}-{start.sequence - expired + 1:012d}"
+        with in_parallel(lambda file: folder.write(file.name, file.data)) as write_later:
+            lost = rows_of(StreamRecord(stream.name, begin, expired_count=expired)) if expired else []
+            rows = chain(lost, _rows(stream, entries, write_later))
+            if output.format == jobs_pb2.Output.FORMAT_PARQUET:
+                data = parquet.encode(rows, parquet.stream_schema)
+            else:
+                data = "".join(map(json_line, rows)).encode()
+        folder.write(f"{name}.{SUFFIXES[output.format]}", data)
+
+
+def _interval_end(stream: StoredStream, first: Entry) -> int:
+    interval = stream.settings.output.roll_interval.ToMilliseconds()
+    return (first.position.milliseconds // interval + 1) * interval
+
+
+def _rows(stream: StoredStream, entries: Sequence[Entry], write: Callable[[File], None]) -> Iterator[dict[str, Any]]:
+    """Yield the rows of records, and write their label maps and flows."""
+    for entry in entries:
+        record = StreamRecord.from_proto(streams_pb2.StreamRecord.FromString(entry.data))
+        rows = rows_of(record)
+        for place, result in enumerate(record.frame.results if record.frame else ()):
+            if (attachment := attachment_of(result.outcome)) is not None:
+                key, path, content = attachment
+                name = f"{stream.uid}-{entry.position.sequence:012d}-{place}"
+                rows[place][key] = f"{record.time:%Y-%m-%d}/_{path.replace('NAME', name)}"
+                write(File(rows[place][key], content))
+        yield from rows
+        time.sleep(BREATH)

@@ -1,0 +1,101 @@
+"""What streams cost, which worker runs each, and which one should move."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import grpc
+
+from zoofleet._catalog import ModelName
+from zoofleet.scheduler.fleet.backlog import device_of, item_costs
+from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.recorder import IDLE_LOAD
+from zoofleet.scheduler.streams.store import Placement
+from zoofleet.v1 import vision_pb2
+from zoofleet.v1.streams_pb2 import Stream
+
+_KEY_FRAME_RATE: Final = 1.0
+"""Key frames per second that a camera is assumed to send."""
+
+_BUSY: Final = 0.5
+"""The load above which a worker gives streams away. A move costs a short outage, so an idle worker keeps its own."""
+
+_MARGIN: Final = 0.5
+"""The share of a stream's load by which a move must lower the peak, so that noise never moves a stream back."""
+
+
+def frame_rate(options: vision_pb2.VideoTaskOptions, source_rate: float) -> float:
+    """Return the frames per second that a task takes from a camera."""
+    if options.key_frames:
+        return min(_KEY_FRAME_RATE, source_rate)
+    return min(options.frames_per_second, source_rate) or source_rate / (options.frame_step or 1)
+
+
+def models_of(settings: Stream) -> list[ModelName]:
+    """Return the models of a stream's tasks."""
+    return [ModelName.parse(task.model) for task in settings.tasks]
+
+
+class Costs:
+    """Estimates streams' loads from the device time per item that workers have measured.
+
+    Args:
+        store: the connection to Redis.
+        fleet: the live workers.
+    """
+
+    def __init__(self, store: Store, fleet: Fleet) -> None:
+        self._store = store
+        self._fleet = fleet
+        self._unmeasured = expected_item_seconds({})
+        self._by_device: dict[str, Mapping[str, float]] = {}
+
+    async def refresh(self) -> None:
+        """Read the latest measurements."""
+        costs = await item_costs(self._store, self._fleet.view.values())
+        self._by_device = {device: expected_item_seconds(seconds) for device, seconds in costs.items()}
+
+    def load(self, settings: Stream, source_rate: float, worker: WorkerRecord | None = None) -> float:
+        """Return the share of a worker's device time that a stream needs; without a worker, on the fastest device."""
+        if worker is not None:
+            devices = [self._by_device.get(device_of(worker), self._unmeasured)]
+        else:
+            devices = list(self._by_device.values()) or [self._unmeasured]
+        total = IDLE_LOAD
+        for task in settings.tasks:
+            seconds = min(each.get(task.model) or each[task.model.partition("@")[0]] for each in devices)
+            frames_per_item = task.video.clip_stride or task.classify_clip.num_frames or 1
+            total += seconds * frame_rate(task.video, source_rate) / frames_per_item
+        return total
+
+
+def reachable_workers(fleet: Fleet, settings: Stream) -> list[WorkerRecord]:
+    """Return the workers that can run a stream now. A dead one is left out before its heartbeat times out."""
+    return [
+        worker
+        for worker in fleet.able(*models_of(settings), extended=True, pool=settings.pool)
+        if fleet.channel(worker.worker_id).get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
+    ]
+
+
+def best_move(placements: Mapping[str, Placement], options: Sequence[tuple[str, str, float]]) -> tuple[str, str] | None:
+    """Return the stream and worker of the move that relieves a busy worker most, or None if none is worth an outage.
+
+    Args:
+        placements: the placements of all streams, by key.
+        options: the possible moves: a stream's key, a worker's id, and the stream's load on that worker.
+    """
+    loads: defaultdict[str, float] = defaultdict(float)
+    for placement in placements.values():
+        loads[placement.worker_id] += placement.load
+    best, most = None, 0.0
+    for key, worker_id, load in options:
+        source = loads[placements[key].worker_id] if key in placements else 0.0
+        gain = source - (loads[worker_id] + load)
+        if source > _BUSY and gain > max(_MARGIN * load, most):
+            best, most = (key, worker_id), gain
+    return best

@@ -1,0 +1,324 @@
+"""The streams in Redis: a typed API over the scripts in `lua/streams/`."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Final
+
+from zoofleet._wire.backoff import backoff
+from zoofleet._wire.names import stream_name
+from zoofleet.errors import (
+    AlreadyExistsError,
+    LeaseLostError,
+    NotFoundError,
+    ResourceExhaustedError,
+    UnavailableError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.log import Page, Position
+from zoofleet.scheduler.streams.settings import hide_secrets
+from zoofleet.v1.streams_pb2 import Outage, Stream, StreamRecord, StreamStatus
+
+BATCH: Final = 100
+"""Streams that one step of Redis claims, renews or reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredStream:
+    """A stream as Redis has it.
+
+    Attributes:
+        settings: the validated settings, with secrets.
+        fields: all fields of its hash, which `keys.py` describes.
+    """
+
+    settings: Stream
+    fields: Mapping[bytes, bytes]
+
+    @classmethod
+    def parse(cls, reply: Mapping[bytes, bytes] | Sequence[bytes]) -> StoredStream:
+        """Make one from its hash, as a command or a script returns it."""
+        fields = reply if isinstance(reply, Mapping) else dict(zip(reply[::2], reply[1::2], strict=True))
+        return cls(Stream.FromString(fields[b"settings"]), fields)
+
+    @property
+    def name(self) -> str:
+        """The name without `streams/`."""
+        return self.settings.name.removeprefix("streams/")
+
+    @property
+    def key(self) -> str:
+        """`TENANT:NAME`, which identifies it in Redis."""
+        return f"{self.settings.tenant}:{self.name}"
+
+    @property
+    def uid(self) -> str:
+        """Differs between streams that had the same name."""
+        return self.fields[b"uid"].decode()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a user has paused it."""
+        return b"paused" in self.fields
+
+    @property
+    def cause(self) -> Outage.Cause.ValueType:
+        """Why a user's call ended its lease, until the next holder has recorded that; otherwise 0."""
+        return Outage.Cause.ValueType(int(self.fields.get(b"cause", 0)))
+
+    @property
+    def status(self) -> StreamStatus:
+        """A copy of the status that was committed last."""
+        return StreamStatus.FromString(self.fields.get(b"status", b""))
+
+    def position(self, field: str) -> Position:
+        """Return a position that is stored in a field, such as `records:id` or `output:cursor`."""
+        return Position.parse(self.fields.get(field.encode(), b"0-0"))
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether deleting a paused stream loses nothing that its output still has to write."""
+        if not self.settings.HasField("output"):
+            return True
+        has_stopped = self.status.state == StreamStatus.STATE_PAUSED and not self.cause
+        return has_stopped and self.position("output:cursor") >= self.position("records:id")
+
+    def to_proto(self) -> Stream:
+        """Return it as clients see it: with its status, and without secrets."""
+        stream = hide_secrets(self.settings)
+        stream.uid = self.uid
+        stream.create_time.FromMilliseconds(int(self.fields[b"create"]))
+        stream.update_time.FromMilliseconds(int(self.fields[b"update"]))
+        if b"output:status" in self.fields:
+            stream.output.MergeFromString(self.fields[b"output:status"])
+        status = stream.status
+        status.CopyFrom(self.status)
+        # A user's change shows at once, before the next lease holder has committed it.
+        if self.is_paused:
+            status.state = StreamStatus.STATE_PAUSED
+        elif self.cause or status.state in (StreamStatus.STATE_UNSPECIFIED, StreamStatus.STATE_PAUSED):
+            status.state = StreamStatus.STATE_STARTING
+        if status.state != StreamStatus.STATE_RUNNING:
+            status.worker, status.frame_rate = "", 0.0
+        return stream
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """The right to run a stream. Its settings cannot change while the lease holds.
+
+    Attributes:
+        stream: the stream when it was claimed.
+        token: the fencing token. Once a later one is issued, this one changes nothing.
+    """
+
+    stream: StoredStream
+    token: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """What a stream that is not paused needs.
+
+    Attributes:
+        worker_id: the worker that runs it; empty if none does.
+        load: its share of a worker's device time.
+        pool: the pool that it requires; empty for any.
+    """
+
+    worker_id: str
+    load: float
+    pool: str
+
+    def __str__(self) -> str:
+        return f"{self.worker_id} {self.load:.4f} {self.pool}"
+
+
+class StreamStore:
+    """The streams in Redis.
+
+    Methods that take a lease retry while Redis is unavailable, and raise LeaseLostError if the lease has ended. The
+    others raise what `Store` raises, and NotFoundError for a missing stream.
+
+    Args:
+        store: the connection to Redis.
+        config: the scheduler's limits and timeouts.
+    """
+
+    def __init__(self, store: Store, config: SchedulerConfig) -> None:
+        self._store = store
+        self._config = config
+
+    async def put(self, settings: Stream, *, create: bool, update: bool) -> StoredStream:
+        """Create a stream or replace its validated settings, as far as `create` and `update` allow.
+
+        Raises:
+            AlreadyExistsError: it exists with other settings.
+            ResourceExhaustedError: the tenant is at its limit.
+        """
+        tenant, name, limit = settings.tenant, settings.name.removeprefix("streams/"), self._config.max_tenant_streams
+        reply = await self._store.run(
+            "put_stream",
+            tenant,
+            name,
+            settings.SerializeToString(deterministic=True),
+            max(settings.retention.ToMilliseconds(), 1),
+            int(settings.HasField("output")),
+            secrets.token_hex(6) if create else "",
+            Outage.CAUSE_UPDATED if update else "",
+            limit,
+        )
+        if reply == b"EXISTS":
+            raise AlreadyExistsError(f"stream {name!r} exists with other settings; update it, or choose another name")
+        if reply == b"QUOTA":
+            raise ResourceExhaustedError(
+                f"tenant {tenant!r} has reached its limit of {limit} streams (max_tenant_streams); remove one"
+            )
+        return _found(None if reply == b"MISSING" else reply, name)
+
+    async def get(self, tenant: str, name: str) -> StoredStream:
+        """Return a stream."""
+        return _found(await self._store.call("HGETALL", keys.stream(f"{tenant}:{name}")), name)
+
+    async def list(self, tenant: str = "", after: str = "", limit: int = -1) -> Sequence[StoredStream]:
+        """Return a tenant's streams, or those of all tenants, in the order of their keys.
+
+        Args:
+            tenant: the tenant; empty for all.
+            after: the key after which to begin.
+            limit: the maximum number; -1 for all.
+        """
+        first, last = keys.streams_of(tenant) if tenant else ("(", "+")
+        found = await self._store.call("ZRANGEBYLEX", keys.STREAMS, max(first, f"({after}"), last, "LIMIT", 0, limit)
+        streams = []
+        for start in range(0, len(found), BATCH):
+            commands = [("HGETALL", keys.stream(key.decode())) for key in found[start : start + BATCH]]
+            streams += [StoredStream.parse(fields) for fields in await self._store.call_many(commands) if fields]
+        return streams
+
+    async def preview(self, tenant: str, name: str) -> bytes | None:
+        """Return a stream's latest annotated frame as a JPEG, or None."""
+        jpeg: bytes | None = await self._store.call("GET", f"{keys.stream(f'{tenant}:{name}')}:preview")
+        return jpeg
+
+    async def set_paused(self, tenant: str, name: str, *, paused: bool) -> StoredStream:
+        """Pause or resume a stream."""
+        reply = await self._store.run("pause_stream", f"{tenant}:{name}", Outage.CAUSE_PAUSED if paused else "")
+        return _found(reply, name)
+
+    async def delete(self, stream: StoredStream) -> None:
+        """Delete a stream with its records, if it still exists."""
+        await self._store.run("delete_stream", stream.key, stream.uid)
+
+    async def read(self, stream: StoredStream, after: Position, limit: int, log: str = "records") -> Page:
+        """Return up to `limit` entries of a stream's log, which is 1 or more."""
+        reply = await self._store.run("read_log", stream.key, stream.uid, log, str(after), limit)
+        if reply is None:
+            raise _not_found(stream.name)
+        return Page.parse(after, reply)
+
+    async def placements(self) -> dict[str, Placement]:
+        """Return the placement of every stream that is not paused, by its key."""
+        placements = {}
+        for key, text in (await self._store.call("HGETALL", keys.STREAMS_PLACED)).items():
+            worker_id, load, pool = text.decode().split(" ")
+            placements[key.decode()] = Placement(worker_id, float(load), pool)
+        return placements
+
+    async def claim(self) -> Sequence[Lease]:
+        """Lease up to `BATCH` streams that no scheduler holds."""
+        # After an outage of Redis, the holders of expired leases get time to renew them.
+        rows = await self._store.run("claim_streams", self._lease_ms, int(self._store.is_settled), BATCH)
+        return [Lease(stream, stream.fields[b"token"]) for stream in map(StoredStream.parse, rows)]
+
+    async def renew(self, leases: Sequence[Lease]) -> Sequence[Lease]:
+        """Renew leases, and return those that were lost."""
+        held = await self._extend(leases, self._lease_ms)
+        return [lease for lease, holds in zip(leases, held, strict=True) if not holds]
+
+    async def release(self, leases: Sequence[Lease]) -> None:
+        """End leases, so that their streams are claimed at once."""
+        await self._extend(leases, 0)
+
+    async def place(self, lease: Lease, loads: Mapping[str, float]) -> str:
+        """Place a stream on the worker that is least loaded with it, given its load by worker id, and return the id."""
+        rows = chain.from_iterable((worker_id, f"{load:.4f}") for worker_id, load in loads.items())
+        worker_id: bytes = await self._fenced("place_stream", lease, lease.stream.settings.pool, *rows)
+        return worker_id.decode()
+
+    async def commit(
+        self,
+        lease: Lease,
+        number: int,
+        records: Sequence[StreamRecord],
+        *,
+        status: StreamStatus,
+        latest: StreamRecord,
+        placement: Placement | None,
+        preview: bytes = b"",
+    ) -> None:
+        """Append records, and store what follows from them in the same step.
+
+        Args:
+            lease: the lease.
+            number: counts the commits of this lease from 1.
+            records: the records, if any.
+            status: the status after them.
+            latest: the latest frame with its checkpoint and without results, from which the next holder continues.
+            placement: the stream's placement; None while it is paused.
+            preview: a new annotated frame, if any.
+        """
+        await self._fenced(
+            "commit_records",
+            lease,
+            number,
+            self._config.max_stream_bytes,
+            status.SerializeToString(),
+            latest.SerializeToString(),
+            str(placement or ""),
+            preview,
+            *(record.SerializeToString() for record in records),
+        )
+
+    async def save(self, lease: Lease, fields: Mapping[str, str | bytes]) -> None:
+        """Set fields of a stream's hash. The next holder finds them in `StoredStream.fields`."""
+        await self._fenced("save_stream", lease, *chain.from_iterable(fields.items()))
+
+    @property
+    def _lease_ms(self) -> int:
+        return round(self._config.lease * 1000)
+
+    async def _extend(self, leases: Sequence[Lease], milliseconds: int) -> Sequence[int]:
+        held = []
+        for start in range(0, len(leases), BATCH):
+            pairs = chain.from_iterable((lease.stream.key, lease.token) for lease in leases[start : start + BATCH])
+            held += await self._store.run("renew_streams", milliseconds, *pairs)
+        return held
+
+    async def _fenced(self, script: str, lease: Lease, *arguments: Any) -> Any:
+        pauses = backoff(0.1, 1.0, jitter=0.5)
+        while True:
+            try:
+                reply = await self._store.run(script, lease.stream.key, lease.token, *arguments)
+            except (UnavailableError, ResourceExhaustedError):
+                await asyncio.sleep(next(pauses))
+                continue
+            if not reply:
+                raise LeaseLostError(f"the lease of {lease.stream.settings.name} has ended")
+            return reply
+
+
+def _found(reply: Mapping[bytes, bytes] | Sequence[bytes] | None, name: str) -> StoredStream:
+    if not reply:
+        raise _not_found(name)
+    return StoredStream.parse(reply)
+
+
+def _not_found(name: str) -> NotFoundError:
+    return NotFoundError(f"no stream is named {name!r}", stream_name(name))

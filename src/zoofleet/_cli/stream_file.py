@@ -1,0 +1,89 @@
+"""Reads the file of `zoofleet streams apply`. Its keys are the options of `streams add`, whose parser checks them."""
+
+from __future__ import annotations
+
+import codecs
+import difflib
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import typer
+
+from zoofleet.errors import InvalidArgumentError
+
+_LAYOUT: Final = "TOML with a [streams.NAME] table for each camera, and optionally [defaults]"
+_NOT_IN_FILES: Final = ("address", "replace")
+
+
+def read_streams(file: Path, add: Any) -> list[dict[str, Any]]:
+    """Return the arguments of `Client.add_stream` for each camera in a file.
+
+    Args:
+        file: the file.
+        add: the command `streams add`, which appends its settings to its context's `obj` if that is set.
+
+    Raises:
+        InvalidArgumentError: the file or a camera in it is invalid.
+    """
+    document = _parse(file)
+    defaults, streams = document.get("defaults", {}), document.get("streams")
+    is_valid = isinstance(defaults, dict) and isinstance(streams, dict) and document.keys() <= {"defaults", "streams"}
+    if not is_valid or not streams or not all(isinstance(table, dict) for table in streams.values()):
+        raise InvalidArgumentError(f"{file} has an unexpected layout; accepted: {_LAYOUT}")
+    cameras: list[dict[str, Any]] = []
+    for name, table in streams.items():
+        try:
+            values = _by_option(defaults, add) | _by_option(table, add)
+            if not isinstance(source := values.pop("source", None), str):
+                raise typer.BadParameter("source must be the camera's URL")
+            add.main([*_arguments(values), "--", name, source], "add", standalone_mode=False, obj=cameras)
+        except typer.BadParameter as error:
+            raise InvalidArgumentError(f"{file}, stream {name!r}: {error.format_message()}") from None
+    return cameras
+
+
+def _parse(file: Path) -> dict[str, Any]:
+    data = file.read_bytes()
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as Windows PowerShell writes
+    try:
+        return tomllib.loads(data.decode("utf-16" if is_utf16 else "utf-8-sig"))
+    except UnicodeDecodeError as error:
+        raise InvalidArgumentError(f"{file} is not UTF-8 text (byte {error.start}); save it as UTF-8") from None
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidArgumentError(f"{file}: {error}; accepted: {_LAYOUT}") from None
+
+
+def _by_option(table: Mapping[str, Any], add: Any) -> dict[str, Any]:
+    """Return a table's values by option name. Keys may use underscores, and repeatable options the plural."""
+    known = {"source": "source"}
+    for parameter in add.params:
+        option = parameter.opts[0].removeprefix("--")
+        if option != parameter.opts[0] and option not in _NOT_IN_FILES:
+            known[option] = option
+            if parameter.multiple:
+                known[f"{option[:-1]}ies" if option.endswith("y") else f"{option}s"] = option
+    values = {}
+    for key, value in table.items():
+        if (option := known.get(key.replace("_", "-"))) is None:
+            near = difflib.get_close_matches(key, known, 1)
+            hint = f"did you mean {near[0]!r}?" if near else "see 'zoofleet streams add --help'"
+            if isinstance(value, dict):
+                hint = 'quote a name with a dot, as in [streams."a.b"]'
+            raise typer.BadParameter(f"unknown key {key[:80]!r}; {hint}")
+        is_flag = any(each.opts[0] == f"--{option}" and getattr(each, "is_flag", False) for each in add.params)
+        is_list = any(each.opts[0] == f"--{option}" and each.multiple for each in add.params)
+        if isinstance(value, bool) != is_flag or isinstance(value, dict) or (isinstance(value, list) and not is_list):
+            accepted = "true or false" if is_flag else "a string or a list of strings" if is_list else "one value"
+            raise typer.BadParameter(f"{key} has the wrong type; accepted: {accepted}")
+        values[option] = value
+    return values
+
+
+def _arguments(values: Mapping[str, Any]) -> Iterator[str]:
+    for option, value in values.items():
+        if value is True:
+            yield f"--{option}"
+        elif value is not False:
+            yield from (f"--{option}={each}" for each in (value if isinstance(value, list) else [value]))

@@ -1,0 +1,108 @@
+"""Streams and their records as text for the terminal."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zoofleet._cli.console import ago, counted, escape, state, table
+from zoofleet._cli.counts import count_lines
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+    from zoofleet import Result, Stream, StreamRecord, VideoTask
+
+_FAILING: Final = ("DOWN", "WAITING")
+
+
+def stream_table(streams: Sequence[Stream]) -> Table:
+    """Return a table with a row for each stream."""
+    result = table("stream", "state", "tenant", ">frames/s", ">frames", ">dropped", ">last frame", "source or error")
+    result.columns[0].no_wrap = result.columns[1].no_wrap = True
+    for stream in streams:
+        is_failing = stream.state.name in _FAILING
+        result.add_row(
+            escape(stream.name),
+            state(stream.state.name),
+            escape(stream.tenant),
+            f"{stream.frame_rate:.1f}",
+            f"{stream.frame_count:,}",
+            f"{stream.dropped_frame_count:,}",
+            ago(stream.last_frame_time),
+            f"[red]{escape(str(stream.last_error))}[/]" if is_failing else escape(stream.source),
+        )
+    return result
+
+
+def describe(stream: Stream) -> Iterator[tuple[str, str]]:
+    """Yield the labels and values of a stream, as markup."""
+    yield "stream", escape(stream.name)
+    yield "tenant", escape(stream.tenant)
+    since = f", no frames since {ago(stream.outage.start_time)}" if stream.outage else ""
+    yield "state", state(stream.state.name) + (escape(f" on {stream.worker}") if stream.worker else since)
+    yield "source", escape(stream.source + (f" with secret {stream.secret}" if stream.secret else ""))
+    if stream.pool:
+        yield "pool", escape(stream.pool)
+    for task in stream.tasks:
+        yield "task", escape(_task(task))
+    frames = f"{stream.frame_count:,} analyzed, {stream.dropped_frame_count:,} dropped"
+    yield "frames", f"{frames}, {counted(stream.outage_count, 'outage')}"
+    if stream.worker:
+        yield "rate", f"{stream.frame_rate:.1f} frames/s, {stream.delay:.2f} s delay, {stream.load:.0%} of a worker"
+    yield "retention", str(stream.retention)
+    if (output := stream.output) is not None:
+        expired = f", [red]{output.expired_count:,} records expired unwritten[/]" if output.expired_count else ""
+        error = f", [red]{escape(str(output.error))}[/]" if output.error else ""
+        yield (
+            "output",
+            f"{escape(output.uri)}/{escape(stream.name)}, {counted(output.file_count, 'file')}{expired}{error}",
+        )
+    for counts in stream.counts:
+        for line in count_lines(counts):
+            yield "count", escape(line)
+    if stream.last_error is not None:
+        style = "red" if stream.state.name in _FAILING else "dim"
+        yield "last error", f"[{style}]{ago(stream.last_error_time)}: {escape(str(stream.last_error))}[/]"
+
+
+def _task(task: VideoTask) -> str:
+    parts = [task.task.model]
+    if task.frames_per_second:
+        parts.append(f"{task.frames_per_second:g} frames/s")
+    elif task.key_frames or task.frame_step > 1:
+        parts.append("key frames" if task.key_frames else f"1 of {task.frame_step} frames")
+    parts += [f"line {line.name}" for line in task.lines] + [f"zone {zone.name}" for zone in task.zones]
+    return ", ".join(parts)
+
+
+def record_lines(record: StreamRecord) -> Iterator[str]:
+    """Yield a record as plain text: a line for the frame or outage, and one for each event."""
+    time = f"{record.time:%Y-%m-%d %H:%M:%S.%f}"[:-3] + "Z"
+    if (outage := record.outage) is not None:
+        if outage.end_time is None:
+            yield f"{time}  outage ({outage.cause.name.lower()}){f': {outage.error}' if outage.error else ''}"
+        else:
+            yield f"{time}  outage ended after {(outage.end_time - outage.start_time).total_seconds():.1f} s"
+    elif (frame := record.frame) is None:
+        yield f"{time}  {counted(record.expired_count, 'record')} expired"
+    else:
+        dropped = f" ({frame.dropped_frame_count} dropped)" if frame.dropped_frame_count else ""
+        yield f"{time}  frame {frame.frame_index}{dropped}: {'; '.join(map(_summary, frame.results))}"
+        for result in frame.results:
+            for event in counts.events if (counts := getattr(result.outcome, "counts", None)) else ():
+                yield f"{time}  {event.name}: {event.category} #{event.track_id} {event.type}"
+
+
+def _summary(result: Result) -> str:
+    from zoofleet import Classification, Detections, ZoofleetError
+
+    outcome = result.outcome
+    if isinstance(outcome, ZoofleetError):
+        return f"error: {outcome}"
+    if isinstance(outcome, Detections):
+        return ", ".join(f"{count} {name}" for name, count in Counter(outcome.categories).items()) or "no objects"
+    if isinstance(outcome, Classification):
+        return f"{outcome.categories[0]} {outcome.scores[0]:.0%}"
+    return type(outcome).__name__.lower()

@@ -1,0 +1,236 @@
+"""`zoofleet streams`: cameras that the cluster analyzes without a client."""
+
+from __future__ import annotations
+
+import re
+import sys
+from datetime import timedelta
+from enum import Enum
+from pathlib import Path
+from typing import Annotated, Any, Final, TypeAlias
+
+import typer
+
+from zoofleet._cli import options as shared
+from zoofleet._cli.connection import connect
+from zoofleet._cli.console import escape, printable, stderr, stdout
+from zoofleet._cli.stream_views import describe, record_lines, stream_table
+from zoofleet._cli.tasks import in_videos, tasks_of
+from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
+
+app = typer.Typer(no_args_is_help=True, help="Run cameras on the cluster, without a client attached.")
+
+Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The stream's name.")]
+Tenant: TypeAlias = Annotated[str, typer.Option(help="The stream's tenant, if not your own.", show_default=False)]
+
+_UNITS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+class _Format(Enum):
+    JSONL = "jsonl"
+    PARQUET = "parquet"
+
+
+def _duration(text: str) -> timedelta:
+    if (match := re.fullmatch(r"(\d{1,8}(?:\.\d+)?) ?([smhd]?)", text)) is None:
+        raise typer.BadParameter(f"{text!r} is not a duration; accepted: seconds, or a value such as 30s, 5m, 2h or 7d")
+    return timedelta(seconds=float(match[1]) * _UNITS[match[2]])
+
+
+@app.command()
+def add(
+    context: typer.Context,
+    name: Name,
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="URL", help="An RTSP URL, or an HTTP URL of Motion JPEG. The workers' --uri-prefix must allow it."
+        ),
+    ],
+    model: shared.Models,
+    secret: Annotated[
+        str, typer.Option(metavar="NAME", help="Log in with this secret from the workers' --camera-secrets-file.")
+    ] = "",
+    frame_step: shared.FrameStep = 1,
+    frames_per_second: shared.FramesPerSecond = None,
+    key_frames: shared.KeyFrames = False,
+    track: shared.Track = False,
+    lines: shared.Lines = None,
+    zones: shared.Zones = None,
+    categories: shared.Categories = None,
+    score_threshold: shared.ScoreThreshold = None,
+    max_detections: shared.MaxDetections = None,
+    tile_size: shared.TileSize = None,
+    tile_overlap: shared.TileOverlap = None,
+    crop_model: shared.CropModel = None,
+    crop_margin: shared.CropMargin = None,
+    top_k: shared.TopK = None,
+    embed: shared.Embed = None,
+    normalize: shared.Normalize = None,
+    precision: shared.PrecisionOption = None,
+    max_delay: Annotated[
+        float, typer.Option(min=0.05, max=60, metavar="SECONDS", help="Drop frames that would be later than this.")
+    ] = 1.0,
+    retention: Annotated[
+        timedelta | None,
+        typer.Option(parser=_duration, metavar="TIME", help="How long records are kept, such as 2h. 24h by default."),
+    ] = None,
+    output_uri: Annotated[
+        str, typer.Option(metavar="URI", help="Write records to this folder, under the scheduler's --output-prefix.")
+    ] = "",
+    output_format: Annotated[_Format | None, typer.Option(help="Format of the files. jsonl by default.")] = None,
+    roll_interval: Annotated[
+        timedelta | None, typer.Option(parser=_duration, metavar="TIME", help="Time per file. 5m by default.")
+    ] = None,
+    pool: shared.Pool = "",
+    tenant: Tenant = "",
+    replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the stream exists.")] = False,
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    """Add a camera. It runs until it is paused or removed."""
+    from zoofleet import OutputFormat, StreamOutput
+
+    tasks = tasks_of(
+        model,
+        precision,
+        top_k=top_k,
+        embed=embed,
+        normalize=normalize,
+        score_threshold=score_threshold,
+        max_detections=max_detections,
+        categories=categories or None,
+        tile_size=tile_size,
+        tile_overlap=tile_overlap,
+        crop_model=crop_model,
+        crop_margin=crop_margin,
+    )
+    output = None
+    if output_uri:
+        output_as = OutputFormat[(output_format or _Format.JSONL).name]
+        output = StreamOutput(shared.to_uri(output_uri), output_as, roll_interval)
+    elif output_format or roll_interval is not None:
+        raise typer.BadParameter("--output-format and --roll-interval require --output-uri")
+    settings: dict[str, Any] = {
+        "name": name,
+        "source": source,
+        "tasks": in_videos(
+            tasks, frame_step, frames_per_second, key_frames=key_frames, track=track, lines=lines, zones=zones
+        ),
+        "secret": secret,
+        "max_delay": max_delay,
+        "retention": retention,
+        "output": output,
+        "pool": pool,
+        "tenant": tenant,
+    }
+    if context.obj is not None:  # `apply` collects the settings
+        context.obj.append(settings)
+        return
+    with connect(address) as client:
+        stream = client.add_stream(**settings, replace=replace)
+    stdout().print(stream_table([stream]))
+    stderr().print(f"Check it with 'zoofleet streams get {escape(stream.name)}'.")
+
+
+@app.command()
+def apply(
+    file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="A TOML file; see docs/cameras.md.")],
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    r"""Add or update the cameras in a file. Other streams are left alone.
+
+    Each \[streams.NAME] table has a source and options of 'streams add'.
+    A \[defaults] table applies to all. Nothing changes if a camera is invalid.
+    """
+    from zoofleet._cli.stream_file import read_streams
+
+    cameras = read_streams(file, typer.main.get_group(app).commands["add"])
+    with connect(address) as client:
+        for settings in cameras:
+            try:
+                client.add_stream(**settings, dry_run=True)
+            except ZoofleetError as error:
+                raise InvalidArgumentError(f"{file}, stream {settings['name']!r}: {error}") from None
+        before = {(stream.tenant, stream.name): stream.update_time for stream in client.list_streams()}
+        for settings in cameras:
+            stream = client.add_stream(**settings, replace=True)
+            known = before.get((stream.tenant, stream.name))
+            change = "added" if known is None else "unchanged" if known == stream.update_time else "updated"
+            stdout().print(f"{escape(stream.name)} {change}")
+
+
+@app.command("list")
+def list_(
+    tenant: Annotated[str, typer.Option(help="List the streams of this tenant only.", show_default=False)] = "",
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    """List streams with their states."""
+    with connect(address) as client:
+        streams = list(client.list_streams(tenant=tenant))
+    if streams:
+        stdout().print(stream_table(streams))
+    else:
+        stderr().print("No streams.")
+
+
+@app.command()
+def get(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
+    """Show a stream's settings, state, counts and last error."""
+    with connect(address) as client:
+        stream = client.get_stream(name, tenant=tenant)
+    for label, markup in describe(stream):
+        stdout().print(f"[bold]{label:<12}[/]{markup}", soft_wrap=True)
+
+
+@app.command()
+def watch(
+    name: Name,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Lines, each with a cursor.")] = False,
+    from_start: Annotated[bool, typer.Option("--from-start", help="Begin with the oldest retained record.")] = False,
+    cursor: Annotated[str, typer.Option(help="Continue after this cursor.", show_default=False)] = "",
+    follow: Annotated[bool, typer.Option(help="Wait for new records. --no-follow prints the retained ones.")] = True,
+    tenant: Tenant = "",
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    """Print a stream's results, events and outages as they arrive."""
+    from zoofleet._values.stream_records import json_line, rows_of
+
+    with connect(address) as client:
+        only_new = follow and not from_start
+        if not as_json and (stream := client.get_stream(name, tenant=tenant)).state.name != "RUNNING":
+            reason = f"; last error: {stream.last_error}" if stream.last_error else ""
+            stderr().print(escape(f"{stream.name} is {stream.state.name.lower()}{reason}"), soft_wrap=True)
+        for record in client.read_records(name, cursor=cursor, follow=follow, only_new=only_new, tenant=tenant):
+            if as_json:
+                sys.stdout.writelines(json_line(row | {"cursor": record.cursor}) for row in rows_of(record))
+            else:
+                sys.stdout.writelines(f"{printable(line)}\n" for line in record_lines(record))
+            sys.stdout.flush()
+
+
+@app.command()
+def pause(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
+    """Disconnect a stream from its camera. It keeps its records and counts."""
+    with connect(address) as client:
+        stdout().print(stream_table([client.pause_stream(name, tenant=tenant)]))
+
+
+@app.command()
+def resume(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
+    """Resume a paused stream."""
+    with connect(address) as client:
+        stdout().print(stream_table([client.resume_stream(name, tenant=tenant)]))
+
+
+@app.command()
+def remove(
+    name: Name,
+    force: Annotated[bool, typer.Option("--force", help="Discard records that are not written or delivered.")] = False,
+    tenant: Tenant = "",
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    """Delete a stream with its records and counts. Output files stay."""
+    with connect(address) as client:
+        client.remove_stream(name, tenant=tenant, force=force)
+    stdout().print(f"{escape(name)} removed")

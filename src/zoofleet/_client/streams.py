@@ -1,0 +1,178 @@
+"""The calls of the service `Streams`: cameras that the cluster analyzes without a client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from datetime import timedelta
+from typing import Any
+
+from zoofleet._client.connection import Connection, responses
+from zoofleet._client.items import Uri
+from zoofleet._client.retry import Backoff
+from zoofleet._values.stream_records import StreamRecord
+from zoofleet._values.streams import Stream, StreamOutput
+from zoofleet._values.tasks import Task
+from zoofleet._values.video import VideoTask
+from zoofleet._wire.names import stream_name
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.v1 import streams_pb2, streams_pb2_grpc
+
+
+class StreamsCalls(Connection):
+    """The calls of the service `Streams`, which a scheduler serves."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._cameras: streams_pb2_grpc.StreamsAsyncStub = streams_pb2_grpc.StreamsStub(self._channel)
+
+    async def add_stream(
+        self,
+        name: str,
+        source: str | Uri,
+        tasks: Task | VideoTask | Sequence[Task | VideoTask],
+        *,
+        secret: str = "",
+        max_delay: float = 1.0,
+        retention: timedelta | None = None,
+        output: StreamOutput | None = None,
+        pool: str = "",
+        tenant: str = "",
+        replace: bool = False,
+        dry_run: bool = False,
+    ) -> Stream:
+        """Add a camera that the cluster analyzes until it is paused or removed.
+
+        The camera is not contacted yet: a wrong password shows in `Stream.state` and `Stream.last_error`.
+
+        Args:
+            name: 1 to 63 letters, digits, '.', '_' or '-', unique within the tenant.
+            source: an `rtsp` or `rtsps` URL, or an `http` or `https` URL of Motion JPEG, which workers must allow. A
+                login in it is stored in Redis, and never returned.
+            tasks: 1 to 8 tasks. A `VideoTask` selects frames, tracks and counts; a plain task takes every frame.
+            secret: the name of a login in the workers' `camera_secrets_file`, in place of a login in `source`.
+            max_delay: the latency target in seconds, 0.05 to 60. Frames that would miss it are dropped.
+            retention: how long records are kept. None for the server's default, 24 hours.
+            output: where records are written as files.
+            pool: the pool of workers that run it. Empty for the client's pool, or else any.
+            tenant: the owner. Empty for the caller's own.
+            replace: if the stream exists with other settings, change them. It keeps its records and counts.
+            dry_run: only check the settings, as with `replace`.
+
+        Raises:
+            InvalidArgumentError: a setting is invalid.
+            AlreadyExistsError: the stream exists with other settings, and `replace` is not set.
+            PermissionDeniedError: the output folder is not allowed.
+            ResourceExhaustedError: the tenant has reached its limit of streams.
+        """
+        try:
+            uri = source.uri if isinstance(source, Uri) else source
+            stream = streams_pb2.Stream(name=_full(name), tenant=tenant, source=uri, secret=secret)
+            stream.pool = pool or self._pool
+            for given in [tasks] if isinstance(tasks, Task | VideoTask) else tasks:
+                task = given if isinstance(given, VideoTask) else VideoTask(given)
+                stream.tasks.append(task.task.to_proto())
+                stream.tasks[-1].video.CopyFrom(task.to_proto())
+            stream.max_delay.FromMilliseconds(round(max_delay * 1000))
+            if retention is not None:
+                stream.retention.FromTimedelta(retention)
+            if output is not None:
+                stream.output.CopyFrom(output.to_proto())
+        except (AttributeError, OverflowError, TypeError, ValueError) as error:
+            raise InvalidArgumentError(f"invalid settings for stream {name!r}: {error}") from None
+        if replace or dry_run:
+            request = streams_pb2.UpdateStreamRequest(stream=stream, allow_missing=True, validate_only=dry_run)
+            return Stream.from_proto(await self._call(self._cameras.UpdateStream, request))
+        created = await self._call(self._cameras.CreateStream, streams_pb2.CreateStreamRequest(stream=stream))
+        return Stream.from_proto(created)
+
+    async def get_stream(self, name: str, *, tenant: str = "") -> Stream:
+        """Return a stream with its state and counts.
+
+        Args:
+            name: the stream's name.
+            tenant: the owner. Empty for the caller's own.
+
+        Raises:
+            NotFoundError: there is no such stream.
+        """
+        request = streams_pb2.GetStreamRequest(name=_full(name), tenant=tenant)
+        return Stream.from_proto(await self._call(self._cameras.GetStream, request))
+
+    async def list_streams(self, *, tenant: str = "") -> AsyncGenerator[Stream]:
+        """Yield streams by tenant and name.
+
+        Args:
+            tenant: yield this tenant's only. Empty for all that the caller may see.
+        """
+        async for page in self._pages(self._cameras.ListStreams, streams_pb2.ListStreamsRequest(tenant=tenant)):
+            for stream in page.streams:
+                yield Stream.from_proto(stream)
+
+    async def pause_stream(self, name: str, *, tenant: str = "") -> Stream:
+        """Disconnect a stream from its camera until it is resumed. Arguments and errors are those of `get_stream`."""
+        request = streams_pb2.PauseStreamRequest(name=_full(name), tenant=tenant)
+        return Stream.from_proto(await self._call(self._cameras.PauseStream, request))
+
+    async def resume_stream(self, name: str, *, tenant: str = "") -> Stream:
+        """Resume a paused stream. Arguments and errors are those of `get_stream`."""
+        request = streams_pb2.ResumeStreamRequest(name=_full(name), tenant=tenant)
+        return Stream.from_proto(await self._call(self._cameras.ResumeStream, request))
+
+    async def remove_stream(self, name: str, *, tenant: str = "", force: bool = False) -> None:
+        """Stop a stream, let its output and webhook catch up, and delete it with its records. Written files stay.
+
+        Args:
+            name: the stream's name.
+            tenant: the owner. Empty for the caller's own.
+            force: discard what is not written or delivered yet.
+
+        Raises:
+            NotFoundError: there is no such stream.
+            FailedPreconditionError: the output or webhook did not catch up within seconds. The stream stays paused.
+        """
+        request = streams_pb2.DeleteStreamRequest(name=_full(name), tenant=tenant, force=force)
+        await self._call(self._cameras.DeleteStream, request)
+
+    async def read_records(
+        self, name: str, *, cursor: str = "", follow: bool = False, only_new: bool = False, tenant: str = ""
+    ) -> AsyncGenerator[StreamRecord]:
+        """Yield a stream's frames and outages in order. After a disconnect, reading continues without a gap or repeat.
+
+        Args:
+            name: the stream's name.
+            cursor: continue after the record with this `StreamRecord.cursor`. Empty for the oldest retained record.
+            follow: wait for further records indefinitely.
+            only_new: without a cursor, skip the records that exist now.
+            tenant: the owner. Empty for the caller's own.
+
+        Raises:
+            NotFoundError: there is no such stream, or it was removed meanwhile.
+            InvalidArgumentError: the cursor is another stream's.
+        """
+        request = streams_pb2.ReadRecordsRequest(
+            name=_full(name), tenant=tenant, cursor=cursor, follow=follow, only_new=only_new
+        )
+        backoff = Backoff(self._retry_timeout)
+        while True:
+            parts, has_answered = bytearray(), False
+            try:
+                async with aclosing(responses(self._cameras.ReadRecords(request))) as received:
+                    async for response in received:
+                        has_answered = True
+                        parts += response.part.data
+                        request.cursor = response.cursor or request.cursor
+                        if response.HasField("record"):
+                            yield StreamRecord.from_proto(response.record, response.cursor)
+                        elif response.part.last:
+                            yield StreamRecord.from_proto(streams_pb2.StreamRecord.FromString(parts), response.cursor)
+                            parts.clear()
+                return
+            except ZoofleetError as error:
+                if has_answered:  # a camera may have been silent for longer than the retry timeout
+                    backoff.progress()
+                await backoff.pause(error)
+
+
+def _full(name: str) -> str:
+    return stream_name(name.removeprefix("streams/"))

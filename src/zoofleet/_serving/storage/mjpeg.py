@@ -1,0 +1,99 @@
+"""Motion JPEG cameras at `http:` and `https:` URIs, with Basic or Digest authentication."""
+
+from __future__ import annotations
+
+import math
+import urllib.request
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+from urllib.parse import unquote
+
+import urllib3
+
+from zoofleet._serving.storage.calls import progress
+from zoofleet._serving.storage.connections import PORTS, Connections, Origin
+from zoofleet._serving.storage.hosts import Hosts, quoted
+from zoofleet._serving.storage.uris import denied, split
+from zoofleet.errors import InvalidMediaError, UnavailableError
+
+__all__ = ["WebCameras"]
+
+_BLOCK_BYTES: Final = 256 * 1024
+_UNAUTHORIZED: Final = 401
+
+
+class WebCameras:
+    """Reads endless responses from cameras. Redirects are not followed, so that a login reaches no other host.
+
+    Args:
+        prefixes: what URIs may begin with; those of other schemes do not matter.
+        networks: networks of private addresses in which cameras may be.
+        connections: the connection pool.
+    """
+
+    def __init__(self, prefixes: Sequence[str], networks: Sequence[str], connections: Connections) -> None:
+        self._hosts = Hosts(prefixes, networks, PORTS)
+        self._connections = connections
+
+    def check(self, uri: str) -> None:
+        """Raise PermissionDeniedError if no prefix allows the URI. It asks no name server."""
+        if not self._hosts.allow(split(uri)):
+            raise denied(uri)
+
+    def watch(self, uri: str, consume: Callable[[bytes], None]) -> None:
+        """Pass a camera's bytes to `consume` until it ends the response.
+
+        Raises:
+            InvalidMediaError: the camera refuses the request, or the URI is not that of a stream.
+            UnavailableError: the camera reports a fault.
+        """
+        self.check(uri)
+        parts = split(uri)
+        origin = Origin.of(parts, self._hosts.addresses)
+        target = quoted(f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}")
+        headers: dict[str, str] = {}
+        while True:
+            with self._connections.get(origin, target, headers, math.inf) as response:
+                if response.status != _UNAUTHORIZED or headers or parts.username is None:
+                    _check_response(response)
+                    while data := response.read1(_BLOCK_BYTES):
+                        consume(data)
+                        progress()
+                    return
+                challenges = response.headers.getlist("WWW-Authenticate")
+            login = unquote(parts.username), unquote(parts.password or "")
+            headers = {"Authorization": _authorization(challenges, f"http://camera{target}", *login)}
+
+
+def _check_response(response: urllib3.HTTPResponse) -> None:
+    if response.status >= 500:
+        raise UnavailableError(f"the source is unavailable: HTTP status {response.status}")
+    if response.status >= 300:
+        hint = {401: "wrong or missing login", 404: "no such path"}.get(response.status, "")
+        hint = "camera redirects are not followed" if response.status < 400 else hint
+        raise InvalidMediaError(f"the source refused the request: HTTP status {response.status}{hint and ', '}{hint}")
+    kind = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    if not kind.startswith("multipart/") and (response.length_remaining is not None or kind.startswith("text/")):
+        # Reconnecting to a file would analyze it, and count its objects, again and again.
+        raise InvalidMediaError(
+            f"the source is a file or page ({kind[:60] or 'no content type'}), not a live stream; accepted: Motion "
+            "JPEG (multipart/x-mixed-replace)"
+        )
+
+
+def _authorization(challenges: Sequence[str], url: str, user: str, password: str) -> str:
+    """Answer a Digest challenge if the camera offers one that urllib supports, and otherwise use Basic."""
+    passwords = urllib.request.HTTPPasswordMgrWithDefaultRealm()
+    passwords.add_password(None, url, user, password)
+    handler: Any = urllib.request.HTTPDigestAuthHandler(passwords)
+    offers = [each.partition(" ")[2] for each in challenges if each.lower().startswith("digest ")]
+    for offer in offers:
+        try:
+            fields = urllib.request.parse_keqv_list([*filter(None, urllib.request.parse_http_list(offer))])
+            if answer := handler.get_authorization(urllib.request.Request(url), fields):  # noqa: S310 - never opened
+                return f"Digest {answer}"
+        except (IndexError, OSError, ValueError):  # a malformed challenge, or an unknown algorithm
+            continue
+    if offers and not any(each.lower().startswith("basic") for each in challenges):
+        raise InvalidMediaError("the source requires an unsupported Digest algorithm; set the camera to MD5")
+    return urllib3.make_headers(basic_auth=f"{user}:{password}", basic_auth_encoding="utf-8")["authorization"]

@@ -1,0 +1,170 @@
+"""Camera streams as dataclasses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+
+from zoofleet._values.counts import Counts
+from zoofleet._values.enums import member
+from zoofleet._values.resources import OutputFormat
+from zoofleet._values.stream_records import Outage
+from zoofleet._values.tasks import Task
+from zoofleet._values.video import VideoTask
+from zoofleet._wire.status import from_status
+from zoofleet.errors import ZoofleetError
+from zoofleet.v1 import jobs_pb2, streams_pb2
+
+__all__ = ["Stream", "StreamOutput", "StreamState"]
+
+
+class StreamState(Enum):
+    """The states of a stream. None is final."""
+
+    STARTING = streams_pb2.StreamStatus.STATE_STARTING
+    """It is loading models or connecting."""
+    RUNNING = streams_pb2.StreamStatus.STATE_RUNNING
+    """Its frames are analyzed."""
+    DOWN = streams_pb2.StreamStatus.STATE_DOWN
+    """The camera is unreachable, refuses, or sends no video."""
+    WAITING = streams_pb2.StreamStatus.STATE_WAITING
+    """No worker can run it at present."""
+    PAUSED = streams_pb2.StreamStatus.STATE_PAUSED
+    """`pause_stream` has paused it."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamOutput:
+    """Files of a stream's records, which the scheduler writes to `{uri}/{stream}/{UTC date}/`.
+
+    Attributes:
+        uri: the folder, under one of the prefixes that the scheduler's operator allows. Streams may share it.
+        format: JSONL or PARQUET.
+        roll_interval: the time that a file covers at most, 1 second to 24 hours. None for 5 minutes.
+        file_count: number of files written. Set by the server, as is what follows.
+        expired_count: number of records that expired before they were written.
+        error: why the latest attempt to write failed. None after a success.
+    """
+
+    uri: str
+    format: OutputFormat = OutputFormat.JSONL
+    roll_interval: timedelta | None = None
+    file_count: int = 0
+    expired_count: int = 0
+    error: ZoofleetError | None = None
+
+    @classmethod
+    def from_proto(cls, proto: streams_pb2.StreamOutput) -> StreamOutput:
+        """Make one from the message of the same name."""
+        return cls(
+            proto.uri,
+            member(OutputFormat, proto.format),
+            proto.roll_interval.ToTimedelta(),
+            proto.file_count,
+            proto.expired_count,
+            from_status(proto.error) if proto.HasField("error") else None,
+        )
+
+    def to_proto(self) -> streams_pb2.StreamOutput:
+        """Return the message with the settings."""
+        output_format = jobs_pb2.Output.Format.ValueType(self.format.value)
+        proto = streams_pb2.StreamOutput(uri=self.uri, format=output_format)
+        if self.roll_interval is not None:
+            proto.roll_interval.FromTimedelta(self.roll_interval)
+        return proto
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stream:
+    """A camera that the cluster analyzes without a client. Times are UTC.
+
+    Attributes:
+        name: unique within its tenant.
+        tenant: the owner.
+        source: the camera's URL, with its login and query hidden.
+        secret: the name of the login that workers add to `source`. Empty if there is none.
+        tasks: the tasks, with the frames that each takes.
+        max_delay: the latency target in seconds, beyond which frames are dropped.
+        retention: how long records are kept.
+        pool: the pool of workers that run it. Empty for any.
+        output: where records are written as files, if anywhere.
+        uid: differs between streams that had the same name at different times.
+        create_time: when it was added.
+        update_time: when its settings last changed.
+        state: the current state.
+        last_error: the latest error of the camera, a worker or a task. It stays set after recovery.
+        last_error_time: when that error occurred.
+        outage: the outage in progress, if any.
+        worker: `workers/{worker}` while it is running, otherwise empty.
+        frame_count: number of frames analyzed.
+        dropped_frame_count: number of frames dropped because the worker could not keep up.
+        outage_count: number of outages.
+        last_frame_time: the time of the latest frame. None before the first.
+        frame_rate: frames analyzed per second, recently. 0 unless it is running.
+        delay: seconds from the latest frame's arrival at the worker to its results.
+        counts: the totals of lines and zones, one for each task. Empty if no task tracks.
+        load: the estimated share of one worker's device time that it needs.
+    """
+
+    name: str
+    tenant: str
+    source: str
+    secret: str
+    tasks: tuple[VideoTask, ...]
+    max_delay: float
+    retention: timedelta
+    pool: str
+    output: StreamOutput | None
+    uid: str
+    create_time: datetime
+    update_time: datetime
+    state: StreamState
+    last_error: ZoofleetError | None
+    last_error_time: datetime | None
+    outage: Outage | None
+    worker: str
+    frame_count: int
+    dropped_frame_count: int
+    outage_count: int
+    last_frame_time: datetime | None
+    frame_rate: float
+    delay: float
+    counts: tuple[Counts, ...]
+    load: float
+
+    @classmethod
+    def from_proto(cls, proto: streams_pb2.Stream) -> Stream:
+        """Make one from the message of the same name.
+
+        Raises:
+            DataLossError: it has a state or format that this version does not know.
+        """
+        status = proto.status
+        return cls(
+            name=proto.name.removeprefix("streams/"),
+            tenant=proto.tenant,
+            source=proto.source,
+            secret=proto.secret,
+            tasks=tuple(VideoTask.from_proto(Task.from_proto(task), task.video) for task in proto.tasks),
+            max_delay=proto.max_delay.ToMilliseconds() / 1000,
+            retention=proto.retention.ToTimedelta(),
+            pool=proto.pool,
+            output=StreamOutput.from_proto(proto.output) if proto.HasField("output") else None,
+            uid=proto.uid,
+            create_time=proto.create_time.ToDatetime(UTC),
+            update_time=proto.update_time.ToDatetime(UTC),
+            state=member(StreamState, status.state or StreamState.STARTING.value),
+            last_error=from_status(status.last_error) if status.HasField("last_error") else None,
+            last_error_time=status.last_error_time.ToDatetime(UTC) if status.HasField("last_error_time") else None,
+            outage=Outage.from_proto(status.outage) if status.HasField("outage") else None,
+            worker=status.worker,
+            frame_count=status.frame_count,
+            dropped_frame_count=status.dropped_frame_count,
+            outage_count=status.outage_count,
+            last_frame_time=status.last_frame_time.ToDatetime(UTC) if status.HasField("last_frame_time") else None,
+            frame_rate=status.frame_rate,
+            delay=status.delay.ToMicroseconds() / 1e6,
+            counts=tuple(map(Counts.from_proto, status.counts)),
+            load=status.load,
+        )

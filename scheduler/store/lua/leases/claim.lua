@@ -56,12 +56,14 @@ local function runs(queued)
 end
 
 local function is_loaded(queued)
-  return loaded[select(2, split_pool(queued))]
+  local _, model = split_pool(queued)
+  return loaded[model]
 end
 
 -- Returns a model's name without the prefixes that it is queued under.
 local function plain(queued)
-  return string.match(select(2, split_pool(queued)), '^%+?(.*)')
+  local _, model = split_pool(queued)
+  return string.match(model, '^%+?(.*)')
 end
 
 -- Returns the microseconds of device time that an item of a model takes this worker, 1 or more.

@@ -114,7 +114,9 @@ def encode_part(
     def records(write_later: Callable[[File], None]) -> Iterator[dict[str, Any]]:
         """Make one record after the other, since together they take many times the memory of the results."""
         nonlocal count, errors
-        for place, result, record, name in read_frames(results, frames, last=last) if frames else _read(results):
+        arrays = output_format == Format.FORMAT_PARQUET
+        read = read_frames(results, frames, last=last) if frames else _read(results, arrays=arrays)
+        for place, result, record, name in read:
             count += 1
             errors += "error" in record
             attachment = attachment_of(result.outcome)
@@ -166,7 +168,7 @@ def part_names(output_format: int, number: int) -> tuple[str, ...]:
     return main, f"images-{number:05d}.jsonl", f"errors-{number:05d}.jsonl"
 
 
-def _read(results: Iterable[bytes]) -> Iterator[tuple[int, Result, dict[str, Any], str]]:
+def _read(results: Iterable[bytes], *, arrays: bool) -> Iterator[tuple[int, Result, dict[str, Any], str]]:
     """Yield stored results, each with its place, its record and a harmless name.
 
     One that is broken, since its worker was, becomes an error.
@@ -176,7 +178,7 @@ def _read(results: Iterable[bytes]) -> Iterator[tuple[int, Result, dict[str, Any
         try:
             message.ParseFromString(data)
             result = Result.from_proto(message)
-            record = record_of(result)
+            record = record_of(result, arrays=arrays)
         except (DecodeError, ZoofleetError, ValueError) as error:
             result = Result(message.item_id, message.model, DataLossError(f"the stored result is corrupt: {error}"))
             record = record_of(result)

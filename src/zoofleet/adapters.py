@@ -133,8 +133,8 @@ class Predictor:
     def __call__(self, batch: _Batch) -> _Batch:
         """Return a batch with its rows in their order, and columns for the results.
 
-        Those are the keys that docs/outputs.md lists for JSON Lines, but with `label_map` uint8 (H, W) and `flow`
-        float32 (2, H, W) as arrays. A row whose item failed has `error`, and None elsewhere.
+        Those are the keys that docs/outputs.md lists for JSON Lines, but with `label_map` uint8 (H, W), `flow`
+        float32 (2, H, W) and embeddings as arrays. A row whose item failed has `error`, and None elsewhere.
 
         Args:
             batch: a dict of numpy arrays, or a pandas DataFrame.
@@ -151,7 +151,7 @@ class Predictor:
             self._client = Client(self._address)
         rows: list[dict[str, Any]] = [{} for _ in items]
         for result in self._client.stream(self._task, items):
-            row = record_of(result)
+            row = record_of(result, arrays=True)
             del row["item"]
             if isinstance(result.outcome, Segmentation):
                 row["label_map"] = result.outcome.label_map

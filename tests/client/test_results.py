@@ -30,6 +30,10 @@ def three():
         keypoint_scores=np.arange(9, dtype=np.float32).reshape(3, 3),
         keypoint_names=("nose", "ear", "tail"),
         track_ids=np.array([4, 5, 6]),
+        crops=tuple(
+            Classification(np.array([n]), np.ones(1, np.float32), (f"c{n}",), np.float32([n, 1])) for n in range(3)
+        ),
+        crop_model="resnet18@random",
     )
 
 
@@ -51,6 +55,7 @@ def test_indexing_selects_every_field_of_an_object(index, kept):
     chosen = found[index]
     assert (chosen.image_size, chosen.keypoint_names) == (found.image_size, found.keypoint_names)
     assert chosen.categories == tuple(found.categories[i] for i in kept)
+    assert chosen.crops == tuple(found.crops[i] for i in kept) and chosen.crop_model == found.crop_model
     for name in ("boxes", "scores", "labels", "masks", "keypoints", "keypoint_scores", "track_ids"):
         np.testing.assert_array_equal(getattr(chosen, name), getattr(found, name)[kept], strict=True)
     assert len(Detections.from_proto(chosen.to_proto())) == len(chosen.to_pandas()) == len(kept)
@@ -65,7 +70,7 @@ def test_a_bad_index_is_an_index_error(index):
 
 def test_detections_have_a_row_per_object():
     table = three().to_pandas()
-    assert table.drop(columns=["keypoints", "keypoint_scores"]).to_dict("records")[1] == {
+    assert table.drop(columns=["keypoints", "keypoint_scores", "crop_embedding"]).to_dict("records")[1] == {
         "label": 8,
         "category": "dog",
         "score": 0.5,
@@ -75,8 +80,11 @@ def test_detections_have_a_row_per_object():
         "y1": 7,
         "track_id": 5,
         "area": 2,
+        "crop_category": "c1",
+        "crop_score": 1,
     }
     np.testing.assert_array_equal(table.keypoints[2], three().keypoints[2])
+    assert table.crop_embedding[2].tolist() == [2, 1]
     assert three()[:0].to_pandas().category.dtype == table.category.dtype
 
 

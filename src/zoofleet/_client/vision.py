@@ -114,6 +114,11 @@ class VisionCalls(Connection):
             ZoofleetError: as for `classify` and `classify_clip`.
         """
         info = builders().get(model.partition("@")[0])
+        if info is not None and info.task not in (
+            *TaskKind.CLASSIFY.catalog_tasks,
+            *TaskKind.CLASSIFY_CLIP.catalog_tasks,
+        ):
+            raise InvalidArgumentError(f"{model} has no embedding; accepted: an image or clip classifier", "model")
         task: Task = Classify(model, embed=True, normalize=normalize, precision=precision)
         if num_frames is not None or (info is not None and info.task in TaskKind.CLASSIFY_CLIP.catalog_tasks):
             task = ClassifyClip(model, num_frames=num_frames, embed=True, normalize=normalize, precision=precision)

@@ -20,10 +20,11 @@ from zoofleet.errors import ZoofleetError
 __all__ = ["attachment_of", "harmless_name", "record_of"]
 
 
-def record_of(result: Result) -> dict[str, Any]:
+def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     """Return a result as JSON has it, without its label map or flow field, which become files.
 
     Boxes are x0, y0, x1, y1 in pixels. A mask is `{"size": [H, W], "counts": …}`, which pycocotools reads.
+    With `arrays`, embeddings stay float32 arrays, which is much faster for columnar formats.
     """
     record: dict[str, Any] = {"item": result.item_id, "model": result.model}
     outcome = result.outcome
@@ -36,6 +37,8 @@ def record_of(result: Result) -> dict[str, Any]:
     if isinstance(outcome, ZoofleetError):
         return record
     fields = _fields(outcome)
+    if not arrays:
+        fields |= {key: _lossless(np.asarray(fields[key])) for key in ("embedding", "crop_embeddings") if key in fields}
     return record | {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
 
 
@@ -49,7 +52,7 @@ def _fields(outcome: Outcome) -> dict[str, Any]:
 def _(outcome: Classification) -> dict[str, Any]:
     fields = {"task": "classify"} | _labelled(outcome)
     if outcome.embedding is not None:
-        fields["embedding"] = _lossless(outcome.embedding)
+        fields["embedding"] = outcome.embedding
     return fields
 
 
@@ -68,7 +71,7 @@ def _(outcome: Detections) -> dict[str, Any]:
         crops = [_labelled(crop) for crop in outcome.crops]
         fields["crop_model"] = outcome.crop_model
         fields |= {f"crop_{name}": [crop[name] for crop in crops] for name in ("labels", "categories", "scores")}
-        if embeddings := [_lossless(crop.embedding) for crop in outcome.crops if crop.embedding is not None]:
+        if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
             fields["crop_embeddings"] = embeddings
     if outcome.track_ids is not None:
         fields["track_ids"] = outcome.track_ids.tolist()

@@ -1,18 +1,23 @@
 """A job with embeddings and an output keeps only a few parts in Redis."""
 
+import io
 import json
 import uuid
 from dataclasses import replace
 
+import numpy as np
 import pytest
+from pyarrow import parquet
+from tests.support.client.outcomes import detections
 from tests.support.scheduler.background import output_in, running
 from tests.support.scheduler.invariants import read_dump, violations
 from tests.support.scheduler.queue_steps import MODEL, spec_of, stored_bytes, try_claim
 from tests.support.waiting import until
 
-from zoofleet import Classify
+from zoofleet import Classification, Classify
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import FailedPreconditionError
+from zoofleet.scheduler.outputs.formats import encode_part
 from zoofleet.scheduler.outputs.writer import OutputWriter
 from zoofleet.scheduler.queue.output_state import limits_of
 from zoofleet.scheduler.queue.queue import Queue
@@ -146,3 +151,20 @@ def test_only_embeddings_without_tracking_are_dropped(small):
     plain = Classify(MODEL).to_proto()
     for tasks, drops in (([plain], False), ([plain, embedding], True), ([crops], True), ([embedding, tracked], False)):
         assert bool(limits_of(tasks, small)[1]) is drops
+
+
+def test_parquet_and_json_lines_hold_the_same_vectors():
+    vectors = np.random.default_rng(0).normal(size=(2, 5)).astype(np.float32)
+    ranked = [Classification(np.array([0]), np.ones(1, np.float32), ("a",), vector) for vector in vectors]
+    found = detections(crops=(ranked[1],), crop_model=MODEL)
+    results = [
+        vision_pb2.Result(classification=ranked[0].to_proto()).SerializeToString(),
+        vision_pb2.Result(detections=found.to_proto()).SerializeToString(),
+    ]
+    lines, table = (
+        encode_part(each, 0, 0, results, print).files[0].data
+        for each in (jobs_pb2.Output.FORMAT_JSONL, jobs_pb2.Output.FORMAT_PARQUET)
+    )
+    for first, second in (map(json.loads, lines.splitlines()), parquet.read_table(io.BytesIO(table)).to_pylist()):
+        np.testing.assert_array_equal(np.float32([first["embedding"], *second["crop_embeddings"]]), vectors)
+        assert second.get("embedding") is None

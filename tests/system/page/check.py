@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
+from subprocess import TimeoutExpired
 
 from demo.dataset import write_classes, write_images
 from tests.support.ports import free_port
@@ -67,7 +69,8 @@ async def _break(cluster: Cluster) -> str:
     number = 0
     while not await cluster.store.call("ZCARD", keys.LETTERS):  # until as many workers have died of it as may
         worker = await cluster.start_worker(f"fragile-{(number := number + 1)}")
-        await asyncio.to_thread(worker.wait, 60)
+        with suppress(TimeoutExpired):  # the item was dead-lettered before this worker got it
+            await asyncio.to_thread(worker.wait, 15)
         await asyncio.sleep(2)
     return partly_failed.removeprefix("jobs/")
 

@@ -99,6 +99,7 @@ class Upload:
             )
         self._job_id = uuid.uuid4().hex
         self._known = False
+        self._has_shards = False
         self.published = False
         """Whether it has become a job, so that nothing is left to close."""
         self._joiner = Joiner(vision_pb2.Item, config.max_item_bytes)
@@ -219,6 +220,7 @@ class Upload:
             self._staged_data,
             letters,
             trace_of(),
+            self._has_shards or bool(self._spec.skip_done),
         )
         publish = self._queue.publish(job, () if self._known else last, self._resumable_progress)
         self._staging = asyncio.create_task(publish)
@@ -250,7 +252,7 @@ class Upload:
         if not self._known:  # else that job was made, whatever has become of its manifest
             config = self._config
             storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(self._spec.tenant)
-            await check_manifest(storage, uri)
+            self._has_shards = await check_manifest(storage, uri)
         self._spec.manifest_uri = uri
         self._items_digest = chained("manifest", uri, b"")
 

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from zoofleet._serving.faults import fault
@@ -23,13 +24,15 @@ from zoofleet.scheduler.manifests.formats import is_listing
 from zoofleet.scheduler.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.selection import Selection
-from zoofleet.scheduler.manifests.shards import is_tar
+from zoofleet.scheduler.manifests.shards import is_shard, is_tar
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2
 
 _CHECK_SECONDS: Final = 0.5
 """How long a client waits for its manifest to be opened. What takes longer shows while the job runs."""
+
+_CHECKED_FILES: Final = 8
 
 _FORWARD_SECONDS: Final = 0.5
 """How long items that have been read wait for the rest of their page."""
@@ -38,8 +41,8 @@ PAGE_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items after which no further one is read at once."""
 
 
-async def check_manifest(storage: Storage, uri: str) -> None:
-    """Look whether a manifest can be read, as far as that shows at once.
+async def check_manifest(storage: Storage, uri: str) -> bool:
+    """Look whether a manifest can be read, as far as that shows at once, and return whether it seems to have shards.
 
     Raises:
         InvalidArgumentError: the URI is malformed.
@@ -47,12 +50,20 @@ async def check_manifest(storage: Storage, uri: str) -> None:
         NotFoundError: there is no such file.
     """
     storage.check(uri)
+
+    def look() -> bool:
+        if is_listing(uri):
+            return any(map(is_shard, islice(storage.list(uri), _CHECKED_FILES)))
+        if is_tar(uri):
+            storage.open(uri).close()
+            return True
+        next(read_manifest(storage, uri, 0), None)
+        return False
+
     with suppress(TimeoutError, UnavailableError, EmbeddedImagesError):
         async with asyncio.timeout(_CHECK_SECONDS):
-            if is_tar(uri) and not is_listing(uri):
-                await in_thread(lambda: storage.open(uri).close())
-            else:
-                await in_thread(lambda: next(read_manifest(storage, uri, 0), None))
+            return await in_thread(look)
+    return is_shard(uri)
 
 
 class ManifestReader:

@@ -91,6 +91,7 @@ class NewJob:
         data_count: the number of those that have data.
         letters: the ids of the dead letters that the items come from, which go as the job comes.
         trace: the context of the trace that it is part of, as `traceparent` has it; empty for none.
+        is_reserved: whether older schedulers must not read its manifest, because they lack shards and `skip_done`.
     """
 
     job_id: str
@@ -101,6 +102,7 @@ class NewJob:
     data_count: int
     letters: Sequence[str] = ()
     trace: str = ""
+    is_reserved: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -214,7 +214,7 @@ class Submission(JobControl):
             job.digest,
             config.max_tenant_jobs,
             spec.SerializeToString(),
-            "" if job.item_count is None else job.item_count,
+            ("+" if job.is_reserved else "") if job.item_count is None else job.item_count,
             job.data_count,
             f"{to_argument(spec, config)} {job.trace}",
             f"{rule} {room} {spec.output.uri}" if spec.HasField("output") else "",

@@ -27,6 +27,8 @@ local MEMORY = 600 * 1000
 -- Milliseconds for which data outlive the index entry by which a sweep unlinks them. A sweep's UNLINK frees them in the
 -- background, while Redis frees what expires by itself at once, however large, and serves nobody meanwhile.
 local SURPLUS = 3600 * 1000
+-- Added to the score in `expanding` of a job with shards or skip_done. To older schedulers, its hold never lapses.
+local RESERVED = 2 ^ 50
 -- Bytes of a job's bitmap that are looked at in one step.
 local PAGE = 4096
 -- Items that a command stores; Lua's unpack gives back some thousands of values at most.

@@ -11,7 +11,7 @@
 -- ARGV[6]   digest of spec and items
 -- ARGV[7]   most unfinished jobs of a tenant
 -- ARGV[8]   serialized spec
--- ARGV[9]   items of the upload, or '' where they come from a manifest
+-- ARGV[9]   items of the upload, or '' where they come from a manifest; '+' if older schedulers must not read that
 -- ARGV[10]  those of them that have data
 -- ARGV[11]  deadline in milliseconds since the epoch, or 0; max_error_share, or -; max_item_retries; most items in a
 --           tenant's unfinished jobs; for how many plain items each item is taken; the context of its trace, if it has one
@@ -37,7 +37,7 @@ local MAX_LEAD = 500 * 1000
 
 local job, tenant, request, digest = ARGV[1], ARGV[2], ARGV[5], ARGV[6]
 local name, items, tasks = key('job', job), tonumber(ARGV[9]) or 0, tonumber(ARGV[16])
-local expanding, last = ARGV[9] == '', 17 + 2 * tasks
+local expanding, last = not tonumber(ARGV[9]), 17 + 2 * tasks
 -- Whether all items come with this step, which then stores none of what an upload needs on its way.
 local is_short = ARGV[last] == '0'
 
@@ -180,7 +180,7 @@ end
 if expanding then
   set('expanding', 1)
   set('base', 0)
-  redis.call('ZADD', key('expanding'), 0, job)
+  redis.call('ZADD', key('expanding'), whole(ARGV[9] == '+' and RESERVED or 0), job)
 end
 for task = 0, tasks - 1 do
   set('model:' .. task, ARGV[17 + 2 * task])

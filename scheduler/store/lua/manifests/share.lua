@@ -12,7 +12,8 @@ local MAX_JOBS = 1000
 local now, mine = now_ms(), {}
 
 local function take(job)
-  redis.call('ZADD', key('expanding'), now + ARGV[2], job)
+  local is_reserved = tonumber(redis.call('ZSCORE', key('expanding'), job) or 0) >= RESERVED
+  redis.call('ZADD', key('expanding'), whole(now + ARGV[2] + (is_reserved and RESERVED or 0)), job)
   mine[#mine + 1] = job
 end
 
@@ -22,12 +23,15 @@ for place = 3, #ARGV do
     take(ARGV[place])
   end
 end
-for _, job in ipairs(redis.call('ZRANGEBYSCORE', key('expanding'), '-inf', now, 'LIMIT', 0, MAX_JOBS)) do
-  if is_active(job) then
-    redis.call('HSET', key('job', job), 'reader', ARGV[1])
-    take(job)
-  else
-    redis.call('ZREM', key('expanding'), job)
+for _, base in ipairs({0, RESERVED}) do
+  local lapsed = redis.call('ZRANGEBYSCORE', key('expanding'), whole(base), whole(base + now), 'LIMIT', 0, MAX_JOBS)
+  for _, job in ipairs(lapsed) do
+    if is_active(job) then
+      redis.call('HSET', key('job', job), 'reader', ARGV[1])
+      take(job)
+    else
+      redis.call('ZREM', key('expanding'), job)
+    end
   end
 end
 return mine

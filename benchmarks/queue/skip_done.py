@@ -1,0 +1,115 @@
+"""Measures `zoofleet submit --skip-done` over many finished files of which 1 % are new: time and peak memory.
+
+The cluster has the settings of `zoofleet up`, and the worker's model costs nothing. The files are hard links in folders
+of 1,000. The earlier output is written directly, with the records that a classifier would have given.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness.machine import Machine
+from benchmarks.harness.noop_model import MODEL, SCHEDULER, free_port, process_seconds, start
+from benchmarks.queue.folder import peak_mib
+
+from zoofleet import Classify, Client
+from zoofleet._local.redis_server import RedisServer
+from zoofleet._wire.kinds import resolve
+from zoofleet._wire.sources import file_version, task_digest
+from zoofleet.scheduler.outputs import parquet
+
+_FOLDER_FILES = 1000
+_PART_RESULTS = 10_000
+_WAYS = {"folder": ["photos"], "manifest": ["--manifest", "photos"]}
+
+
+def make_photos(top: Path, count: int) -> Iterator[dict[str, Any]]:
+    """Create the files, and yield the record of each that is done."""
+    task = resolve(Classify(MODEL).to_proto())[0]
+    result = {"task_digest": task_digest(task), "task": "classify", "duration": 0.01, "labels": [1, 2, 3, 4, 5]}
+    result |= {"categories": ["a category"] * 5, "scores": [0.123456] * 5}
+    for first in range(0, count, _FOLDER_FILES):
+        (folder := top / "photos" / f"{first:08}").mkdir(parents=True)
+        (original := folder / f"{first:08}.jpg").write_bytes(b"x" * 64)
+        version, uri = file_version(original.stat()), folder.as_uri()
+        for number in range(first, min(first + _FOLDER_FILES, count)):
+            name = f"{number:08}.jpg"
+            if number > first:
+                os.link(original, f"{folder}/{name}")
+            if number % 100:
+                item = {"item": f"photos/{folder.name}/{name}", "model": task.model}
+                yield item | {"source": f"{uri}/{name}", "source_version": version} | result
+
+
+def write_output(folder: Path, records: Iterator[dict[str, Any]], output_format: str) -> None:
+    folder.mkdir()
+    if output_format == "jsonl":
+        with (folder / "results.jsonl").open("w") as file:
+            file.writelines(json.dumps(record, separators=(",", ":")) + "\n" for record in records)
+        return
+    parts = []
+    while part := list(islice(records, _PART_RESULTS)):
+        parts.append({"name": f"part-{len(parts):05}.parquet", "result_count": len(part)})
+        (folder / str(parts[-1]["name"])).write_bytes(parquet.encode(part))
+    (folder / "manifest.json").write_text(json.dumps({"parts": parts}))
+
+
+def measure(folder: Path, way: str, expected: int) -> None:
+    """Run the command on a new cluster and print a row."""
+    with ExitStack() as stack:
+        address = f"127.0.0.1:{free_port()}"
+        redis = stack.enter_context(RedisServer(folder / f"redis-{way}"))
+        common = {"uri_prefixes": ["file:///"], "callers": "own-user"}
+        settings = {"address": address, "redis_url": redis.url, **common}
+        scheduler = start(stack, ["-c", SCHEDULER, json.dumps(settings)], folder / "scheduler.log")
+        options = json.dumps({"schedulers": [address], "address": f"127.0.0.1:{free_port()}", "seconds": 0, **common})
+        start(stack, ["-m", "benchmarks.harness.noop_model", "--worker", options], folder / "worker.log")
+        with Client(address) as client:
+            client.wait_ready(120)
+            while not list(client.list_workers()):
+                time.sleep(0.2)
+        command = [sys.executable, "-m", "zoofleet", "submit", *_WAYS[way], "-m", MODEL, "-a", address]
+        command += ["--no-annotate", "--skip-done", "earlier", "--out", way]
+        began, children, before, memory = time.perf_counter(), os.times(), process_seconds(scheduler), 0.0
+        environment = os.environ | {"XDG_STATE_HOME": str(folder)}
+        with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.DEVNULL) as submit:
+            while submit.poll() is None:
+                memory = max(memory, peak_mib(submit.pid))
+                time.sleep(0.05)
+        seconds, after = time.perf_counter() - began, os.times()
+        if submit.returncode or (folder / way / "results.jsonl").read_bytes().count(b"\n") != expected:
+            raise SystemExit(f"submit exited with {submit.returncode}, or did not run exactly the new files")
+        own = after.children_user + after.children_system - children.children_user - children.children_system
+        cells = (seconds, own, process_seconds(scheduler) - before, memory, *map(peak_mib, (scheduler.pid, redis.pid)))
+        print(f"| {way} | {' | '.join(f'{cell:.1f}' for cell in cells)} |", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--files", type=int, default=1_000_000)
+    parser.add_argument("--format", choices=("jsonl", "parquet"), default="jsonl", help="of the earlier output")
+    parser.add_argument("--ways", nargs="+", choices=list(_WAYS), default=list(_WAYS), help="how the files are named")
+    arguments = parser.parse_args()
+    print(f"On: {Machine.here()}\n")
+    with tempfile.TemporaryDirectory(prefix="zf-skip-done-") as name:
+        folder = Path(name).resolve()
+        write_output(folder / "earlier", make_photos(folder, arguments.files), arguments.format)
+        print("| input | time, s | client CPU, s | scheduler CPU, s | client, MiB | scheduler, MiB | Redis, MiB |")
+        print("| --- " * 7 + "|")
+        for way in arguments.ways:
+            measure(folder, way, len(range(0, arguments.files, 100)))
+
+
+if __name__ == "__main__":
+    main()

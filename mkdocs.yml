@@ -55,7 +55,8 @@ nav:
           - Image formats: image-formats.md
       - Video:
           - Video jobs: videos.md
-          - Video streams and cameras: video-streams.md
+          - Video streams: video-streams.md
+          - Cameras: cameras.md
           - Tracking and counting: counting.md
       - Models:
           - Embeddings: embeddings.md

@@ -15,9 +15,11 @@ from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.monitoring.stream_metrics import stream_metrics
 from zoofleet.scheduler.monitoring.watchdog import STALLS
 from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses, Counts
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.store import StreamStore
 
 __all__ = ["SchedulerMetrics"]
 
@@ -45,14 +47,22 @@ class SchedulerMetrics:
         self._store = store
         self._config = config
         self._censuses = Censuses(store)
+        self._streams = StreamStore(store, config)
 
     async def read(self) -> Iterable[Metric]:
         """Return all metrics. Those of the queue are left out while Redis does not answer."""
         try:
             census = await self._censuses.latest()
+            streams = [stream.to_proto() for stream in await self._streams.list()]
         except ZoofleetError:
             return [*self._own(is_answering=False), *self._workers()]
-        return [*self._own(is_answering=True), *self._workers(), *self._queue(census), *self._tenants(census)]
+        return [
+            *self._own(is_answering=True),
+            *self._workers(),
+            *self._queue(census),
+            *self._tenants(census),
+            *stream_metrics(streams, _ALL),
+        ]
 
     def _own(self, *, is_answering: bool) -> Iterator[Metric]:
         counts = self._counts

@@ -194,6 +194,7 @@ SCHEDULER = 'zoofleet_build_info{program="scheduler",version="1"}'
 WAITING = 'zoofleet_queue_items{model="m",instance="%s"}'
 READY = 'zoofleet_workers{state="ready",instance="%s"}'
 RESULTS = 'zoofleet_scheduler_results_total{outcome="%s"}'
+UP = 'zoofleet_stream_up{tenant="a",stream="%s"}'
 
 FIRING: dict[str, dict[str, str]] = {
     "ZoofleetSchedulerMissing": {'zoofleet_build_info{program="worker",version="1"}': "1x60"},
@@ -213,6 +214,8 @@ FIRING: dict[str, dict[str, str]] = {
     "ZoofleetDeadLetters": {"zoofleet_queue_dead_letters": "0x50 3x10"},
     "ZoofleetManyErrors": {RESULTS % "ok": "0+7x60", RESULTS % "error": "0+3x60"},
     "ZoofleetStoreNearlyFull": {"zoofleet_queue_stored_bytes": "95x60", "zoofleet_queue_stored_bytes_limit": "100x60"},
+    "ZoofleetCameraDown": {UP % "door": "1x40 0x20"},
+    "ZoofleetCameraOutputFails": {'zoofleet_stream_output_failing{tenant="a",stream="door"}': "1x60"},
     "ZoofleetJobsWaitLong": {"zoofleet_queue_oldest_job_age_seconds": "30000x60"},
     "ZoofleetVersionsDiffer": {
         'zoofleet_build_info{program="worker",version="1"}': "1x90",
@@ -231,6 +234,7 @@ WELL = {
     'zoofleet_scheduler_releases_total{cause="innocent"}': "0+5x90",
     'zoofleet_scheduler_stalls_total{what="job"}': "2x90",
     "zoofleet_queue_dead_letters": "3x90",
+    UP % "yard": "1x52 0x2 1x40",  # a restart
     "zoofleet_queue_stored_bytes": "50x90",
     "zoofleet_queue_stored_bytes_limit": "100x90",
     "zoofleet_queue_oldest_job_age_seconds": "60x90",

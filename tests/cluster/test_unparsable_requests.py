@@ -113,6 +113,7 @@ def test_what_does_not_parse_is_refused_and_hardly_logged(cluster: Cluster, tmp_
             "Weights",
             "Fleet",
             "DeadLetters",
+            "Streams",
             "GRPCInferenceService",
             "ExternalScaler",
             "Health",

@@ -92,6 +92,24 @@ spec:
             summary: Redis storage is nearly full
             description: '{{ $value | humanizePercentage }} of max_stored_bytes is used. Above 100 %, new jobs are rejected.'
             runbook_url: docs/alerts.md#zoofleetstorenearlyfull
+        - alert: ZoofleetCameraDown
+          expr: max by (tenant, stream) (zoofleet_stream_up) == 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: A camera is not being analyzed
+            description: Stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has not been running for 5 minutes.
+            runbook_url: docs/alerts.md#zoofleetcameradown
+        - alert: ZoofleetCameraOutputFails
+          expr: max by (tenant, stream) (zoofleet_stream_output_failing) == 1
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: A camera's records cannot be written
+            description: The output of stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has failed for 10 minutes.
+            runbook_url: docs/alerts.md#zoofleetcameraoutputfails
         - alert: ZoofleetJobsWaitLong
           expr: max(zoofleet_queue_oldest_job_age_seconds) > 6 * 3600
           for: 10m

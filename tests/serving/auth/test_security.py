@@ -267,16 +267,19 @@ async def outcome(channel: grpc.aio.Channel, path: str, request: bytes) -> grpc.
     return OK
 
 
-def request(path: str, job: str, letter: str) -> tuple[bytes, bool]:
-    """A request of the method, and whether it is about this job or dead letter."""
+def request(path: str, job: str, letter: str, tenant: str) -> tuple[bytes, bool]:
+    """A request of the method, and whether it is about this job or dead letter, or the tenant's stream."""
     _, service, name = path.split("/")
-    resource = {"zoofleet.v1.Jobs": job, "zoofleet.v1.DeadLetters": letter}.get(service)
+    resources = {"zoofleet.v1.Jobs": job, "zoofleet.v1.DeadLetters": letter, "zoofleet.v1.Streams": "streams/door"}
+    resource = resources.get(service)
     if resource is None:
         return b"", False
     kind = descriptor_pool.Default().FindServiceByName(service).FindMethodByName(name).input_type
     message: Any = message_factory.GetMessageClass(kind)()
     if "name" in kind.fields_by_name:
         message.name = resource
+        if "tenant" in kind.fields_by_name:
+            message.tenant = tenant
     elif "names" in kind.fields_by_name:
         message.names.append(resource)
     elif name == "UpdateJob":
@@ -294,6 +297,8 @@ async def test_each_method_lets_in_whom_it_should(cluster: Cluster, caplog: pyte
     async with AsyncClient(cluster.scheduler.address, credentials=cluster.credentials(token_of("acme"))) as acme:
         job = (await acme.create_job([b"x"], [Classify(MODEL)])).name
         letter = await cluster.make_letter()
+        camera = "door", "rtsp://127.0.0.1:1/", Classify(MODEL)  # which no worker allows
+        await acme.add_stream(*camera)
         for server, methods in cluster.methods.items():
             address = getattr(cluster, server).address
             for caller in ("nobody", "stranger", "other", "cluster", "acme", "operator"):
@@ -303,7 +308,9 @@ async def test_each_method_lets_in_whom_it_should(cluster: Cluster, caplog: pyte
                         if caller in ("acme", "operator"):  # who may have taken the last ones away
                             job = (await acme.create_job([b"x"], [Classify(MODEL)])).name if "Job" in path else job
                             letter = await cluster.make_letter() if "DeadLetter" in path else letter
-                        data, is_acmes = request(path, job, letter)
+                            if ".Streams/" in path:
+                                await acme.add_stream(*camera)
+                        data, is_acmes = request(path, job, letter, "acme" if caller == "operator" else "")
                         code = await outcome(channel, path, data)
                         case = f"{caller} calls {path} of the {server}: {code}"
                         if path.startswith(f"/{OPEN}/"):
@@ -319,7 +326,14 @@ async def test_each_method_lets_in_whom_it_should(cluster: Cluster, caplog: pyte
                             assert code is not MISSING or not is_acmes, case
                 if (server, caller) == ("scheduler", "other"):  # all is there as it was
                     assert (await acme.get_dead_letter(letter)).name == letter
+                    assert (await acme.get_stream("door")).state.name != "PAUSED"
                     assert (await acme.wait_job(job)).state is JobState.SUCCEEDED
+        await acme.add_stream(*camera)
+        async with AsyncClient(acme.address, credentials=cluster.credentials(token_of("other"))) as other:
+            assert [stream async for stream in other.list_streams()] == []
+            with pytest.raises(PermissionDeniedError):
+                await other.get_stream("door", tenant="acme")
+        await acme.remove_stream("door")
     assert "calls without valid credentials" in caplog.text
     assert "the-secret-token" not in caplog.text and "PRIVATE KEY" not in caplog.text
     assert not any(line.split()[0] in caplog.text for line in lines().splitlines())

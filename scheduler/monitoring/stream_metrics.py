@@ -1,0 +1,43 @@
+"""The metrics of camera streams."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from prometheus_client.core import Metric
+
+from zoofleet._serving.telemetry.metrics import counter, gauge
+from zoofleet.v1.streams_pb2 import Stream, StreamStatus
+
+_MAX_STREAMS: Final = 500
+"""Maximum streams with series of their own. Those that are not running come first, so that alerts cover them."""
+
+_STATES: Final = {value: name.removeprefix("STATE_").lower() for name, value in StreamStatus.State.items() if value}
+
+
+def stream_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
+    """Yield the metrics of all streams, with `note` at the end of each description."""
+    states = Counter(_STATES.get(stream.status.state, "unknown") for stream in streams)
+    yield gauge(
+        "zoofleet_streams", f"Camera streams by state.{note}", dict.fromkeys(_STATES.values(), 0) | states, "state"
+    )
+    active = [stream for stream in streams if stream.status.state != StreamStatus.STATE_PAUSED]
+    shown = sorted(active, key=_is_running)[:_MAX_STREAMS]
+
+    def each(kind: Callable[..., Metric], name: str, text: str, value: Callable[[Stream], float]) -> Metric:
+        values = {(stream.tenant, stream.name.removeprefix("streams/")): value(stream) for stream in shown}
+        return kind(f"zoofleet_stream_{name}", text + note, values, "tenant", "stream")
+
+    yield each(gauge, "up", "1 if the stream is running, otherwise 0. Paused streams have no series.", _is_running)
+    yield each(gauge, "delay_seconds", "Latency of the latest frame.", lambda s: s.status.delay.ToMilliseconds() / 1000)
+    yield each(counter, "frames_total", "Frames analyzed.", lambda s: s.status.frame_count)
+    yield each(counter, "dropped_frames_total", "Frames dropped by overload.", lambda s: s.status.dropped_frame_count)
+    yield each(counter, "outages_total", "Outages.", lambda s: s.status.outage_count)
+    yield each(gauge, "output_failing", "1 if its files cannot be written.", lambda s: s.output.HasField("error"))
+    yield each(counter, "output_expired_total", "Records that expired unwritten.", lambda s: s.output.expired_count)
+
+
+def _is_running(stream: Stream) -> bool:
+    return stream.status.state == StreamStatus.STATE_RUNNING

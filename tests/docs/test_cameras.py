@@ -1,0 +1,71 @@
+"""docs/cameras.md as its readers run it, from a camera's URL to counted objects."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from pyarrow import parquet
+from tests.support.client.up import Up
+from tests.support.drawn_cameras import DETECTOR, PASSWORD, RtspCamera, RtspServer
+from tests.support.waiting import block_until
+
+from zoofleet import Client
+
+PAGE = Path(__file__).parents[2] / "docs" / "cameras.md"
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+@pytest.fixture
+def camera(tmp_path):
+    server = RtspServer(tmp_path)
+    camera = RtspCamera(server.url("stream"))
+    yield f"127.0.0.1:{server.port}"
+    camera.kill()
+    server.kill()
+
+
+@pytest.fixture
+def up(redis_installed, tmp_path, monkeypatch):
+    secrets = str(tmp_path / "secrets.toml")
+    up = Up(tmp_path, "--status-port", "0", "--uri-network", "127.0.0.0/8", ZOOFLEET_CAMERA_SECRETS_FILE=secrets)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ZOOFLEET_ADDRESS", up.address)
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    yield up
+    up.stop(signal.SIGTERM)
+
+
+def shell(code):
+    done = subprocess.run(["bash", "-ec", code], capture_output=True, text=True, timeout=250, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
+    text = PAGE.read_text("utf-8").replace("192.168.1.20", camera).replace("PASSWORD", PASSWORD)
+    text = text.replace("ssdlite320_mobilenet_v3_large", DETECTOR)
+    printed = ""
+    for language, title, code in re.findall(r'```(\w+)(?: title="(.+)")?\n((?:.|\n)*?)```', text):
+        if title:
+            (tmp_path / title).write_text(code)
+        elif language == "python":
+            exec(code, {})
+        else:
+            printed += shell(re.sub("(?m)^zoofleet up.*", "", code))
+    assert re.fullmatch(r"\d{4}-\d\d-\d\d [\d:.]+\+00:00 square (in|out)\n", capsys.readouterr().out)
+    assert re.search(r"count +entrance, square: ([1-9]\d* in, \d+|0 in, [1-9]\d*) out", printed), printed
+    assert "yard added" in printed
+
+    printed += shell(f"zoofleet streams add lobby rtsp://{camera}/stream --secret lobby --model {DETECTOR}")
+    with Client() as client:
+        block_until(lambda: all(stream.frame_count for stream in client.list_streams()), "a stream has no frames")
+        client.remove_stream("yard")
+    rows = parquet.read_table(tmp_path / "records" / "yard").to_pylist()
+    assert {row["stream"] for row in rows} == {"yard"} and rows[-1]["outage"]["cause"] == "paused"
+    assert ["square"] in [row["categories"] for row in rows]
+    assert PASSWORD not in printed + up.log.read_text() + str(rows)

@@ -18,7 +18,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 trace, as W3C's traceparent; where it has one),
                                 latest_error (serialized Status), queued (items that
                                 count in `queued`); of a job from a manifest also base
-                                (index of the first item kept), and until all of it is
+                                (index of the first item kept), skipped and cursor (JSON,
+                                see `StagedItem`), and until all of it is
                                 read expanding, reader (the scheduler that reads it),
                                 tail (SHA-1 of the last item), last (its id), hindrance (serialized
                                 Status);
@@ -72,7 +73,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
     uploads             zset    jobs being uploaded by the time at which they expire    member when published, expired
     uploads:bytes       hash    job being uploaded -> tenant:bytes:result_bytes         member when published, expired
     expanding           zset    jobs whose manifests are being read by the time until   member when all is read,
-                                which a scheduler has them                              its job finishes
+                                which a scheduler has them (+ RESERVED)                 its job finishes
     uploads:broken      set     uploads that broke off and are left to their clients    member when taken up, expired
     upload:{r}          string  the job that is being uploaded with this request_id     published, upload expired
     bytes               hash    tenant -> bytes of its items and results; * -> of all   member when 0; * never

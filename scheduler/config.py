@@ -113,7 +113,7 @@ class SchedulerConfig(LimitSettings):
     )
     uri_networks: tuple[str, ...] = setting(
         (),
-        "Private network that web servers under the URI prefixes may resolve to. Repeatable.",
+        "Private network that web servers under the URI and webhook prefixes may resolve to. Repeatable.",
         metavar="NETWORK",
         matches=is_network,
         accepts=NETWORK_RULE,
@@ -314,7 +314,8 @@ class SchedulerConfig(LimitSettings):
     )
     max_stream_bytes: int = setting(
         32 * _MIB,
-        "Maximum bytes of a camera stream's records in Redis. The oldest expire first.",
+        "Maximum bytes of a camera stream's records in Redis, plus a quarter of this for its webhook events. The "
+        "oldest expire first.",
         unit="bytes",
         minimum=1,
         panel=_LIMITS,
@@ -392,6 +393,18 @@ class SchedulerConfig(LimitSettings):
         accepts="file:///, s3://, gs:// and az://, alone or with a folder or bucket",
         unset="none",
         option="--output-prefix",
+        panel=_OUTPUTS,
+    )
+    webhook_prefixes: tuple[str, ...] = setting(
+        (),
+        "Allowed URL prefix for the webhooks of camera streams. Repeatable. Receivers must have public addresses, "
+        "unless --uri-network allows them or the prefix names an IP address or localhost. {tenant} expands to the "
+        "tenant's name.",
+        metavar="PREFIX",
+        matches=lambda text: is_uri_prefix(text) and text.startswith(("http://", "https://")),
+        accepts="http:// and https://, alone or with a host",
+        unset="none",
+        option="--webhook-prefix",
         panel=_OUTPUTS,
     )
     output_part_bytes: int = setting(

@@ -149,9 +149,12 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 recorded yet), status (serialized StreamStatus),
                                 latest (serialized StreamRecord: the checkpoint),
                                 records:id and records:bytes (the log's last id and
-                                all its bytes ever), output:cursor, output:status
+                                all its bytes ever), output:cursor, output:status,
+                                events:id, events:bytes, webhook:cursor,
+                                webhook:status (serialized Webhook)
     stream:{s}:records  stream  offset (bytes before it), data (serialized              entries by retention and size
                                 StreamRecord); ids are milliseconds-sequence
+    stream:{s}:events   stream  like records; data is a webhook event as JSON           entries by retention and size
     stream:{s}:preview  string  the latest annotated frame as a JPEG                    PX retention
     streams:leases      zset    all streams by lease expiry; 0 if released              member with its stream
     streams:placed      hash    s -> worker, load and pool, joined by spaces            member when paused, deleted

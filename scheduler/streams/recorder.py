@@ -15,6 +15,7 @@ from zoofleet._wire.names import worker_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.streams.store import Lease, Placement, StreamStore
+from zoofleet.scheduler.streams.webhook import events_of
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.streams_pb2 import Outage, StreamRecord, StreamStatus
 
@@ -187,4 +188,5 @@ class Recorder:
             latest=self._latest,
             placement=placement,
             preview=preview,
+            events=[event for record in records for event in events_of(self._lease.stream, record)],
         )

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import base64
 import re
 from typing import Final
 from urllib.parse import urlsplit
 
 from google.protobuf.duration_pb2 import Duration
 
-from zoofleet._serving.storage.uris import redacted
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet._wire import kinds
 from zoofleet._wire.names import STREAM_ID_RULE, check_pool, is_stream_id
-from zoofleet.errors import InvalidArgumentError
+from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import checked_output
 from zoofleet.v1 import jobs_pb2
-from zoofleet.v1.streams_pb2 import Stream, StreamOutput
+from zoofleet.v1.streams_pb2 import Stream, StreamOutput, Webhook
 
 _SCHEMES: Final = ("rtsp", "rtsps", "http", "https")
 _MAX_SOURCE: Final = 2048
 _ROLL_SECONDS: Final = 300.0
+_MIN_KEY_BYTES: Final = 16
+_MAX_KEY_BYTES: Final = 256
 _DAY: Final = 24 * 3600.0
 
 
@@ -50,15 +54,63 @@ def checked_settings(asked: Stream, tenant: str, stored: Stream | None, config: 
     )
     if asked.HasField("output"):
         settings.output.CopyFrom(_checked_output(asked.output, settings, config))
+    if asked.HasField("webhook"):
+        kept = Webhook() if stored is None else stored.webhook
+        settings.webhook.CopyFrom(_checked_webhook(asked.webhook, kept, settings, config))
     return settings
 
 
 def hide_secrets(settings: Stream) -> Stream:
     """Return a copy that may be shown."""
-    shown = Stream()
-    shown.CopyFrom(settings)
-    shown.source = redacted(settings.source)
-    return shown
+    hidden = Stream()
+    hidden.CopyFrom(settings)
+    hidden.source = redacted(settings.source)
+    if settings.HasField("webhook"):
+        hidden.webhook.CopyFrom(Webhook(url=redacted(settings.webhook.url)))
+    return hidden
+
+
+def signing_key(secret: str) -> bytes:
+    """Return the key of a webhook's secret: the Base64 after `whsec_`, or else the text itself.
+
+    Raises:
+        ValueError: the Base64 is malformed.
+    """
+    if secret.startswith("whsec_"):
+        encoded = secret.removeprefix("whsec_").rstrip("=")
+        return base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
+    return secret.encode()
+
+
+def _checked_webhook(asked: Webhook, kept: Webhook, settings: Stream, config: SchedulerConfig) -> Webhook:
+    url = kept.url if asked.url == redacted(kept.url) else asked.url
+    is_plain = len(url) <= _MAX_SOURCE and url.isprintable() and "…" not in url
+    if not is_plain or not re.fullmatch(r"https?://[^\s/?#@]+([/?#]\S*)?", url, re.IGNORECASE):
+        raise InvalidArgumentError(
+            f"the webhook's URL is malformed; accepted: http:// or https:// without a login, up to {_MAX_SOURCE} "
+            "characters",
+            "webhook.url",
+        )
+    try:
+        Storage(config.webhook_prefixes).of(settings.tenant).check(url)
+    except PermissionDeniedError:
+        raise PermissionDeniedError(
+            f"the webhook's {shown(url)} is outside the allowed prefixes; see --webhook-prefix of the scheduler"
+        ) from None
+    secret = asked.secret or kept.secret
+    try:
+        is_valid = _MIN_KEY_BYTES <= len(signing_key(secret)) <= _MAX_KEY_BYTES
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise InvalidArgumentError(
+            f"the webhook's secret is {'not valid' if secret else 'missing'}; accepted: {_MIN_KEY_BYTES} to "
+            f"{_MAX_KEY_BYTES} bytes, as text or as whsec_BASE64",
+            "webhook.secret",
+        )
+    if not any(task.video.lines or task.video.zones for task in settings.tasks):
+        raise InvalidArgumentError("a webhook receives line and zone events, but no task has a line or zone", "webhook")
+    return Webhook(url=url, secret=secret)
 
 
 def _check_source(source: str, secret: str) -> None:

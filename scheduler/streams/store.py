@@ -82,8 +82,17 @@ class StoredStream:
         return Position.parse(self.fields.get(field.encode(), b"0-0"))
 
     @property
+    def pending_events(self) -> int:
+        """The number of events that wait for its webhook."""
+        if not self.settings.HasField("webhook"):
+            return 0
+        return max(self.position("events:id").sequence - self.position("webhook:cursor").sequence, 0)
+
+    @property
     def is_flushed(self) -> bool:
-        """Whether deleting a paused stream loses nothing that its output still has to write."""
+        """Whether deleting a paused stream loses nothing that its output or webhook still has to send."""
+        if self.pending_events:
+            return False
         if not self.settings.HasField("output"):
             return True
         has_stopped = self.status.state == StreamStatus.STATE_PAUSED and not self.cause
@@ -97,6 +106,9 @@ class StoredStream:
         stream.update_time.FromMilliseconds(int(self.fields[b"update"]))
         if b"output:status" in self.fields:
             stream.output.MergeFromString(self.fields[b"output:status"])
+        if stream.HasField("webhook"):
+            stream.webhook.MergeFromString(self.fields.get(b"webhook:status", b""))
+            stream.webhook.pending_count = self.pending_events
         status = stream.status
         status.CopyFrom(self.status)
         # A user's change shows at once, before the next lease holder has committed it.
@@ -207,6 +219,11 @@ class StreamStore:
         jpeg: bytes | None = await self._store.call("GET", f"{keys.stream(f'{tenant}:{name}')}:preview")
         return jpeg
 
+    async def have_previews(self, streams: Sequence[StoredStream]) -> Sequence[bool]:
+        """Return whether each stream has an annotated frame."""
+        found = await self._store.call_many([("EXISTS", f"{keys.stream(each.key)}:preview") for each in streams])
+        return [bool(count) for count in found]
+
     async def set_paused(self, tenant: str, name: str, *, paused: bool) -> StoredStream:
         """Pause or resume a stream."""
         reply = await self._store.run("pause_stream", f"{tenant}:{name}", Outage.CAUSE_PAUSED if paused else "")
@@ -262,6 +279,7 @@ class StreamStore:
         latest: StreamRecord,
         placement: Placement | None,
         preview: bytes = b"",
+        events: Sequence[bytes] = (),
     ) -> None:
         """Append records, and store what follows from them in the same step.
 
@@ -273,6 +291,7 @@ class StreamStore:
             latest: the latest frame with its checkpoint and without results, from which the next holder continues.
             placement: the stream's placement; None while it is paused.
             preview: a new annotated frame, if any.
+            events: the webhook events of the records.
         """
         await self._fenced(
             "commit_records",
@@ -283,7 +302,9 @@ class StreamStore:
             latest.SerializeToString(),
             str(placement or ""),
             preview,
+            len(records),
             *(record.SerializeToString() for record in records),
+            *events,
         )
 
     async def save(self, lease: Lease, fields: Mapping[str, str | bytes]) -> None:

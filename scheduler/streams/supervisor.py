@@ -20,6 +20,7 @@ from zoofleet.scheduler.streams.analysis import Analysis
 from zoofleet.scheduler.streams.output import StreamOutputs
 from zoofleet.scheduler.streams.placement import Costs, best_move
 from zoofleet.scheduler.streams.store import BATCH, Lease, StreamStore
+from zoofleet.scheduler.streams.webhook import Webhooks
 
 _log: Final = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ class Supervisor:
         self._config = config
         self._costs = Costs(store, fleet)
         self._outputs = StreamOutputs(streams, config)
+        self.webhooks = Webhooks(streams, config)
         self._running: dict[str, _Running] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
@@ -137,6 +139,8 @@ class Supervisor:
                 group.create_task(analysis.run())
                 if lease.stream.settings.HasField("output"):
                     group.create_task(self._outputs.run(lease))
+                if lease.stream.settings.HasField("webhook"):
+                    group.create_task(self.webhooks.run(lease))
         except ExceptionGroup as failed:
             if failed.split(LeaseLostError)[1] is not None:
                 fault("a stream")

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     )
     from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
     from zoofleet._values.stream_records import Outage, OutageCause, StreamRecord
-    from zoofleet._values.streams import Stream, StreamOutput, StreamState
+    from zoofleet._values.streams import Stream, StreamOutput, StreamState, Webhook
     from zoofleet._values.tasks import (
         Classify,
         ClassifyClip,
@@ -115,6 +115,7 @@ __all__ = [
     "VideoSummary",
     "VideoTask",
     "Videos",
+    "Webhook",
     "WeightSet",
     "Worker",
     "WorkerState",
@@ -146,7 +147,7 @@ _HOMES: Final = {
     ),
     "_values.results": ("Classification", "Detections", "Flow", "Outcome", "Result", "Segmentation"),
     "_values.stream_records": ("StreamRecord", "Outage", "OutageCause"),
-    "_values.streams": ("Stream", "StreamState", "StreamOutput"),
+    "_values.streams": ("Stream", "StreamState", "StreamOutput", "Webhook"),
     "_values.tasks": (
         "Classify",
         "ClassifyClip",

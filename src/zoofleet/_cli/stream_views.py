@@ -59,6 +59,11 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
             "output",
             f"{escape(output.uri)}/{escape(stream.name)}, {counted(output.file_count, 'file')}{expired}{error}",
         )
+    if (webhook := stream.webhook) is not None:
+        events = f"{counted(webhook.delivered_count, 'event')} delivered, {webhook.pending_count:,} pending"
+        expired = f", [red]{webhook.expired_count:,} expired[/]" if webhook.expired_count else ""
+        error = f", [red]{escape(str(webhook.error))}[/]" if webhook.error else ""
+        yield "webhook", f"{escape(webhook.url)}, {events}{expired}{error}"
     for counts in stream.counts:
         for line in count_lines(counts):
             yield "count", escape(line)

@@ -83,13 +83,22 @@ def add(
     roll_interval: Annotated[
         timedelta | None, typer.Option(parser=_duration, metavar="TIME", help="Time per file. 5m by default.")
     ] = None,
+    webhook: Annotated[
+        str, typer.Option(metavar="URL", help="POST line and zone events here, under the scheduler's --webhook-prefix.")
+    ] = "",
+    webhook_secret: Annotated[
+        str,
+        typer.Option(
+            metavar="KEY", envvar="ZOOFLEET_WEBHOOK_SECRET", help="Sign the webhook's requests with this key."
+        ),
+    ] = "",
     pool: shared.Pool = "",
     tenant: Tenant = "",
     replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the stream exists.")] = False,
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
     """Add a camera. It runs until it is paused or removed."""
-    from zoofleet import OutputFormat, StreamOutput
+    from zoofleet import OutputFormat, StreamOutput, Webhook
 
     tasks = tasks_of(
         model,
@@ -121,6 +130,7 @@ def add(
         "max_delay": max_delay,
         "retention": retention,
         "output": output,
+        "webhook": Webhook(webhook, webhook_secret) if webhook else None,
         "pool": pool,
         "tenant": tenant,
     }

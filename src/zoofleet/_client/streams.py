@@ -11,7 +11,7 @@ from zoofleet._client.connection import Connection, responses
 from zoofleet._client.items import Uri
 from zoofleet._client.retry import Backoff
 from zoofleet._values.stream_records import StreamRecord
-from zoofleet._values.streams import Stream, StreamOutput
+from zoofleet._values.streams import Stream, StreamOutput, Webhook
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
 from zoofleet._wire.names import stream_name
@@ -36,6 +36,7 @@ class StreamsCalls(Connection):
         max_delay: float = 1.0,
         retention: timedelta | None = None,
         output: StreamOutput | None = None,
+        webhook: Webhook | None = None,
         pool: str = "",
         tenant: str = "",
         replace: bool = False,
@@ -54,6 +55,7 @@ class StreamsCalls(Connection):
             max_delay: the latency target in seconds, 0.05 to 60. Frames that would miss it are dropped.
             retention: how long records are kept. None for the server's default, 24 hours.
             output: where records are written as files.
+            webhook: where line and zone events are sent.
             pool: the pool of workers that run it. Empty for the client's pool, or else any.
             tenant: the owner. Empty for the caller's own.
             replace: if the stream exists with other settings, change them. It keeps its records and counts.
@@ -62,7 +64,7 @@ class StreamsCalls(Connection):
         Raises:
             InvalidArgumentError: a setting is invalid.
             AlreadyExistsError: the stream exists with other settings, and `replace` is not set.
-            PermissionDeniedError: the output folder is not allowed.
+            PermissionDeniedError: the output folder or the webhook is not allowed.
             ResourceExhaustedError: the tenant has reached its limit of streams.
         """
         try:
@@ -78,6 +80,8 @@ class StreamsCalls(Connection):
                 stream.retention.FromTimedelta(retention)
             if output is not None:
                 stream.output.CopyFrom(output.to_proto())
+            if webhook is not None:
+                stream.webhook.CopyFrom(webhook.to_proto())
         except (AttributeError, OverflowError, TypeError, ValueError) as error:
             raise InvalidArgumentError(f"invalid settings for stream {name!r}: {error}") from None
         if replace or dry_run:

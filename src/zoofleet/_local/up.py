@@ -56,6 +56,7 @@ _BLOB_URI: Final = SchedulerConfig.describe("blob_uri").variable
 _CALLERS: Final = SchedulerConfig.describe("callers").variable
 _URI_PREFIXES: Final = tuple(config.describe("uri_prefixes").variable for config in (SchedulerConfig, WorkerConfig))
 _OUTPUT_PREFIXES: Final = SchedulerConfig.describe("output_prefixes").variable
+_WEBHOOK_PREFIXES: Final = SchedulerConfig.describe("webhook_prefixes").variable
 _OF_OTHER_CLUSTERS: Final = ("ZOOFLEET_TOKEN", *(setting.variable for setting in settings_of(SecuritySettings)))
 """Variables that programs here must not see: they are for servers elsewhere, and here the kernel says who calls."""
 
@@ -369,6 +370,7 @@ def _for_own_user(*, shares_queue: bool) -> dict[str, str]:
     variables = {_CALLERS: "own-user"}
     if not shares_queue and os.environ.get(_CALLERS, "own-user") == "own-user":
         variables |= dict.fromkeys(_URI_PREFIXES, _EVERYWHERE) | {_OUTPUT_PREFIXES: _WRITABLE}
+        variables[_WEBHOOK_PREFIXES] = "http:// https://"
     return variables
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 
@@ -16,7 +16,7 @@ from zoofleet._wire.status import from_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import jobs_pb2, streams_pb2
 
-__all__ = ["Stream", "StreamOutput", "StreamState"]
+__all__ = ["Stream", "StreamOutput", "StreamState", "Webhook"]
 
 
 class StreamState(Enum):
@@ -75,6 +75,38 @@ class StreamOutput:
         return proto
 
 
+@dataclass(frozen=True, slots=True)
+class Webhook:
+    """A receiver of a stream's line and zone events. Each is delivered at least once, unless it expires first.
+
+    Attributes:
+        url: an `http` or `https` URL under one of the scheduler's `webhook_prefixes`. The server hides its query.
+        secret: the key that signs requests: 16 to 256 bytes, as text or as `whsec_BASE64`. The server never returns
+            it. When a stream is replaced, an empty one keeps the stored key.
+        delivered_count: number of events that the receiver has accepted. Set by the server, as is what follows.
+        pending_count: number of events that wait for delivery.
+        expired_count: number of events that expired undelivered.
+        error: why the latest attempt failed. None after a success.
+    """
+
+    url: str
+    secret: str = field(default="", repr=False)
+    delivered_count: int = 0
+    pending_count: int = 0
+    expired_count: int = 0
+    error: ZoofleetError | None = None
+
+    @classmethod
+    def from_proto(cls, proto: streams_pb2.Webhook) -> Webhook:
+        """Make one from the message of the same name."""
+        error = from_status(proto.error) if proto.HasField("error") else None
+        return cls(proto.url, proto.secret, proto.delivered_count, proto.pending_count, proto.expired_count, error)
+
+    def to_proto(self) -> streams_pb2.Webhook:
+        """Return the message with the settings."""
+        return streams_pb2.Webhook(url=self.url, secret=self.secret)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stream:
     """A camera that the cluster analyzes without a client. Times are UTC.
@@ -89,6 +121,7 @@ class Stream:
         retention: how long records are kept.
         pool: the pool of workers that run it. Empty for any.
         output: where records are written as files, if anywhere.
+        webhook: where line and zone events are sent, if anywhere.
         uid: differs between streams that had the same name at different times.
         create_time: when it was added.
         update_time: when its settings last changed.
@@ -116,6 +149,7 @@ class Stream:
     retention: timedelta
     pool: str
     output: StreamOutput | None
+    webhook: Webhook | None
     uid: str
     create_time: datetime
     update_time: datetime
@@ -151,6 +185,7 @@ class Stream:
             retention=proto.retention.ToTimedelta(),
             pool=proto.pool,
             output=StreamOutput.from_proto(proto.output) if proto.HasField("output") else None,
+            webhook=Webhook.from_proto(proto.webhook) if proto.HasField("webhook") else None,
             uid=proto.uid,
             create_time=proto.create_time.ToDatetime(UTC),
             update_time=proto.update_time.ToDatetime(UTC),

@@ -1,4 +1,4 @@
--- Appends records to a stream's log, together with the status and checkpoint that follow from them.
+-- Appends records to a stream's log, together with the status, checkpoint and events that follow from them.
 --
 -- ARGV[1]  stream
 -- ARGV[2]  token
@@ -8,7 +8,8 @@
 -- ARGV[6]  serialized StreamRecord of the latest frame, with its checkpoint and without results
 -- ARGV[7]  placement; '' for none
 -- ARGV[8]  preview; '' to keep the previous one
--- ARGV[9..]  serialized StreamRecords
+-- ARGV[9]  number of records
+-- ARGV[10..]  serialized StreamRecords, then their webhook events
 --
 -- Returns 1, or 0 if the lease is lost or Redis has lost earlier commits.
 
@@ -29,7 +30,10 @@ end
 if ARGV[8] ~= '' then
   redis.call('SET', name .. ':preview', ARGV[8], 'PX', redis.call('HGET', name, 'retention'))
 end
-for place = 9, #ARGV do
+for place = 10, 9 + ARGV[9] do
   append_log(stream, 'records', ARGV[place], tonumber(ARGV[4]))
+end
+for place = 10 + ARGV[9], #ARGV do
+  append_log(stream, 'events', ARGV[place], ARGV[4] / 4)
 end
 return 1

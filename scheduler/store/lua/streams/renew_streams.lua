@@ -15,6 +15,7 @@ for place = 2, #ARGV, 2 do
   elseif holds then
     redis.call('ZADD', key('streams', 'leases'), now_ms() + ARGV[1], stream)
     trim_log(stream, 'records')
+    trim_log(stream, 'events')
   end
   held[#held + 1] = holds and 1 or 0
 end

@@ -1,0 +1,135 @@
+"""Sends a stream's line and zone events to its webhook, signed as the Standard Webhooks specification describes.
+
+Events are committed with their frames to a log of their own, which bounds them by age and size. The lease holder sends
+them from there in order, and moves a cursor after each accepted request. So a receiver never delays the analysis.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hmac
+import json
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from functools import partial
+from typing import Final
+
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._values.counts import CountEvent
+from zoofleet._wire.backoff import backoff
+from zoofleet._wire.status import to_status
+from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.streams.log import Entry
+from zoofleet.scheduler.streams.settings import signing_key
+from zoofleet.scheduler.streams.store import Lease, StoredStream, StreamStore
+from zoofleet.v1.streams_pb2 import StreamRecord, Webhook
+
+_log: Final = logging.getLogger(__name__)
+
+_BATCH: Final = 100
+"""Maximum events per request."""
+
+_TIMEOUT: Final = 10.0
+_MAX_PAUSE: Final = 15.0
+
+
+def events_of(stream: StoredStream, record: StreamRecord) -> Iterator[bytes]:
+    """Yield the events of a frame's record as JSON objects, if the stream has a webhook."""
+    if not stream.settings.HasField("webhook"):
+        return
+    found = [(result.model, event) for result in record.frame.results for event in result.detections.counts.events]
+    for number, (model, event) in enumerate(found):
+        fields = {
+            # Unlike frame indices, times do not repeat even if Redis loses its latest writes.
+            "id": f"{stream.uid}-{record.time.ToMicroseconds()}-{number}",
+            "tenant": stream.settings.tenant,
+            "stream": stream.name,
+            "time": f"{record.time.ToDatetime():%Y-%m-%dT%H:%M:%S.%fZ}",
+            "frame": record.frame.frame_index,
+            "model": model,
+        }
+        yield json.dumps(fields | asdict(CountEvent.from_proto(event)), separators=(",", ":")).encode()
+
+
+class Webhooks:
+    """Delivers the events of the streams that this scheduler holds.
+
+    Args:
+        store: the streams in Redis.
+        config: the scheduler's allowed receivers.
+
+    Attributes:
+        events: the events that this scheduler has delivered or found expired, by outcome.
+        requests: its requests, by outcome.
+    """
+
+    def __init__(self, store: StreamStore, config: SchedulerConfig) -> None:
+        self.events = Counter(delivered=0, expired=0)
+        self.requests = Counter(accepted=0, failed=0)
+        self._store = store
+        self._storage = Storage(config.webhook_prefixes, config.uri_networks)
+        self._poll = config.sweep_interval
+
+    async def run(self, lease: Lease) -> None:
+        """Deliver one stream's events until cancelled. Failures are retried, and shown in its webhook's status.
+
+        Raises:
+            LeaseLostError: the lease has ended.
+        """
+        stream = lease.stream
+        cursor = stream.position("webhook:cursor")
+        status = Webhook.FromString(stream.fields.get(b"webhook:status", b""))
+        pauses = backoff(self._poll, _MAX_PAUSE, jitter=0.5)
+        while True:
+            try:
+                page = await self._store.read(stream, cursor, _BATCH, "events")
+            except ZoofleetError:  # Redis is unavailable, or the stream was deleted: the supervisor deals with both
+                page = None
+            if page is None or not (page.entries or page.expired):
+                await asyncio.sleep(self._poll)
+                continue
+            if page.expired:
+                _log.warning("%s: %d events expired before their delivery", stream.settings.name, page.expired)
+            cursor, pause = page.start, 0.0
+            status.expired_count += page.expired
+            self.events["expired"] += page.expired
+            if page.entries:
+                try:
+                    await self._send(stream, page.entries)
+                except ZoofleetError as error:
+                    if not status.HasField("error"):
+                        _log.warning("%s cannot deliver its events yet: %s", stream.settings.name, error)
+                    status.error.CopyFrom(to_status(error))
+                    self.requests["failed"] += 1
+                    pause = next(pauses)
+                else:
+                    cursor = page.entries[-1].position
+                    status.delivered_count += len(page.entries)
+                    self.events["delivered"] += len(page.entries)
+                    self.requests["accepted"] += 1
+                    status.ClearField("error")
+                    pauses = backoff(self._poll, _MAX_PAUSE, jitter=0.5)
+            await self._store.save(lease, {"webhook:cursor": str(cursor), "webhook:status": status.SerializeToString()})
+            await asyncio.sleep(pause)
+
+    async def _send(self, stream: StoredStream, entries: Sequence[Entry]) -> None:
+        webhook = stream.settings.webhook
+        body = b'{"events":[' + b",".join(entry.data for entry in entries) + b"]}"
+        # A retry may carry more events, and must then not look like a duplicate.
+        message_id = f"{json.loads(entries[0].data)['id']}_{len(entries)}"
+        now = str(int(time.time()))
+        signature = hmac.digest(signing_key(webhook.secret), f"{message_id}.{now}.".encode() + body, "sha256")
+        headers = {
+            "Content-Type": "application/json",
+            "webhook-id": message_id,
+            "webhook-timestamp": now,
+            "webhook-signature": f"v1,{base64.b64encode(signature).decode()}",
+        }
+        # In a thread of its own, so that slow receivers cannot use up a shared pool.
+        await in_thread(partial(self._storage.of(stream.settings.tenant).post, webhook.url, body, headers, _TIMEOUT))

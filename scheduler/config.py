@@ -389,7 +389,7 @@ class SchedulerConfig(LimitSettings):
         "Allowed prefix for job output folders, such as file:///data/out. Repeatable. {tenant} expands to the "
         "tenant's name.",
         metavar="PREFIX",
-        matches=lambda text: is_bucket_prefix(text) or text.startswith("file:///"),
+        matches=is_uri_prefix,  # also read-only schemes, with which released configurations start
         accepts="file:///, s3://, gs:// and az://, alone or with a folder or bucket",
         unset="none",
         option="--output-prefix",

@@ -99,7 +99,7 @@ def _upsampled_argmax(logits: Tensor, height: int, width: int) -> Tensor:
     output = torch.empty(height, width, dtype=torch.uint8, device=logits.device)
     tables = (*_rows(logits.shape[1], height), *_columns(logits.shape[2], width))
     packed = torch.from_numpy(np.concatenate([table.view(np.int32) for table in tables]))  # for a single copy
-    arrays = _cuda.upload(packed, logits.device).split([len(table) for table in tables])
+    arrays = torch.split(_cuda.upload(packed, logits.device), [len(table) for table in tables])
     taps = _library.ArgmaxTaps(*(array.data_ptr() for array in arrays))
     params = _library.ArgmaxParams(*logits.shape, height, width, interleaved)
     pointers = (ctypes.byref(params), ctypes.byref(taps), logits.data_ptr())

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import logging
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator
@@ -27,6 +29,8 @@ from zoofleet.v1 import external_scaler_pb2 as pb
 from zoofleet.v1 import external_scaler_pb2_grpc as pb_grpc
 
 __all__ = ["METRIC", "ScalerService"]
+
+_log: Final = logging.getLogger(__name__)
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -74,11 +78,11 @@ class _Trigger:
         """Read the metadata.
 
         Raises:
-            InvalidArgumentError: a key or a value is not accepted.
+            InvalidArgumentError: a value is not accepted.
         """
         for key in sorted(scaled.scalerMetadata):
             if key not in (*_KEYS, *_KEDA_KEYS) and not key.endswith("FromEnv"):
-                raise InvalidArgumentError(f"the trigger has the key {key[:80]!r}; accepted: {', '.join(_KEYS)}")
+                _warn_of_key(key[:80])
         written = scaled.scalerMetadata.get("secondsPerWorker", "")
         seconds = 0.0 if written else _DEFAULT_SECONDS
         with suppress(ValueError):
@@ -227,6 +231,12 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         """Return the models of the work that counts, each with its results to come."""
         backlog = await count_backlog(self._store)
         return [(model, count) for (pool, model), count in backlog.items() if trigger.takes(pool, model)]
+
+
+@functools.lru_cache(maxsize=64)
+def _warn_of_key(key: str) -> None:
+    """Warn once of an unknown key. An error would stop the scaling of a trigger that earlier releases accept."""
+    _log.warning("ignoring the key %r of a KEDA trigger; accepted: %s", key, ", ".join(_KEYS))
 
 
 def _has_direct_calls(worker: WorkerRecord) -> bool:

@@ -109,7 +109,7 @@ async def test_direct_calls_wake_a_pool_and_count_as_its_load(cluster):
     assert [await keda.replicas(9) for keda in (default, gpu, spot)] == [0, 2, 1]
 
 
-async def test_malformed_pools_and_unknown_trigger_keys_are_refused(cluster):
+async def test_malformed_pools_are_refused_and_unknown_trigger_keys_are_logged(cluster, caplog):
     await cluster.start()
     with pytest.raises(grpc.aio.AioRpcError, match="pool is 'GPU/1'; accepted: 1 to 63"):
         await cluster.client.create([b"x"], pool="GPU/1")
@@ -118,8 +118,8 @@ async def test_malformed_pools_and_unknown_trigger_keys_are_refused(cluster):
     for metadata, message in (
         ({"pool": "GPU"}, "pool is 'GPU'"),
         ({"countUnpooled": "yes"}, "accepted: true or false"),
-        ({"models": MODEL}, "has the key 'models'; accepted: pool"),
     ):
         with pytest.raises(grpc.aio.AioRpcError, match=message):
             await Keda(cluster.client.channel, **metadata).is_active()
-    assert not await Keda(cluster.client.channel, enableTLS="true", unsafeSsl="false").is_active()
+    assert not await Keda(cluster.client.channel, enableTLS="true", unsafeSsl="false", models=MODEL).is_active()
+    assert caplog.text.count("ignoring the key") == caplog.text.count("key 'models' of a KEDA trigger") == 1

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from functools import lru_cache
+from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import Listed
 from zoofleet._wire.sources import Identity, file_version, folder_uri, uri_name
 from zoofleet.errors import ZoofleetError
+
+_NEEDS_QUOTING: Final = re.compile(r"[^\w.-]", re.ASCII)
 
 
 class Identities:
@@ -33,13 +37,14 @@ class Identities:
         if folder is None or b"/" in name or name in (b"", b".", b".."):
             return uri, ""
         path, prefix = folder
+        source = prefix + (quote(name) if _NEEDS_QUOTING.search(quoted) else quoted)
         try:
             status = os.lstat(path + name)
             if stat.S_ISLNK(status.st_mode):
                 status = os.lstat(self._storage.real_path(uri))
         except (OSError, ValueError, ZoofleetError):
-            return prefix + quote(name), ""
-        return prefix + quote(name), file_version(status)
+            return source, ""
+        return source, file_version(status)
 
     def _find_folder(self, uri: str) -> tuple[bytes, str] | None:
         try:

@@ -386,7 +386,9 @@ def item_ids(paths: Iterable[_Path], *, room: int = 0) -> dict[str, _Path]:
     most = MAX_ITEM_ID_BYTES - room
     ids: dict[str, _Path] = {}
     for position, path in enumerate(paths):
-        name = os.fsencode(path).decode("utf-8", "replace")
+        name = os.fspath(path)
+        if not name.isascii():  # otherwise the id shares the path's memory
+            name = os.fsencode(path).decode("utf-8", "replace")
         if len(name.encode()) > most or "\ufffd" in name:
             tail = name.encode()[-(most - 16) :].decode("utf-8", "ignore")
             name = f"{position}:{tail}"

@@ -12,15 +12,16 @@ import signal
 import socket
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from zoofleet._media.arriving import ArrivingVideo
+from zoofleet._media.hardware import cuda_decoder
 from zoofleet._media.segments import Codec, EncodedPacket, decode
-from zoofleet._media.videos import Frame, VideoReader, cuda_decoder, sampled
+from zoofleet._media.videos import Frame, VideoReader, sampled
 from zoofleet._wire.sampling import FrameTimes, every, key, rule
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -238,10 +239,9 @@ def decode_file(
     """
     takers = Takers(options)
     video = ArrivingVideo(Source(source).read, max_bytes)
-    hardware = None if cuda_device is None else cuda_decoder(cuda_device)
-    if hardware is None and cuda_device is not None:
-        output.tell("no_hardware")
-    with video.opened() as file:
+    with nullcontext() if cuda_device is None else cuda_decoder(cuda_device) as hardware, video.opened() as file:
+        if hardware is None and cuda_device is not None:
+            output.tell("no_hardware")
         reader = (
             VideoReader(file, max_pixels, hardware)
             if takers.take_all

@@ -9,6 +9,7 @@ import asyncio
 import functools
 import logging
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
@@ -35,14 +36,30 @@ STARTED_FRAMES: Final = 16
 MAX_PIXELS: Final = 64_000_000
 """Most pixels of those frames, 192 MB decoded; two frames there may always be."""
 
-
-_hardware: Final = threading.Semaphore(4)
-"""Videos that a CUDA device decodes at once, since each takes some hundred megabytes there; a CPU decodes others."""
+_HARDWARE_RETRY_SECONDS: Final = 600.0
 
 
-@functools.cache
-def _say_without_hardware() -> None:
-    _log.warning("hardware video decoding is unavailable; using the CPU")
+class _Hardware:
+    """Admits four videos at a time to the GPU's decoder, since each takes a few hundred megabytes there."""
+
+    def __init__(self) -> None:
+        self._slots = threading.Semaphore(4)
+        self._retry_time = 0.0
+
+    def acquire(self) -> bool:
+        return time.monotonic() >= self._retry_time and self._slots.acquire(blocking=False)
+
+    def release(self) -> None:
+        self._slots.release()
+
+    def failed(self) -> None:
+        """Use the CPU for a while. The cause may be transient, such as a full device."""
+        if not self._retry_time:
+            _log.warning("hardware video decoding is unavailable; using the CPU")
+        self._retry_time = time.monotonic() + _HARDWARE_RETRY_SECONDS
+
+
+_hardware: Final = _Hardware()
 
 
 def lookahead(image: Image.Image) -> int:
@@ -145,7 +162,8 @@ class VideoFrames(DecodedFrames):
         self._started_count = 0
         self._finished = asyncio.Event()
         arguments["options"] = [each.SerializeToString() for each in options]
-        self._has_hardware = decode is decode_file and config.on_cuda and _hardware.acquire(blocking=False)
+        wants_hardware = decode is decode_file and config.on_cuda and config.hardware_decoding == "yes"
+        self._has_hardware = wants_hardware and _hardware.acquire()
         if self._has_hardware:
             arguments["cuda_device"] = int(config.device.partition(":")[2] or 0)
         work = functools.partial(
@@ -162,7 +180,7 @@ class VideoFrames(DecodedFrames):
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "no_hardware":
-            _say_without_hardware()
+            _hardware.failed()
         else:
             super()._hear(kind, fields)
 

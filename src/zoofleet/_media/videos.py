@@ -29,11 +29,12 @@ from zoofleet._media import hdr
 from zoofleet._media.arriving import ArrivingVideo
 from zoofleet._media.containers import HEAD_BYTES, is_playlist, recognise
 from zoofleet._media.elements import FollowedFile
+from zoofleet._media.hardware import planar
 from zoofleet._media.reduction import reduction_factor
 from zoofleet._media.timeline import Timeline, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
-__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "cuda_decoder", "main_stream", "sampled"]
+__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "main_stream", "sampled"]
 
 # Playlists and the like make FFmpeg open other files and addresses, so only containers are read, without any protocol.
 _OPEN_OPTIONS: Final = {
@@ -323,7 +324,7 @@ class VideoReader:
             try:
                 for frame in packet.decode():
                     faults = 0
-                    yield frame
+                    yield planar(frame) if self._stream.codec_context.is_hwaccel else frame
             except FFMPEG_ERRORS as error:
                 yield _fault(error)
                 faults += 1
@@ -408,16 +409,6 @@ def _reason(error: Exception) -> str:
     if isinstance(error, MemoryError):  # it says nothing of the video
         raise error
     return getattr(error, "strerror", None) or str(error)
-
-
-def cuda_decoder(index: int) -> HWAccel | None:
-    """Return what decodes videos on a CUDA device; None where the device cannot be used, which costs a moment."""
-    hardware = HWAccel("cuda", index, allow_software_fallback=True)
-    try:
-        hardware.create(av.Codec("h264", "r"))  # or a video would fail once its first bytes are gone
-    except FFMPEG_ERRORS:
-        return None
-    return hardware
 
 
 def _is_cut(file: FollowedFile | str) -> bool:

@@ -32,12 +32,16 @@ from zoofleet.errors import (
 )
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.video.frames import _Hardware
 
 TASK = vision_pb2.Task(model="squeezenet1_1@random")
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a device")
-async def test_a_cpu_decodes_where_the_device_cannot(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_cpu_decodes_where_the_device_cannot(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zoofleet.worker.video.frames._hardware", _Hardware())
     data = KINDS["mp4, index first"]()
     expected, _ = await decoded(data)
     for _ in range(2):

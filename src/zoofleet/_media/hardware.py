@@ -1,0 +1,51 @@
+"""Video decoding on an NVIDIA GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import av
+from av.codec.hwaccel import HWAccel
+from av.video.codeccontext import VideoCodecContext
+from av.video.frame import VideoFrame
+
+__all__ = ["cuda_decoder", "planar"]
+
+_SAMPLE: Final = bytes.fromhex(
+    "000001674d400beca1023420000003002000000641e28532c000000168ebe3cb20000001658884002bfffef692ea58e77925"
+    "ecd2fc4fd90dbd00a8c0f4f8b90457c30e60008201142f801b"
+)
+"""One gray H.264 frame of 128 x 128 pixels."""
+
+_PLANAR: Final = {"nv12": "yuv420p", "p010le": "yuv420p10le"}
+"""The software decoders' pixel format for each of the GPU's."""
+
+
+@contextmanager
+def cuda_decoder(index: int) -> Iterator[HWAccel | None]:
+    """Yield the accelerator of a CUDA device, or None if it cannot decode a sample frame.
+
+    The sample's decoder keeps the device's primary context alive. A video opened in the block reuses that context, and
+    so cannot fail to create one after its first bytes have been consumed.
+    """
+    hardware = HWAccel("cuda", index, allow_software_fallback=True, options={"primary_ctx": "1"})
+    try:
+        decoder = av.CodecContext.create("h264", "r", hardware)
+        works = _decode_sample(decoder).format.name in _PLANAR  # otherwise FFmpeg fell back to software
+    except (av.FFmpegError, ValueError, NotImplementedError):
+        works = False
+    yield hardware if works else None
+
+
+def _decode_sample(decoder: VideoCodecContext) -> VideoFrame:
+    decoder.thread_count = 1
+    (frame,) = (*decoder.decode(av.Packet(_SAMPLE)), *decoder.decode(None))
+    return frame
+
+
+def planar(frame: VideoFrame) -> VideoFrame:
+    """Return a frame from the GPU in the software decoder's format. FFmpeg converts NV12 to other RGB values."""
+    name = _PLANAR.get(frame.format.name)
+    return frame if name is None else frame.reformat(format=name, threads=1)

@@ -41,6 +41,13 @@ def equal(there: Tensor, expected: Tensor, what: str) -> None:
     torch.testing.assert_close(there.cpu(), expected, msg=lambda text: f"{what}: {text}")
 
 
+def doctor(device: torch.device) -> str:
+    if device.type != "cuda":
+        raise Skipped("needs CUDA")
+    subprocess.run([sys.executable, "-m", "zoofleet", "doctor", "--gpu", "--device", str(device)], check=True)
+    return "zoofleet doctor --gpu"
+
+
 def pytest_of_kernels(*wrapper: str, select: str = "") -> None:
     tests = [sys.executable, "-m", "pytest", "-q", "-p", "no:xdist", "tests/ops/test_cuda.py", "-k", select or "test"]
     environment = {**os.environ, "ZOOFLEET_REQUIRE_CUDA": "1", "PYTORCH_NO_CUDA_MEMORY_CACHING": "1" if wrapper else ""}
@@ -308,6 +315,7 @@ def main() -> int:
     device = torch.device(arguments.device)
     torch.backends.cudnn.allow_tf32 = False
     checks: dict[str, Callable[[torch.device], str]] = {
+        "doctor": doctor,
         "device": verify_kernels,
         "kernels": kernels,
         "sanitizer": sanitized,

@@ -9,7 +9,7 @@ import threading
 
 import pytest
 from rich.console import Console
-from tests.support import forked
+from tests.support.stand_in import running
 from tests.support.worker.on_gpu import serving
 
 from zoofleet import Classify
@@ -22,12 +22,6 @@ from zoofleet.worker.server import POISONED_EXIT_CODE
 
 TASK = Classify("squeezenet1_1@random")
 OLD_DRIVER = "update the NVIDIA driver to version 580 or newer, or install a torch wheel for CUDA 12"
-
-
-def on_stand_in(code):
-    """The command that runs Python code on the stand-in, with `gpu` defined."""
-    lines = "".join(f"\n    {line}" for line in code.splitlines())
-    return (forked.PYTHON, "-c", f"from tests.support.stand_in import installed\nwith installed() as gpu:{lines}")
 
 
 @pytest.mark.parametrize(
@@ -54,7 +48,7 @@ def test_an_unusable_gpu_is_reported_with_its_remedy(gpu, fault, remedy, caplog)
 @pytest.mark.parametrize(("driver", "devices"), [(13000, ["cuda:0", "cuda:1"]), (12040, ["cpu"])])
 async def test_up_uses_only_gpus_that_work(driver, devices, tmp_path, monkeypatch, capsys):
     code = f"gpu.driver_version = {driver}\nimport runpy\nrunpy.run_module({up._PROBE[-1]!r}, run_name='__main__')"
-    monkeypatch.setattr(up, "_PROBE", on_stand_in(code))
+    monkeypatch.setattr(up, "_PROBE", running(code))
     monkeypatch.setattr(shutil, "which", lambda name: name)
     assert await up._devices(Console(), up.UpConfig(port=0, data_dir=tmp_path)) == devices
     assert (OLD_DRIVER in capsys.readouterr().out) == (devices == ["cpu"])
@@ -105,7 +99,7 @@ asyncio.run(main())
     ],
 )
 def test_a_lost_context_ends_the_process_without_an_answer(action):
-    command = on_stand_in(LOSES_ITS_CONTEXT.format(action))
+    command = running(LOSES_ITS_CONTEXT.format(action))
     run = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
     assert (run.returncode, run.stdout) == (POISONED_EXIT_CODE, ""), run.stderr
     assert "illegal memory access" in run.stderr

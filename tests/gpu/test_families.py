@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 
 import numpy as np
@@ -15,7 +14,7 @@ from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, Segment, _cat
 from zoofleet.worker.runtime import loading
 
 FAMILIES = [name for name in reference.smallest_of_each_file() if not name.startswith("quantized_")]
-QUICK = ("shufflenet_v2_x0_5", "raft_small")
+QUICK = ("shufflenet_v2_x0_5",)
 FRAMES = {"mvit": 16, "s3d": 14}
 
 
@@ -48,9 +47,7 @@ def work(builder, media):
 @pytest.mark.parametrize("builder", [pytest.param(x, marks=() if x in QUICK else pytest.mark.slow) for x in FAMILIES])
 async def test_results_equal_the_cpu_workers(gpu, builder, media, monkeypatch):
     module = small_model(builder)
-    monkeypatch.setattr(
-        loading, "_build", lambda name, device: module if device.type == "cuda" else copy.deepcopy(module)
-    )
+    monkeypatch.setattr(loading, "_build", lambda name, device: module)
     task, items = work(builder, media)
     results = []
     for device in ("cpu", "cuda:1"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shutil
 import tempfile
 from collections import Counter
@@ -57,19 +58,41 @@ def doctor(
         ),
     ] = None,
     address: Address = DEFAULT_ADDRESS,
+    gpu: Annotated[
+        bool,
+        typer.Option(
+            "--gpu", help="Test a GPU instead: driver, kernels, a real worker and throughput. Takes up to five minutes."
+        ),
+    ] = False,
+    device: Annotated[str, typer.Option(metavar="cuda:N", help="With --gpu: the GPU to test.")] = "cuda:0",
+    report: Annotated[
+        Path, typer.Option(metavar="FILE", help="With --gpu: where to write the report for a bug.")
+    ] = Path("zoofleet-gpu-report.txt"),
 ) -> None:
     """Check the installation and the cluster, and suggest fixes.
 
     The exit code is 1 if a check fails.
     """
     broken = False
-    for finding in _findings(address, redis_url):
+    for finding in _gpu_findings(device, report) if gpu else _findings(address, redis_url):
         broken |= finding.verdict is Verdict.BROKEN
         stdout().print(f"{_MARKS[finding.verdict]} [bold]{finding.subject}[/]: {escape(finding.text)}", soft_wrap=True)
         if finding.remedy:
             stdout().print(f"  → {escape(finding.remedy)}", soft_wrap=True)
     if broken:
         raise typer.Exit(1)
+
+
+def _gpu_findings(device: str, report: Path) -> Iterator[Finding]:
+    if not re.fullmatch(r"cuda(:[0-9]{1,2})?", device):
+        raise typer.BadParameter(f"--device {device!r}; accepted: cuda:0, cuda:1 and so on")
+    try:
+        from zoofleet._gpu_check.report import check_gpu
+    except ModuleNotFoundError as error:
+        yield Finding("worker", Verdict.BROKEN, f"{error.name} is not installed", _install("worker"))
+        return
+    stdout().print(f"Writing the report to {escape(str(report))}", soft_wrap=True)
+    yield from check_gpu(int(device.partition(":")[2] or 0), report)
 
 
 def _findings(address: str, redis_url: str | None) -> Iterator[Finding]:

@@ -27,10 +27,15 @@ from zoofleet.models.ops import _cuda
 from zoofleet.worker.plans import planner
 from zoofleet.worker.runtime.transfer import transfer_for
 
-__all__ = ["COMMAND", "Gpu", "installed"]
+__all__ = ["COMMAND", "Gpu", "installed", "running"]
 
 COMMAND = (forked.PYTHON, "-m", __name__)
 """Runs the module that follows on the stand-in."""
+
+
+def running(code):
+    """Return the command that runs Python code on the stand-in, with `gpu` defined."""
+    return (forked.PYTHON, "-c", f"import {__name__}\nwith {__name__}.installed() as gpu: exec({code!r})")
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Coroutine
 from pathlib import Path
 from typing import Annotated, Any
@@ -145,6 +146,13 @@ def up(
             resolve_path=True,
         ),
     ] = None,
+    uri_network: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NETWORK",
+            help="Allow cameras and web servers in this private network, such as 192.168.0.0/16. Repeatable.",
+        ),
+    ] = None,
     ready_file: Annotated[
         Path | None, typer.Option(help="Write the address to this file when the cluster is ready.", dir_okay=False)
     ] = None,
@@ -169,6 +177,10 @@ def up(
     redis_setting.check(redis_url, written_as(context, redis_setting))
     if metrics_address is not None:
         SchedulerConfig.describe("metrics_address").check(metrics_address, "--metrics-address")
+    if uri_network:
+        for setting in (each.describe("uri_networks") for each in (SchedulerConfig, WorkerConfig)):
+            setting.check(tuple(uri_network), "--uri-network")
+            os.environ[setting.variable] = " ".join(uri_network)  # the servers inherit it
     config = UpConfig(
         port=port,
         status_port=status_port,

@@ -204,6 +204,7 @@ def _seconds_to_come(info: VideoInfo, duration: float, task: VideoTask, max_fram
 def record_of_frame(frame: FrameResults) -> dict[str, Any]:
     """Return the results of a frame as JSON has them, label maps and flows in short."""
     from zoofleet._values.records import record_of
+    from zoofleet._values.stream_records import rfc3339
 
     results = [record_of(result) for result in frame.results]
     for record in results:
@@ -211,4 +212,6 @@ def record_of_frame(frame: FrameResults) -> dict[str, Any]:
     record = {"frame": frame.frame_index, "pts": round(frame.pts, 6), "results": results}
     if frame.latency is not None:
         record |= {"latency": round(frame.latency, 3), "dropped": frame.dropped_frame_count}
+    if frame.time is not None:
+        record["time"] = rfc3339(frame.time)
     return record

@@ -16,7 +16,7 @@ from zoofleet._wire.status import from_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import streams_pb2
 
-__all__ = ["Outage", "OutageCause", "StreamRecord", "json_line", "rows_of"]
+__all__ = ["Outage", "OutageCause", "StreamRecord", "json_line", "rfc3339", "rows_of"]
 
 
 class OutageCause(Enum):
@@ -120,8 +120,9 @@ def rows_of(record: StreamRecord) -> list[dict[str, Any]]:
 
 def json_line(row: Mapping[str, Any]) -> str:
     """Return a row as a line of JSON, with times in RFC 3339."""
-    return json.dumps(row, ensure_ascii=False, separators=(",", ":"), default=_rfc3339) + "\n"
+    return json.dumps(row, ensure_ascii=False, separators=(",", ":"), default=rfc3339) + "\n"
 
 
-def _rfc3339(time: datetime) -> str:
+def rfc3339(time: datetime) -> str:
+    """Return a UTC time as text of a fixed width."""
     return f"{time:%Y-%m-%dT%H:%M:%S.%f}Z"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from fractions import Fraction
 
 from google.protobuf.duration_pb2 import Duration
@@ -127,6 +128,7 @@ class FrameResults:
         dropped_frame_count: number of a live source's frames that were dropped right before this one.
         reconnection_count: how often a live source had been lost and found again before this frame.
         video: the video's name in a job of videos. Empty in an analysis of a single one.
+        time: when a live source's frame arrived at the worker, UTC. None for a file.
     """
 
     frame_index: int
@@ -138,6 +140,7 @@ class FrameResults:
     dropped_frame_count: int = 0
     reconnection_count: int = 0
     video: str = ""
+    time: datetime | None = None
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.FrameResults, video: str = "") -> FrameResults:
@@ -158,6 +161,7 @@ class FrameResults:
             proto.dropped_frame_count,
             proto.reconnection_count,
             video,
+            proto.time.ToDatetime(UTC) if proto.HasField("time") else None,
         )
 
 

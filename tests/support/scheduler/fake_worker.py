@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import secrets
 import signal
@@ -144,6 +145,37 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
     def responses(self, result: vision_pb2.Result, accepts_batches: bool) -> Sequence[vision_pb2.ClassifyResponse]:
         make = pack if self.arguments.batches and accepts_batches else _cut_all
         return list(make(vision_pb2.ClassifyResponse, [result]))
+
+    async def AnalyzeVideo(self, requests, context):  # noqa: N802
+        """Make up the frames of a camera, whose path may be `down`, `poison` or `large`. Labels count up as ids do."""
+        async with aborting(context):
+            header = (await anext(requests)).header
+            self.note(f"camera {header.uri}")
+            word = header.uri.rpartition("/")[2]
+            if word == "poison":
+                os.kill(os.getpid(), signal.SIGKILL)
+            if word == "down":
+                raise errors.SourceUnavailableError(f"no {header.uri}")
+            try:
+                for index in itertools.count():
+                    track_id = header.live.resume_from.next_track_id + index
+                    found = {
+                        "labels": [track_id],
+                        "scores": [1],
+                        "categories": ["x" * 5 * 2**20 if word == "large" else ""],
+                    }
+                    frame = vision_pb2.FrameResults(
+                        frame_index=index,
+                        results=[{"model": header.tasks[0].model, "precision": 1, "classification": found}],
+                        checkpoint={"next_track_id": track_id + 1},
+                    )
+                    frame.pts.FromMilliseconds(50 * index)
+                    frame.time.GetCurrentTime()
+                    for response in cut(vision_pb2.AnalyzeVideoResponse, frame):
+                        yield response
+                    await asyncio.sleep(0.5 if word == "large" else 0.05)
+            finally:
+                self.note("camera ended")
 
     async def LoadModel(  # noqa: N802
         self, request: models_pb2.LoadModelRequest, context: Any

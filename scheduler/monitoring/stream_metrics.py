@@ -37,6 +37,10 @@ def stream_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
     yield each(counter, "outages_total", "Outages.", lambda s: s.status.outage_count)
     yield each(gauge, "output_failing", "1 if its files cannot be written.", lambda s: s.output.HasField("error"))
     yield each(counter, "output_expired_total", "Records that expired unwritten.", lambda s: s.output.expired_count)
+    yield each(gauge, "webhook_failing", "1 if its events cannot be delivered.", lambda s: s.webhook.HasField("error"))
+    yield each(gauge, "webhook_pending", "Events that wait for delivery.", lambda s: s.webhook.pending_count)
+    yield each(counter, "webhook_delivered_total", "Events delivered.", lambda s: s.webhook.delivered_count)
+    yield each(counter, "webhook_expired_total", "Events that expired undelivered.", lambda s: s.webhook.expired_count)
 
 
 def _is_running(stream: Stream) -> bool:

@@ -56,7 +56,7 @@ class Supervisor:
         self._config = config
         self._costs = Costs(store, fleet)
         self._outputs = StreamOutputs(streams, config)
-        self.webhooks = Webhooks(streams, config)
+        self._webhooks = Webhooks(streams, config)
         self._running: dict[str, _Running] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
@@ -140,7 +140,7 @@ class Supervisor:
                 if lease.stream.settings.HasField("output"):
                     group.create_task(self._outputs.run(lease))
                 if lease.stream.settings.HasField("webhook"):
-                    group.create_task(self.webhooks.run(lease))
+                    group.create_task(self._webhooks.run(lease))
         except ExceptionGroup as failed:
             if failed.split(LeaseLostError)[1] is not None:
                 fault("a stream")

@@ -12,7 +12,6 @@ import hmac
 import json
 import logging
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -63,15 +62,9 @@ class Webhooks:
     Args:
         store: the streams in Redis.
         config: the scheduler's allowed receivers.
-
-    Attributes:
-        events: the events that this scheduler has delivered or found expired, by outcome.
-        requests: its requests, by outcome.
     """
 
     def __init__(self, store: StreamStore, config: SchedulerConfig) -> None:
-        self.events = Counter(delivered=0, expired=0)
-        self.requests = Counter(accepted=0, failed=0)
         self._store = store
         self._storage = Storage(config.webhook_prefixes, config.uri_networks)
         self._poll = config.sweep_interval
@@ -98,7 +91,6 @@ class Webhooks:
                 _log.warning("%s: %d events expired before their delivery", stream.settings.name, page.expired)
             cursor, pause = page.start, 0.0
             status.expired_count += page.expired
-            self.events["expired"] += page.expired
             if page.entries:
                 try:
                     await self._send(stream, page.entries)
@@ -106,13 +98,10 @@ class Webhooks:
                     if not status.HasField("error"):
                         _log.warning("%s cannot deliver its events yet: %s", stream.settings.name, error)
                     status.error.CopyFrom(to_status(error))
-                    self.requests["failed"] += 1
                     pause = next(pauses)
                 else:
                     cursor = page.entries[-1].position
                     status.delivered_count += len(page.entries)
-                    self.events["delivered"] += len(page.entries)
-                    self.requests["accepted"] += 1
                     status.ClearField("error")
                     pauses = backoff(self._poll, _MAX_PAUSE, jitter=0.5)
             await self._store.save(lease, {"webhook:cursor": str(cursor), "webhook:status": status.SerializeToString()})

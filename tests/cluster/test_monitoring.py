@@ -216,6 +216,7 @@ FIRING: dict[str, dict[str, str]] = {
     "ZoofleetStoreNearlyFull": {"zoofleet_queue_stored_bytes": "95x60", "zoofleet_queue_stored_bytes_limit": "100x60"},
     "ZoofleetCameraDown": {UP % "door": "1x40 0x20"},
     "ZoofleetCameraOutputFails": {'zoofleet_stream_output_failing{tenant="a",stream="door"}': "1x60"},
+    "ZoofleetWebhookFails": {'zoofleet_stream_webhook_failing{tenant="a",stream="door"}': "1x60"},
     "ZoofleetJobsWaitLong": {"zoofleet_queue_oldest_job_age_seconds": "30000x60"},
     "ZoofleetVersionsDiffer": {
         'zoofleet_build_info{program="worker",version="1"}': "1x90",

@@ -110,6 +110,15 @@ spec:
             summary: A camera's records cannot be written
             description: The output of stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has failed for 10 minutes.
             runbook_url: docs/alerts.md#zoofleetcameraoutputfails
+        - alert: ZoofleetWebhookFails
+          expr: max by (tenant, stream) (zoofleet_stream_webhook_failing) == 1
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: A camera's events cannot be delivered
+            description: The webhook of stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has failed for 10 minutes.
+            runbook_url: docs/alerts.md#zoofleetwebhookfails
         - alert: ZoofleetJobsWaitLong
           expr: max(zoofleet_queue_oldest_job_age_seconds) > 6 * 3600
           for: 10m

@@ -97,6 +97,7 @@ def make_app(config: SchedulerConfig, views: Views, ending: asyncio.Event, *, is
             Route("/events", page.follow),
             Route("/errors", page.errors),
             Route("/pictures/{name}.jpg", page.picture),
+            Route("/camera.jpg", page.camera),
             Route("/login", page.log_in, methods=["GET", "POST"]),
             Route("/logout", page.log_out, methods=["POST"]),
             Mount("/static", StaticFiles(directory=_STATIC)),
@@ -178,6 +179,11 @@ class _Page:
         """Answer with a result drawn on its item."""
         data = await self._views.pictures.read(await self._tenant_of(request), request.path_params["name"])
         return Response(data, media_type="image/jpeg", headers={"cache-control": "private, max-age=3600"})
+
+    async def camera(self, request: Request) -> Response:
+        """Answer with a stream's latest annotated frame."""
+        owner, name = (request.query_params.get(key, "") for key in ("tenant", "name"))
+        return Response(await self._views.camera(await self._tenant_of(request), owner, name), media_type="image/jpeg")
 
     async def log_in(self, request: Request) -> Response:
         """Keep the token of the form in a cookie, if it is somebody's. Who reloads the answer gets the page."""

@@ -15,11 +15,12 @@ from typing import Any, Final
 import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zoofleet.errors import JobNotFoundError, ZoofleetError
+from zoofleet.errors import JobNotFoundError, NotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.jobs.dead_letters import DeadLetters
 from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
+from zoofleet.scheduler.monitoring.page.cameras import MAX_CAMERAS, cameras_of
 from zoofleet.scheduler.monitoring.page.job_errors import read_errors
 from zoofleet.scheduler.monitoring.page.pictures import Pictures
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
@@ -28,6 +29,7 @@ from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Censuses
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.v1 import jobs_pb2, models_pb2
 
 __all__ = ["Views", "render"]
@@ -48,7 +50,7 @@ _LEASES: Final = 100
 _PACE_SECONDS: Final = 60.0
 """The time over which a job's rate is measured."""
 
-_SECTIONS: Final = ("summary", "problems", "jobs", "results", "queue", "workers", "dead_letters")
+_SECTIONS: Final = ("summary", "problems", "cameras", "jobs", "results", "queue", "workers", "dead_letters")
 
 
 class _Paces:
@@ -117,6 +119,7 @@ class Views:
         self._views: dict[str, _View] = {}
         self._rates = _Rates()
         self._censuses = Censuses(store)
+        self._streams = StreamStore(store, config)
         self.pictures = Pictures(store, queue.newest)
 
     async def of(self, tenant: str) -> Mapping[str, str]:
@@ -138,6 +141,13 @@ class Views:
     async def errors(self, tenant: str, job_id: str, after: int) -> str:
         """Return the page of a job's errors after a position in its results, as HTML."""
         return render("job_errors.html", page=await read_errors(self._queue, tenant, job_id, after))
+
+    async def camera(self, tenant: str, owner: str, name: str) -> bytes:
+        """Return a stream's latest annotated frame as a JPEG, if the tenant may see it. Raises NotFoundError."""
+        jpeg = await self._streams.preview(owner, name) if tenant in ("", owner) else None
+        if jpeg is None:
+            raise NotFoundError("there is no such camera, or it has no frame")
+        return jpeg
 
     async def _make(self, tenant: str, paces: _Paces) -> dict[str, str]:
         workers = list(self._fleet.view.values())
@@ -179,6 +189,8 @@ class Views:
             "most_stored": config.max_tenant_bytes if tenant else config.max_stored_bytes,
             "letters": [letter.to_proto() for letter in letters],
             "letter_count": await self._store.call("ZCARD", index),
+            "cameras": await cameras_of(self._streams, tenant),
+            "max_cameras": MAX_CAMERAS,
             "pictures": await self.pictures.of(tenant),
         }
 

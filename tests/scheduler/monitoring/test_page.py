@@ -15,6 +15,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,12 +27,16 @@ from cryptography.hazmat.primitives import hashes, serialization
 from PIL import Image
 from tests.support.ports import free_port
 from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.recorded_streams import SOURCE, add, cross
 from tests.support.waiting import until
+from tests.support.webhook_receiver import SECRET
 
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.monitoring.page import PageServer, Views, app, job_errors, server, views
+from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.v1.streams_pb2 import Outage
 
 HOSTILE: Final = "<script>alert(1)</script>"
 CERTIFICATE: Final = "viewer.acme"
@@ -109,6 +114,28 @@ async def test_all_schedulers_show_the_same_and_run_no_clients_scripts(
 
     await until(is_gone)
     await read(http, pages[1] + picture, 404)
+
+
+async def test_tenants_see_their_own_cameras_without_secrets(cluster, http, tokens_file):
+    config = replace(cluster.config, lease=600.0, webhook_prefixes=("http://127.0.0.1/",))
+    store = StreamStore(cluster.store, config)
+    _, lobby = await add(store, config, "lobby", url="http://127.0.0.1/?key=hunter2")
+    await cross(lobby, 3, preview=jpeg())
+    _, yard = await add(store, config, "yard", "other")
+    await yard.interrupt(Outage.CAUSE_SOURCE, UnavailableError(f"{SOURCE} {HOSTILE}"), 0)
+    url = await start(cluster, tokens_file=tokens_file)
+    pages = {name: await read(http, url, headers=bearer(name)) for name in ("acme", "other", "operator")}
+    for name, cameras in {"acme": ["lobby"], "other": ["yard"], "operator": ["lobby", "yard"]}.items():
+        assert re.findall(r"<h3>(\w+)", pages[name]) == cameras
+        assert not any(text in pages[name] for text in ("hunter2", SECRET, HOSTILE, "<door>"))
+    assert all(text in pages["acme"] for text in (">running<", "120 ms delay", "&lt;door&gt;</small> 3 in, 0 out"))
+    assert all(text in pages["other"] for text in (">down<", "No frame", "Last error", "&lt;script&gt;"))
+    (picture,) = re.findall(r'src="(camera[^"]+)"', pages["acme"].replace("&amp;", "&"))
+    for name in ("acme", "operator"):
+        async with http.get(url + picture, headers=bearer(name)) as answer:
+            assert (answer.content_type, await answer.read()) == ("image/jpeg", jpeg())
+    await read(http, url + picture, 404, headers=bearer("other"))
+    await read(http, url + picture, 401)
 
 
 async def test_a_partly_failed_job_links_to_its_errors(cluster, http, monkeypatch):

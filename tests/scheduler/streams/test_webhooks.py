@@ -11,6 +11,7 @@ from tests.support.webhook_receiver import SECRET, Receiver
 
 from zoofleet import AsyncClient, Detect, Webhook
 from zoofleet.errors import InvalidArgumentError, LeaseLostError, PermissionDeniedError
+from zoofleet.scheduler.monitoring.stream_metrics import stream_metrics
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.streams import webhook
 from zoofleet.scheduler.streams.store import StreamStore
@@ -141,11 +142,16 @@ async def test_undelivered_events_are_bounded_and_counted(cluster, receiver, del
     await cross(recorder, *range(1, 101))
     kept = await cluster.store.call("XLEN", f"{keys.stream('acme:door')}:events")
     assert 5 < kept < 10
-    webhooks = Webhooks(store, config)
-    deliver(lease, webhooks)
+    deliver(lease)
     found = await status(store, lease, lambda found: not found.pending_count)
     assert (found.delivered_count, found.expired_count) == (kept, 100 - kept)
-    assert webhooks.events == {"delivered": kept, "expired": 100 - kept}
+    metrics = stream_metrics([(await store.get("acme", "door")).to_proto()], "")
+    assert {each.name: each.samples[0].value for each in metrics if "webhook" in each.name} == {
+        "zoofleet_stream_webhook_failing": 0,
+        "zoofleet_stream_webhook_pending": 0,
+        "zoofleet_stream_webhook_delivered": kept,
+        "zoofleet_stream_webhook_expired": 100 - kept,
+    }
     assert receiver.events[-1]["track_id"] == 100
 
 

@@ -10,11 +10,13 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 
 from demo.dataset import write_classes, write_images
+from tests.support.drawn_cameras import DETECTOR, LINE, MjpegCamera
 from tests.support.ports import free_port
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
+from tests.support.webhook_receiver import SECRET, Receiver
 
-from zoofleet import AsyncClient, Classify, Detect, Item, Segment
+from zoofleet import AsyncClient, Classify, Detect, Item, Segment, VideoTask, Webhook, Zone
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import vision_pb2
@@ -57,6 +59,23 @@ async def _has_results(client: AsyncClient, job: str) -> bool:
     return (await client.get_job(job)).committed_count > 8
 
 
+async def _look_at_cameras(cluster: Cluster, camera: MjpegCamera, receiver: Receiver, page: str, folder: Path) -> bool:
+    """Look at cameras that run, are paused, refuse their login, and have a failing webhook."""
+    zone = Zone("<b>left</b>", [(0.05, 0.45), (0.4, 0.45), (0.4, 0.95), (0.05, 0.95)])
+    task = VideoTask(Detect(DETECTOR), lines=[LINE], zones=[zone])
+    cameras = {"entrance": SECRET, "loading-dock": "the wrong signing key", "lobby": SECRET, "yard": SECRET}
+    async with AsyncClient(cluster.address) as client:
+        for name, secret in cameras.items():
+            source = f"http://me:wrong@{camera.host}/basic" if name == "yard" else f"http://{camera.host}/open"
+            await client.add_stream(name, source, task, webhook=Webhook(receiver.url, secret), tenant="acme")
+        await until(lambda: sum(event["type"] == "in" for event in receiver.events) >= 2)
+        await client.pause_stream("lobby", tenant="acme")
+        is_good = await _look(page, "cameras", folder)
+        for name in cameras:
+            await client.remove_stream(name, tenant="acme", force=True)
+    return is_good
+
+
 async def _break(cluster: Cluster) -> str:
     """Give a cluster what goes wrong, under a name that is meant to. Return the id of a partly failed job."""
     await cluster.start_worker("steady")
@@ -78,7 +97,8 @@ async def _break(cluster: Cluster) -> str:
 async def _look_at_all(redis: RedisServer, made: Path, folder: Path) -> list[bool]:
     pages = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     (made / "tokens").write_text(f"sha256:{'0' * 64} acme read\n")
-    cluster = Cluster(redis, made)
+    camera, receiver = MjpegCamera(), Receiver()
+    cluster = Cluster(redis, made, webhook_prefixes=(receiver.prefix,))
     worker = None
     try:
         await cluster.start(status_address=pages[0], tokens_file=str(made / "tokens"))
@@ -88,8 +108,10 @@ async def _look_at_all(redis: RedisServer, made: Path, folder: Path) -> list[boo
         worker = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "zoofleet", "worker", "--device", "cpu", "--threads", "1"),
             *("--scheduler", cluster.address, "--address", "127.0.0.1:0", "--name", "gpu-1"),
+            *("--uri-prefix", f"http://{camera.host}/"),
         )
         await until(cluster.client.workers)
+        good.append(await _look_at_cameras(cluster, camera, receiver, pages[1], folder))
         await _work(cluster, made)
         good.append(await _look(pages[1], "work", folder))
         worker.terminate()
@@ -102,6 +124,8 @@ async def _look_at_all(redis: RedisServer, made: Path, folder: Path) -> list[boo
             worker.kill()
             await worker.wait()
         await cluster.close()
+        camera.kill()
+        receiver.kill()
 
 
 async def main(folder: Path) -> int:

@@ -56,7 +56,9 @@ CMD ["worker"]
 
 FROM worker-base AS worker-cuda
 COPY --from=worker-cuda-packages /packages /packages
-ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=compute,utility
+# `video` mounts the hardware decoder's library. GKE mounts the driver in /usr/local/nvidia, and leaves the path to the image.
+ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=compute,utility,video \
+    LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib
 USER 65532:65532
 
 FROM worker-base AS worker

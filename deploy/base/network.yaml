@@ -1,10 +1,12 @@
-# Nothing is let in or out but what follows.
+# Denies Zoofleet's pods all traffic but DNS. The other policies add what each component needs.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: zoofleet-default
 spec:
-  podSelector: {}
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: zoofleet
   policyTypes: [Ingress, Egress]
   egress:
     - ports: # name servers, which some clusters have on each node and not in a pod

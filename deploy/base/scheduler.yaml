@@ -36,6 +36,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -57,29 +58,29 @@ spec:
           envFrom:
             - configMapRef:
                 name: zoofleet-scheduler
-          env:
-            - name: ZOOFLEET_SHUTDOWN_GRACE
-              value: "10"
           ports:
             - name: grpc
               containerPort: 50051
             - name: status
               containerPort: 50080
-          # `liveness` is SERVING from the start: without Redis a restart would change nothing. The name "" is SERVING
-          # once Redis has answered, and stays so, since interactive calls go on without it.
+            - name: health
+              containerPort: 8081
+          # Live without Redis, since a restart would not help. Ready once Redis has answered, so a wrong URL stalls a rollout.
           startupProbe:
-            grpc: {port: 50051, service: liveness}
+            httpGet: {path: /livez, port: health}
             periodSeconds: 2
-            failureThreshold: 30
+            timeoutSeconds: 2
+            failureThreshold: 60
           readinessProbe:
-            grpc: {port: 50051}
+            httpGet: {path: /readyz, port: health}
             periodSeconds: 5
             timeoutSeconds: 3
           livenessProbe:
-            grpc: {port: 50051, service: liveness}
+            httpGet: {path: /livez, port: health}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 5 # a frozen process does not handle SIGTERM
           lifecycle:
             preStop:
               sleep:
@@ -108,6 +109,7 @@ metadata:
   labels:
     app.kubernetes.io/component: scheduler
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: zoofleet
     app.kubernetes.io/component: scheduler
@@ -129,6 +131,7 @@ metadata:
     app.kubernetes.io/component: scheduler
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: zoofleet
     app.kubernetes.io/component: scheduler

@@ -53,14 +53,12 @@ spec:
             - configMapRef:
                 name: zoofleet-worker
           env:
-            - name: ZOOFLEET_GRACE
-              value: "30"
             - name: POD_IP
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
             - name: ZOOFLEET_ADVERTISE_ADDRESS
-              value: $(POD_IP):50052
+              value: $(POD_IP)
             - name: ZOOFLEET_WORKER_NAME
               valueFrom:
                 fieldRef:
@@ -75,22 +73,26 @@ spec:
           ports:
             - name: grpc
               containerPort: 50052
+            - name: health
+              containerPort: 8081
           startupProbe:
-            grpc: {port: 50052, service: liveness}
+            httpGet: {path: /livez, port: health}
             periodSeconds: 5
+            timeoutSeconds: 5
             failureThreshold: 60 # on a GPU it may compile its kernels first
-          readinessProbe:
-            grpc: {port: 50052}
+          readinessProbe: # a scheduler has reached it, and it is not draining
+            httpGet: {path: /readyz, port: health}
             periodSeconds: 5
             timeoutSeconds: 3
           # A device that hangs ends the process by itself (--hang-timeout); this is for a process that hangs.
           livenessProbe:
-            grpc: {port: 50052, service: liveness}
+            httpGet: {path: /livez, port: health}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6
+            terminationGracePeriodSeconds: 5 # a frozen process does not handle SIGTERM
           resources:
-            requests: {cpu: "4", memory: 8Gi}
+            requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi} # both volumes below
             limits: {cpu: "4", memory: 8Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -4,3 +4,8 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [account.yaml, cronjob.yaml]
+replacements: # the image and tag that the overlay chose
+  - source: {kind: Deployment, name: zoofleet-scheduler, fieldPath: spec.template.spec.containers.0.image}
+    targets:
+      - select: {kind: CronJob, name: zoofleet-deletion-cost}
+        fieldPaths: [spec.jobTemplate.spec.template.spec.containers.0.image]

@@ -11,5 +11,7 @@ spec:
   policyTypes: [Egress]
   egress:
     - ports:
-        - {protocol: TCP, port: 6379, endPort: 6380}
-        - {protocol: TCP, port: 26379}
+        - {protocol: TCP, port: 6378, endPort: 6380}
+        - {protocol: TCP, port: 26379} # Sentinel
+        - {protocol: TCP, port: 10000} # Azure Managed Redis
+        - {protocol: TCP, port: 8500, endPort: 8599} # its cluster nodes

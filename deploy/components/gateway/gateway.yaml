@@ -29,6 +29,10 @@ spec:
         - method: {service: zoofleet.v1.Vision}
         - method: {service: zoofleet.v1.Models}
         - method: {service: zoofleet.v1.DeadLetters}
+        - method: {service: zoofleet.v1.Weights}
+        - method: {service: zoofleet.v1.Streams}
+        - method: {service: zoofleet.v1.Fleet, method: GetWorker}
+        - method: {service: zoofleet.v1.Fleet, method: ListWorkers}
         - method: {service: inference.GRPCInferenceService}
         - method: {service: grpc.health.v1.Health}
       backendRefs:

@@ -25,3 +25,7 @@ patches:
                 resources:
                   requests: {cpu: "8", memory: 32Gi}
                   limits: {cpu: "8", memory: 32Gi, nvidia.com/gpu: "1"}
+  # After ../keda: work that only CPUs can run does not start GPU workers.
+  - target: {kind: ScaledObject, name: zoofleet-worker}
+    patch: |
+      - {op: add, path: /spec/triggers/0/metadata/device, value: cuda}

@@ -12,5 +12,16 @@ patches:
   # The number of replicas is the autoscaler's: applying the manifests again must not change it.
   - target: {kind: Deployment, name: zoofleet-worker}
     patch: |
-      - op: remove
-        path: /spec/replicas
+      - {op: add, path: /spec/replicas, value: 1} # ../keda may have removed it
+      - {op: remove, path: /spec/replicas}
+  # It replaces ../keda in an overlay that has it.
+  - target: {kind: ScaledObject}
+    patch: &delete |
+      $patch: delete
+      kind: Any
+      metadata: {name: any}
+  - target: {name: "zoofleet-(scheduler-)?keda"}
+    patch: *delete
+  - target: {kind: ConfigMap, name: zoofleet-checks}
+    patch: |
+      - {op: add, path: /data/gateway-requires-tokens-which-keda-cannot-send, value: ""}

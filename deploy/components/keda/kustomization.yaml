@@ -1,4 +1,5 @@
 # As many workers as the work needs, none where there is none: KEDA asks the schedulers (docs/kubernetes.md, Scaling).
+# It needs KEDA 2.20 or newer: older versions keep using their first client certificate after it has expired.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [scaledobject.yaml, network.yaml]
@@ -13,3 +14,6 @@ patches:
     patch: |
       - op: remove
         path: /spec/replicas
+  - target: {kind: ConfigMap, name: zoofleet-checks}
+    patch: |
+      - {op: remove, path: /data/gateway-requires-tokens-which-keda-cannot-send}

@@ -5,10 +5,11 @@ metadata:
 spec:
   scaleTargetRef:
     name: zoofleet-worker
-  minReplicaCount: 0 # 1 where clients stream without jobs: streams wait for nobody
+  minReplicaCount: 0 # 1 for direct calls, which fail while no worker runs
   maxReplicaCount: 10
   pollingInterval: 15
   cooldownPeriod: 300
+  fallback: {failureThreshold: 4, replicas: 1, behavior: currentReplicasIfHigher} # while no scheduler answers
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:

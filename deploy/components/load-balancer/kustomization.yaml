@@ -3,3 +3,7 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [service.yaml]
+patches:
+  - target: {kind: ConfigMap, name: zoofleet-checks}
+    patch: |
+      - {op: remove, path: /data/load-balancer-is-unauthenticated-unless-tls-comes-first}

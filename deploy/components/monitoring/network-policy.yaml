@@ -15,4 +15,4 @@ spec:
             matchLabels:
               app.kubernetes.io/name: prometheus
       ports:
-        - port: metrics
+        - {protocol: TCP, port: metrics}

@@ -22,13 +22,14 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       containers:
         - name: redis
           image: redis:8.0-alpine
           command: [redis-server]
-          args: [--appendonly, "yes", --maxmemory-policy, noeviction, --dir, /data]
+          args: [--appendonly, "yes", --maxmemory-policy, noeviction, --dir, /data, --protected-mode, "no"]
           terminationMessagePolicy: FallbackToLogsOnError
           ports:
             - name: redis
@@ -36,9 +37,11 @@ spec:
           startupProbe: # it answers once it has read its file
             exec: {command: [redis-cli, -e, ping]}
             periodSeconds: 2
+            timeoutSeconds: 5
             failureThreshold: 150
           readinessProbe:
             exec: {command: [redis-cli, -e, ping]}
+            timeoutSeconds: 5
           livenessProbe:
             tcpSocket: {port: redis}
             periodSeconds: 20

@@ -15,7 +15,7 @@ spec:
   commonName: zoofleet
   secretName: zoofleet-ca
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never} # a new key would invalidate all certificates
   issuerRef: {name: zoofleet-root, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1
@@ -37,9 +37,11 @@ spec:
     - zoofleet
     - zoofleet.zoofleet
     - zoofleet.zoofleet.svc
+    - zoofleet.zoofleet.svc.cluster.local
     - zoofleet-schedulers
     - zoofleet-schedulers.zoofleet
     - zoofleet-schedulers.zoofleet.svc
+    - zoofleet-schedulers.zoofleet.svc.cluster.local
   usages: [server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   issuerRef: {name: zoofleet, kind: Issuer}

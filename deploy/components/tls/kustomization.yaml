@@ -7,6 +7,8 @@ resources: [certificates.yaml]
 configMapGenerator:
   - name: zoofleet-callers
     files: [callers]
+    options:
+      disableNameSuffixHash: true # servers reload the file, so a change restarts nothing
   - name: zoofleet-scheduler
     behavior: merge
     literals:
@@ -26,3 +28,7 @@ patches:
     patch: |
       - op: remove # it is no h2c any more
         path: /spec/ports/0/appProtocol
+  - target: {kind: ConfigMap, name: zoofleet-checks}
+    patch: |
+      - {op: remove, path: /data/gateway-terminates-tls-and-cannot-be-combined-with-tls}
+      - {op: add, path: /data/load-balancer-is-unauthenticated-unless-tls-comes-first, value: ""}

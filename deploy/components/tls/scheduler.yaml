@@ -7,12 +7,6 @@ spec:
     spec:
       containers:
         - name: scheduler
-          # The kubelet speaks gRPC without TLS only.
-          startupProbe: &listens
-            grpc: null
-            tcpSocket: {port: grpc}
-          readinessProbe: *listens
-          livenessProbe: *listens
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: callers, mountPath: /callers, readOnly: true}

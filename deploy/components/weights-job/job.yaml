@@ -33,7 +33,7 @@ spec:
           env:
             - name: ZOOFLEET_WEIGHTS_MIRROR
               valueFrom:
-                configMapKeyRef: {name: zoofleet-worker, key: ZOOFLEET_WEIGHTS_MIRROR, optional: true}
+                configMapKeyRef: {name: zoofleet-weights, key: ZOOFLEET_WEIGHTS_MIRROR, optional: true}
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: {cpu: 100m, memory: 512Mi}

@@ -8,12 +8,6 @@ components:
   - ../../components/insecure
   - ../../components/keda
   - ../../components/gpu
-images: # an overlay of your own says by `newName` where yours are
+images: # in your own overlay, the worker's image is named zoofleet-worker-cuda
   - {name: zoofleet-scheduler, newTag: 0.1.0}
   - {name: zoofleet-worker, newName: zoofleet-worker-cuda, newTag: 0.1.0}
-patches:
-  - target: {kind: ScaledObject, name: zoofleet-worker}
-    patch: |
-      - op: add
-        path: /spec/triggers/0/metadata/device
-        value: cuda

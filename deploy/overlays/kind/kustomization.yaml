@@ -19,5 +19,5 @@ patches:
       - op: replace
         path: /spec/template/spec/containers/0/resources
         value:
-          requests: {cpu: "1", memory: 2Gi}
+          requests: {cpu: "1", memory: 2Gi, ephemeral-storage: 1Gi}
           limits: {cpu: "2", memory: 4Gi}

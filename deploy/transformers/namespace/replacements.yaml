@@ -1,0 +1,14 @@
+# Puts the namespace into the DNS names of KEDA's trigger and of the schedulers' certificate.
+apiVersion: builtin
+kind: ReplacementTransformer
+metadata:
+  name: namespace
+replacements:
+  - source: {kind: Service, name: zoofleet, fieldPath: metadata.namespace}
+    targets:
+      - select: {kind: ScaledObject}
+        fieldPaths: [spec.triggers.0.metadata.scalerAddress]
+        options: {delimiter: ., index: 1}
+      - select: {kind: Certificate, name: zoofleet-scheduler}
+        fieldPaths: [spec.dnsNames.2, spec.dnsNames.3, spec.dnsNames.4, spec.dnsNames.6, spec.dnsNames.7, spec.dnsNames.8]
+        options: {delimiter: ., index: 1}

@@ -1,4 +1,5 @@
-# A tag such as v0.2.0 makes a release: the wheels on PyPI, and the changelog's section on GitHub. CONTRIBUTING.md has the steps.
+# A tag such as v0.2.0 makes a release: the wheels on PyPI, the changelog's section on GitHub, and the images and the Helm chart
+# in the registry that the repository variable REGISTRY names. CONTRIBUTING.md has the steps.
 name: Release
 on:
   push:
@@ -42,3 +43,40 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
+  images:
+    needs: publish
+    if: vars.REGISTRY != ''
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      matrix:
+        target: [scheduler, worker, worker-cuda]
+    env: &registry
+      REGISTRY: ${{ vars.REGISTRY }}
+      USERNAME: ${{ secrets.REGISTRY_USERNAME }}
+      PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
+    steps:
+      - uses: actions/checkout@v4
+      - run: printenv PASSWORD | docker login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin
+      - run: |
+          image="$REGISTRY/zoofleet-$TARGET:${GITHUB_REF_NAME#v}"
+          docker build --file deploy/Dockerfile --target "$TARGET" --tag "$image" --build-arg EXTRAS --build-arg TORCH_INDEX .
+          docker push "$image"
+        env:
+          TARGET: ${{ matrix.target }}
+          EXTRAS: ${{ vars.IMAGE_EXTRAS || ',s3,parquet' }}
+          TORCH_INDEX: ${{ vars.TORCH_INDEX }}
+  chart:
+    needs: images
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    env: *registry
+    steps:
+      - uses: actions/checkout@v4
+      - run: printenv PASSWORD | helm registry login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin
+      - name: Package the chart with this registry as its default
+        run: |
+          sed --in-place "s|^  registry: \"\"|  registry: \"$REGISTRY\"|" deploy/chart/values.yaml
+          grep -F "registry: \"$REGISTRY\"" deploy/chart/values.yaml
+          helm package deploy/chart
+      - run: helm push "zoofleet-${GITHUB_REF_NAME#v}.tgz" "oci://$REGISTRY/charts"

@@ -1,0 +1,12 @@
+# CPU workers beside GPU workers. GPUs start only for work that asks for them: zoofleet submit --pool gpu
+keda:
+  enabled: true
+pools:
+  default:
+    autoscaling: {minReplicas: 1, maxReplicas: 20}
+  gpu:
+    gpu: nvidia.com/gpu
+    autoscaling: {maxReplicas: 4}
+    resources:
+      requests: {cpu: "8", memory: 32Gi}
+      limits: {cpu: "8", memory: 32Gi}

@@ -1,0 +1,123 @@
+{{/* The labels that select a component's pods. Argument: the component. */}}
+{{- define "zoofleet.selector" -}}
+app.kubernetes.io/name: zoofleet
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+
+{{/* A resource's name, namespace and labels. Argument: (list $ NAME). */}}
+{{- define "zoofleet.metadata" -}}
+{{- $root := first . -}}
+name: {{ last . | quote }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels:
+  app.kubernetes.io/name: zoofleet
+  app.kubernetes.io/part-of: zoofleet
+  app.kubernetes.io/instance: {{ $root.Release.Name | quote }}
+  app.kubernetes.io/managed-by: {{ $root.Release.Service }}
+{{- end }}
+
+{{/* Argument: (list $ PROGRAM). */}}
+{{- define "zoofleet.image" -}}
+{{- $root := first . -}}
+{{- with $root.Values.image -}}
+image: {{ printf "%s/zoofleet-%s:%s" .registry (last $) (.tag | default $root.Chart.AppVersion) | trimPrefix "/" | quote }}
+imagePullPolicy: {{ .pullPolicy }}
+{{- end }}
+{{- end }}
+
+{{/* What all pods have in common. Argument: $. */}}
+{{- define "zoofleet.pod" -}}
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* What all containers have in common. */}}
+{{- define "zoofleet.container" -}}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The nodes that a pod may run on. Argument: the values of a scheduler, a pool or Redis. */}}
+{{- define "zoofleet.placement" -}}
+nodeSelector: {{ toJson .nodeSelector }}
+tolerations: {{ toJson .tolerations }}
+affinity: {{ toJson .affinity }}
+{{- end }}
+
+{{/* All pools by name, each merged with the defaults, as JSON. Argument: $. */}}
+{{- define "zoofleet.pools" -}}
+{{- $pools := dict }}
+{{- range $name, $own := .Values.pools }}
+{{- $pool := mergeOverwrite (deepCopy $.Values.worker) (deepCopy $own) }}
+{{- $_ := set $pool "deployment" (eq $name "default" | ternary "zoofleet-worker" (print "zoofleet-worker-" $name)) }}
+{{- $_ := set $pool "scaled" (and $.Values.keda.enabled $pool.autoscaling.enabled) }}
+{{- $_ := set $pools $name $pool }}
+{{- end }}
+{{- toJson $pools }}
+{{- end }}
+
+{{/* The variables that secure a scheduler or a worker. Argument: $. */}}
+{{- define "zoofleet.securitySettings" -}}
+{{- if .Values.tls.enabled -}}
+ZOOFLEET_TLS_CERTIFICATE: /tls/tls.crt
+ZOOFLEET_TLS_KEY: /tls/tls.key
+ZOOFLEET_TLS_CA: /tls/ca.crt
+ZOOFLEET_TLS_CLIENT_CA: /tls/ca.crt
+ZOOFLEET_TOKENS_FILE: /callers/callers
+{{- else -}}
+ZOOFLEET_INSECURE: "1"
+{{- end }}
+{{- end }}
+
+{{/* Settings as a ConfigMap's data. toJson keeps large numbers out of scientific notation. Argument: the settings. */}}
+{{- define "zoofleet.data" -}}
+{{- range $name, $value := . }}
+{{- if kindIs "slice" $value }}
+{{- $value = join " " $value }}
+{{- else if not (kindIs "string" $value) }}
+{{- $value = toJson $value }}
+{{- end }}
+{{ $name }}: {{ quote $value }}
+{{- end }}
+{{- end }}
+
+{{/* The variables of a client in the cluster, whose certificate is in /tls. Argument: $. */}}
+{{- define "zoofleet.clientEnv" -}}
+- {name: ZOOFLEET_ADDRESS, value: "zoofleet:50051"}
+{{- if .Values.tls.enabled }}
+- {name: ZOOFLEET_TLS_CERTIFICATE, value: /tls/tls.crt}
+- {name: ZOOFLEET_TLS_KEY, value: /tls/tls.key}
+- {name: ZOOFLEET_TLS_CA, value: /tls/ca.crt}
+{{- end }}
+{{- end }}
+
+{{/* A volume claim's spec. Argument: (list VALUES ACCESS_MODE). */}}
+{{- define "zoofleet.claim" -}}
+accessModes: [{{ last . }}]
+{{- with (first .).storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ (first .).size }}
+{{- end }}
+
+{{/* The Secret with Redis's password; empty for an insecure embedded Redis, which has none. Argument: $. */}}
+{{- define "zoofleet.redisSecret" -}}
+{{- .Values.redis.existingSecret | default (.Values.insecure | ternary "" "zoofleet-redis-password") }}
+{{- end }}

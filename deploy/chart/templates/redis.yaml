@@ -1,0 +1,79 @@
+{{- if .Values.redis.embedded }}
+{{- $selector := include "zoofleet.selector" "redis" }}
+{{- $secret := include "zoofleet.redisSecret" . }}
+{{- if and $secret (not .Values.redis.existingSecret) }}
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "zoofleet.metadata" (list . $secret) | nindent 2 }}
+data:
+  password: {{ lookup "v1" "Secret" .Release.Namespace $secret | dig "data" "password" (randAlphaNum 40 | b64enc) }}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-redis") | nindent 2 }}
+spec:
+  serviceName: zoofleet-redis
+  replicas: 1
+  selector:
+    matchLabels:
+      {{- nindent 6 $selector }}
+  template:
+    metadata:
+      labels:
+        {{- nindent 8 $selector }}
+    spec:
+      automountServiceAccountToken: false
+      {{- include "zoofleet.pod" . | nindent 6 }}
+      {{- include "zoofleet.placement" .Values.redis | nindent 6 }}
+      containers:
+        - name: redis
+          image: {{ quote .Values.redis.image }}
+          command: [redis-server]
+          {{- $args := splitList " " "--appendonly yes --maxmemory-policy noeviction --dir /data --protected-mode no" }}
+          {{- if $secret }}
+          args: {{ concat $args (list "--requirepass" "$(REDISCLI_AUTH)") | toJson }}
+          env:
+            - name: REDISCLI_AUTH # also for the probes
+              valueFrom:
+                secretKeyRef: {name: {{ quote $secret }}, key: password}
+          {{- else }}
+          args: {{ toJson $args }}
+          {{- end }}
+          {{- include "zoofleet.container" . | nindent 10 }}
+          ports:
+            - {name: redis, containerPort: 6379}
+          startupProbe:
+            exec: {command: [redis-cli, -e, ping]}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 150
+          readinessProbe:
+            exec: {command: [redis-cli, -e, ping]}
+            timeoutSeconds: 5
+          livenessProbe:
+            tcpSocket: {port: redis}
+            periodSeconds: 20
+            failureThreshold: 6
+          resources: {{ toJson .Values.redis.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        {{- include "zoofleet.claim" (list .Values.redis "ReadWriteOnce") | nindent 8 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-redis") | nindent 2 }}
+spec:
+  clusterIP: None
+  selector:
+    {{- nindent 4 $selector }}
+  ports:
+    - {name: redis, port: 6379, targetPort: redis}
+{{- end }}

@@ -1,0 +1,181 @@
+{{- $scheduler := deepCopy .Values.scheduler }}
+{{- $blobs := and .Values.blobStore.volume.enabled (not .Values.blobStore.uri) }}
+{{- $redisSecret := include "zoofleet.redisSecret" . }}
+{{- $selector := include "zoofleet.selector" "scheduler" }}
+
+{{- $settings := merge (include "zoofleet.securitySettings" . | fromYaml) (dict
+  "ZOOFLEET_SCHEDULER_ADDRESS" "0.0.0.0:50051"
+  "ZOOFLEET_STATUS_ADDRESS" "0.0.0.0:50080"
+  "ZOOFLEET_SCHEDULER_HEALTH_ADDRESS" "0.0.0.0:8081"
+) }}
+{{- if .Values.tls.enabled }}
+{{- $_ := set $settings "ZOOFLEET_TLS_SERVER_NAME" "zoofleet-worker" }}{{/* workers are dialed by IP address */}}
+{{- end }}
+{{- if .Values.redis.embedded }}
+{{- $_ := set $settings "ZOOFLEET_REDIS_URL" "redis://zoofleet-redis:6379/0" }}
+{{- end }}
+{{- if $redisSecret }}
+{{- $_ := set $settings "ZOOFLEET_REDIS_PASSWORD_FILE" "/redis/password" }}
+{{- end }}
+{{- if or $blobs .Values.blobStore.uri }}
+{{- $_ := set $settings "ZOOFLEET_BLOB_URI" (.Values.blobStore.uri | default "/blobs/store") }}
+{{- end }}
+{{- if .Values.keda.enabled }}
+{{- $_ := set $settings "ZOOFLEET_MANIFEST_WINDOW" 100000 }}{{/* the scaler counts only the items in the window */}}
+{{- end }}
+{{- if .Values.monitoring.enabled }}
+{{- $_ := set $settings "ZOOFLEET_SCHEDULER_METRICS_ADDRESS" "0.0.0.0:9090" }}
+{{- end }}
+{{- $data := include "zoofleet.data" (mergeOverwrite $settings $scheduler.settings) }}
+
+{{- if and $blobs (eq .Values.blobStore.volume.accessMode "ReadWriteOnce") }}
+{{- $together := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml $selector)) }}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $terms := append (dig "podAffinity" $key list $scheduler.affinity) $together }}
+{{- $_ := mergeOverwrite $scheduler.affinity (dict "podAffinity" (dict $key $terms)) }}
+{{- end }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-scheduler") | nindent 2 }}
+  annotations: {{ toJson .Values.serviceAccountAnnotations.scheduler }}
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-scheduler") | nindent 2 }}
+data:
+  {{- indent 2 $data }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-scheduler") | nindent 2 }}
+    app.kubernetes.io/component: scheduler
+spec:
+  replicas: {{ $scheduler.replicas }}
+  selector:
+    matchLabels:
+      {{- nindent 6 $selector }}
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  template:
+    metadata:
+      labels: {{ merge (fromYaml $selector) $scheduler.podLabels | toJson }}
+      annotations: {{ merge (dict "checksum/settings" (sha256sum $data)) $scheduler.podAnnotations | toJson }}
+    spec:
+      serviceAccountName: zoofleet-scheduler
+      automountServiceAccountToken: false
+      # The preStop pause, the grace period, and time to exit.
+      terminationGracePeriodSeconds: {{ $scheduler.settings.ZOOFLEET_SHUTDOWN_GRACE | default 10 | ceil | add 20 }}
+      {{- include "zoofleet.pod" . | nindent 6 }}
+      {{- include "zoofleet.placement" $scheduler | nindent 6 }}
+      topologySpreadConstraints:
+        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+        - maxSkew: 1
+          topologyKey: {{ . }}
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- nindent 14 $selector }}
+        {{- end }}
+      containers:
+        - name: scheduler
+          {{- include "zoofleet.image" (list . "scheduler") | nindent 10 }}
+          args: [scheduler]
+          {{- include "zoofleet.container" . | nindent 10 }}
+          envFrom:
+            {{- range $scheduler.envFromSecrets }}
+            - secretRef: {name: {{ quote . }}}
+            {{- end }}
+            - configMapRef: {name: zoofleet-scheduler}
+          {{- if not .Values.redis.embedded }}
+          env:
+            - name: ZOOFLEET_REDIS_URL
+              valueFrom:
+                secretKeyRef: {name: {{ quote $redisSecret }}, key: url}
+          {{- end }}
+          ports:
+            - {name: grpc, containerPort: 50051}
+            - {name: status, containerPort: 50080}
+            - {name: health, containerPort: 8081}
+            {{- if .Values.monitoring.enabled }}
+            - {name: metrics, containerPort: 9090}
+            {{- end }}
+          startupProbe:
+            httpGet: {path: /livez, port: health}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 60
+          readinessProbe:
+            httpGet: {path: /readyz, port: health}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet: {path: /livez, port: health}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 5
+          lifecycle:
+            preStop:
+              sleep: {seconds: 5}
+          resources: {{ toJson $scheduler.resources }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            {{- if .Values.tls.enabled }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: callers, mountPath: /callers, readOnly: true}
+            {{- end }}
+            {{- if $redisSecret }}
+            - {name: redis, mountPath: /redis, readOnly: true}
+            {{- end }}
+            {{- if $blobs }}
+            - {name: blobs, mountPath: /blobs}
+            {{- end }}
+            {{- range $scheduler.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - name: tmp
+          emptyDir: {sizeLimit: 1Gi}
+        {{- if .Values.tls.enabled }}
+        - name: tls
+          secret: {secretName: zoofleet-scheduler-tls, defaultMode: 0440}
+        - name: callers
+          configMap: {name: zoofleet-callers}
+        {{- end }}
+        {{- if $redisSecret }}
+        - name: redis
+          secret: {secretName: {{ quote $redisSecret }}, defaultMode: 0440}
+        {{- end }}
+        {{- if $blobs }}
+        - name: blobs
+          persistentVolumeClaim: {claimName: zoofleet-blobs}
+        {{- end }}
+        {{- range $scheduler.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-scheduler") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- nindent 6 $selector }}
+{{- if $blobs }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-blobs") | nindent 2 }}
+  annotations:
+    helm.sh/resource-policy: keep # like Redis's volume, which refers to these files
+spec:
+  {{- include "zoofleet.claim" (list .Values.blobStore.volume .Values.blobStore.volume.accessMode) | nindent 2 }}
+{{- end }}

@@ -1,0 +1,165 @@
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-worker") | nindent 2 }}
+  annotations: {{ toJson .Values.serviceAccountAnnotations.worker }}
+automountServiceAccountToken: false
+{{- if .Values.weightsCache.enabled }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "zoofleet.metadata" (list . "zoofleet-weights") | nindent 2 }}
+spec:
+  {{- include "zoofleet.claim" (list .Values.weightsCache "ReadWriteMany") | nindent 2 }}
+{{- end }}
+
+{{- range $name, $pool := include "zoofleet.pools" . | fromJson }}
+{{- $selector := printf "%s\nzoofleet-pool: %q" (include "zoofleet.selector" "worker") $name }}
+{{- $settings := merge (include "zoofleet.securitySettings" $ | fromYaml) (dict
+  "ZOOFLEET_WORKER_ADDRESS" "0.0.0.0:50052"
+  "ZOOFLEET_WORKER_HEALTH_ADDRESS" "0.0.0.0:8081"
+  "ZOOFLEET_WORKER_POOL" $name
+  "ZOOFLEET_SCHEDULER" "dns:///zoofleet-schedulers:50051"
+  "ZOOFLEET_PLAN_CACHE" "/cache/plans"
+) }}
+{{- if $.Values.monitoring.enabled }}
+{{- $_ := set $settings "ZOOFLEET_WORKER_METRICS_ADDRESS" "0.0.0.0:9090" }}
+{{- end }}
+{{- if .gpu }}
+{{- $_ := set $settings "ZOOFLEET_DEVICE" "cuda:0" }}{{/* not auto: without its GPU, the worker exits and says why */}}
+{{- $_ := set .resources.limits .gpu "1" }}
+{{- $_ := set $pool "tolerations" (append .tolerations (dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule")) }}
+{{- end }}
+{{- $data := include "zoofleet.data" (mergeOverwrite $settings .settings) }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "zoofleet.metadata" (list $ .deployment) | nindent 2 }}
+data:
+  {{- indent 2 $data }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "zoofleet.metadata" (list $ .deployment) | nindent 2 }}
+    app.kubernetes.io/component: worker
+spec:
+  {{- if not .scaled }}
+  replicas: {{ .replicas }}
+  {{- end }}
+  selector:
+    matchLabels:
+      {{- nindent 6 $selector }}
+  {{- if .gpu }}
+  strategy: # a new pod would wait for the GPU of the old one
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+  {{- end }}
+  template:
+    metadata:
+      labels: {{ merge (fromYaml $selector) .podLabels | toJson }}
+      annotations: {{ merge (dict "checksum/settings" (sha256sum $data)) .podAnnotations | toJson }}
+    spec:
+      serviceAccountName: zoofleet-worker
+      automountServiceAccountToken: false
+      # The grace period, and time to exit.
+      terminationGracePeriodSeconds: {{ dig "ZOOFLEET_GRACE" 30 .settings | ceil | add 15 }}
+      {{- include "zoofleet.pod" $ | nindent 6 }}
+      {{- include "zoofleet.placement" . | nindent 6 }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- nindent 14 $selector }}
+      containers:
+        - name: worker
+          {{- include "zoofleet.image" (list $ (empty .gpu | ternary "worker" "worker-cuda")) | nindent 10 }}
+          args: [worker]
+          {{- include "zoofleet.container" $ | nindent 10 }}
+          envFrom:
+            {{- range .envFromSecrets }}
+            - secretRef: {name: {{ quote . }}}
+            {{- end }}
+            - configMapRef: {name: {{ .deployment }}}
+          env:
+            - name: POD_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+            - {name: ZOOFLEET_ADVERTISE_ADDRESS, value: $(POD_IP)}
+            - name: ZOOFLEET_WORKER_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            {{- range list "ZOOFLEET_THREADS" "ZOOFLEET_DECODE_THREADS" }}
+            {{- if not (hasKey $pool.settings .) }}
+            - name: {{ . }}
+              valueFrom:
+                resourceFieldRef: {resource: limits.cpu}
+            {{- end }}
+            {{- end }}
+          ports:
+            - {name: grpc, containerPort: 50052}
+            - {name: health, containerPort: 8081}
+            {{- if $.Values.monitoring.enabled }}
+            - {name: metrics, containerPort: 9090}
+            {{- end }}
+          startupProbe:
+            httpGet: {path: /livez, port: health}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 60
+          readinessProbe:
+            httpGet: {path: /readyz, port: health}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet: {path: /livez, port: health}
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 5
+          resources: {{ toJson .resources }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: cache, mountPath: /cache}
+            {{- if $.Values.tls.enabled }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: callers, mountPath: /callers, readOnly: true}
+            {{- end }}
+            {{- if $.Values.weightsCache.enabled }}
+            - {name: weights, mountPath: /cache/torch/hub/checkpoints}
+            {{- end }}
+            {{- range .volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - name: tmp
+          emptyDir: {sizeLimit: 10Gi}
+        - name: cache
+          emptyDir: {sizeLimit: 20Gi}
+        {{- if $.Values.tls.enabled }}
+        - name: tls
+          secret: {secretName: zoofleet-worker-tls, defaultMode: 0440}
+        - name: callers
+          configMap: {name: zoofleet-callers}
+        {{- end }}
+        {{- if $.Values.weightsCache.enabled }}
+        - name: weights
+          persistentVolumeClaim: {claimName: zoofleet-weights}
+        {{- end }}
+        {{- range .volumes }}
+        - {{ toJson . }}
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "zoofleet.metadata" (list $ .deployment) | nindent 2 }}
+spec:
+  maxUnavailable: 25%
+  selector:
+    matchLabels:
+      {{- nindent 6 $selector }}
+{{- end }}

@@ -1,0 +1,125 @@
+# Resource names are fixed, so install one release per namespace. See docs/kubernetes.md and examples/.
+
+image:
+  registry: "" # such as registry.example.com/vision; empty for images that are already on the nodes
+  tag: "" # default: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # names of Secrets
+
+scheduler:
+  replicas: 2
+  # Environment variables: any of docs/settings.md that the chart does not manage, or those of libraries, such as OTEL_*.
+  settings:
+    ZOOFLEET_SHUTDOWN_GRACE: 10
+  envFromSecrets: [] # names of Secrets with more variables, such as bucket credentials
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+    limits: {cpu: "2", memory: 2Gi}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
+  volumes: []
+  volumeMounts: []
+
+# Defaults for all pools.
+worker:
+  replicas: 1 # unless KEDA scales the pool
+  gpu: "" # the resource of one GPU or GPU slice, such as nvidia.com/gpu; selects the CUDA image
+  settings:
+    ZOOFLEET_GRACE: 30
+  envFromSecrets: []
+  resources:
+    # ephemeral-storage covers /tmp (videos, 10 GiB) and /cache (weights and plans, 20 GiB).
+    requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi}
+    limits: {cpu: "4", memory: 8Gi}
+  autoscaling: # with keda.enabled
+    enabled: true
+    minReplicas: 0
+    maxReplicas: 10
+    secondsPerWorker: 60 # device seconds of work per worker
+    cooldownSeconds: 300 # idle time before scaling to zero
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
+  volumes: []
+  volumeMounts: []
+
+# One Deployment per pool. Each entry overrides values of `worker`; `default: null` removes that pool.
+pools:
+  default: {}
+defaultPool: default # the pool that scales for jobs that name no pool
+
+# Annotations of the service accounts zoofleet-scheduler and zoofleet-worker, for workload identity.
+serviceAccountAnnotations:
+  scheduler: {}
+  worker: {}
+
+tls:
+  enabled: true # mutual TLS for all gRPC connections
+  # helm: a CA valid for ten years, kept in the Secret zoofleet-ca.
+  # cert-manager: short-lived certificates. Use it with Argo CD and `helm template`, which cannot read that Secret.
+  issuer: helm
+  extraNames: [] # more DNS names for the schedulers' certificate
+insecure: false # required without TLS: whoever reaches the pods has full access
+clusterDomain: cluster.local
+
+# Each client gets a certificate in the Secret NAME-tls. Changes take effect without a restart.
+clients:
+  admin: {tenant: default, roles: [operate]}
+
+redis:
+  embedded: true # one server with an append-only file and no failover
+  # External: a Secret with the keys url and password. Its other keys, such as ca.crt, are files in /redis.
+  # Embedded: a Secret with the key password; generated if empty. Set it with Argo CD and `helm template`.
+  existingSecret: ""
+  image: redis:8.0-alpine
+  size: 20Gi
+  storageClass: ""
+  resources:
+    requests: {cpu: 250m, memory: 1Gi}
+    limits: {cpu: "1", memory: 6Gi}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+
+# Holds custom weights, large items and older results. To change it later, copy the files first.
+blobStore:
+  uri: "" # a bucket, such as s3://acme-zoofleet/store; replaces the volume
+  volume:
+    enabled: true
+    size: 100Gi
+    storageClass: ""
+    accessMode: ReadWriteOnce # keeps all schedulers on one node; ReadWriteMany does not
+
+# A ReadWriteMany volume that shares downloaded weights between workers.
+weightsCache:
+  enabled: false
+  size: 20Gi
+  storageClass: ""
+
+keda:
+  enabled: false # needs KEDA 2.20 or newer
+  namespace: keda
+
+# Scales down the least busy workers first. Its job may list and patch the pods of the namespace.
+deletionCost:
+  enabled: false
+
+monitoring:
+  enabled: false # needs the Prometheus operator
+  labels: {} # kube-prometheus-stack selects only `release: ITS_RELEASE_NAME`
+
+# Publishes the schedulers on port 443. Add the address to tls.extraNames.
+loadBalancer:
+  enabled: false
+  annotations: {}
+
+networkPolicy:
+  enabled: true
+  # TCP ports that schedulers and workers may connect to. Add 554 for cameras, 4317 for traces, 9000 for MinIO.
+  egressPorts: [443]
+  cloudIdentity: false # allow the credential endpoints of GKE Workload Identity and EKS Pod Identity

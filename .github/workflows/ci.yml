@@ -21,6 +21,8 @@ jobs:
           python-version: ${{ matrix.python }}
       # promtool, with which tests try the alerts.
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      # The Kubernetes API server of the tests runs in a user namespace, which Ubuntu restricts.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
   images:
     runs-on: ubuntu-24.04

@@ -50,9 +50,7 @@ PROGRAMS: Final = ("sh", "python", "js")
 
 NOT_RUN: Final = {
     "docker build": "a container runtime: scripts/try-images builds the images",
-    "kind create cluster": "a cluster",
-    "kubectl create namespace": "a cluster",
-    "kubectl kustomize .": "a cluster; tests/deploy renders the overlay",
+    "helm install": "a cluster: make test-kubernetes installs the chart",
     "kubectl -n zoofleet": "a cluster",
     "zoofleet up --metrics-address": "nothing more: tests/local/test_up.py starts it so",
     "zoofleet scheduler --status-address": "nothing more: tests/scheduler/monitoring/test_page.py starts it so",
@@ -96,7 +94,9 @@ def commands() -> Iterator[tuple[str, list[str]]]:
     """Each page's calls of `zoofleet`, also those within sentences, in words."""
     for page in PAGES:
         text = (ROOT / page).read_text(encoding="utf-8").replace("\\\n", " ")
-        text = re.sub(r"(-n |from |namespace |--only |SETUSER |CN=)zoofleet ", "", text)  # a name there, not a call
+        text = re.sub(
+            r"(-n |install |test |from |namespace |--only |SETUSER |CN=)zoofleet ", "", text
+        )  # a name there, not a call
         for call in re.findall(r"\bzoofleet ([a-z-][^`'\n|;#&<>)]*)", text):
             yield page, call.split()
 

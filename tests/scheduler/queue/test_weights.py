@@ -92,6 +92,18 @@ async def test_weights_stay_while_a_name_job_or_dead_letter_refers_to_them(sched
 
 
 @pytest.mark.slow
+async def test_weights_stay_while_a_stream_refers_to_them(scheduler, tmp_path):
+    async with AsyncClient(scheduler.address) as client:
+        used = await add(scheduler, b"used")
+        await client.add_stream("door", "rtsp://camera/a", Classify(str(NAME)))
+        await add(scheduler, b"gone")
+        await client.remove_weights(str(NAME))
+        await until(lambda: stored(tmp_path) == [used.digest])
+        await client.remove_stream("door")
+        await until(lambda: not stored(tmp_path))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", [{"upload_timeout": 1.0}], indirect=True)
 async def test_failed_uploads_leave_nothing(scheduler, tmp_path):
     with pytest.raises(UnavailableError, match="incomplete"):

@@ -187,6 +187,7 @@ class Planner:
         form = assemble(runner.module, calibrated.RUNG, trial.parts, folder, self._threads(runner.device))
         size = memory_bytes(form, runner.module, [folder / name for name in trial.packages])
         runner.forms[calibrated.PLAN] = form
+        runner.waits_for_device = True  # the engine runs on the CPU
         runner.exact_plans[()] = PlanStatus(PlanState.READY, calibrated.PLAN, (), memory_bytes=size)
 
     def _threads(self, device: torch.device) -> int:

@@ -126,7 +126,7 @@ class Runner(ABC, Generic[_Options]):
     finishes_at_once: ClassVar[bool] = False
     """Whether `finish`, and writing the outcome, take no longer than waking a thread for them."""
 
-    waits_for_device: ClassVar[bool] = False
+    waits_for_device = False
     """Whether `forward` reads from the device, so that on a GPU it returns only when the batch is nearly done."""
 
     def __init__(

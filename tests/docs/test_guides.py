@@ -38,7 +38,7 @@ MODELS = {
 
 TEXTS = {
     "--precision fast": "--precision exact",  # the search for a plan takes a process of its own
-    '["person", "car"]': '["circle", "square"], score_threshold=0.05',
+    '["person", "car"]': '["circle", "square"], score_threshold=0, max_detections=2',
     "zoofleet bench": "zoofleet bench --duration 5 --warmup 0 --count 2 --job-items 2",
     "file:///data/out": "file://{home}/data",
     "s3://bucket/list.jsonl": "file://{home}/list.jsonl",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import dropwhile
@@ -104,8 +104,10 @@ class VideoReader(ManifestReader):
         last, tail = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
         video, start, end = span_of(last)
         listed = self._open(0)
+        if last:
+            listed = dropwhile(lambda row: _name_of(row.item_id) != video, listed)
         skipped = self.page[-1].skipped if self.page else self._skipped
-        rows = self._selection.select(self._from(video, listed) if last else listed, skipped, keep_first=bool(last))
+        rows = self._selection.select(listed, skipped, keep_first=bool(last))
         while (row := await self._next_row(rows)) is not None:
             name = _name_of(row.item_id)
             if last and start == end:  # that was an error, after which nothing of the video comes
@@ -122,10 +124,6 @@ class VideoReader(ManifestReader):
                     yield replace(item, skipped=row.skipped)
         if last:
             raise DataLossError(f"{self.uri} has changed: {video[:200]!r} no longer exists")
-
-    @staticmethod
-    def _from(video: str, rows: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
-        return dropwhile(lambda row: _name_of(row.item_id) != video, rows)
 
     async def _next_row(self, rows: Any) -> ManifestItem | None:
         async with self._reading:

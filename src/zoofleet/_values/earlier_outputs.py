@@ -9,7 +9,13 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, ZoofleetError
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    ZoofleetError,
+)
 
 RESULTS_FILE: Final = "results.jsonl"
 VIDEOS_FOLDER: Final = "_videos"
@@ -73,7 +79,7 @@ def read_output(location: str, opener: Opener, shown: str) -> Iterator[Entry]:
             raise NotFoundError(f"it has no {RESULTS_FILE} or manifest.json")
         for each in jobs:
             yield from _read_parts(opener, each)
-    except (NotFoundError, InvalidArgumentError, FailedPreconditionError) as error:
+    except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
         raise type(error)(f"cannot read the earlier output {shown} (--skip-done): {error}") from None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import zlib
 from collections.abc import Sequence
 from functools import lru_cache
@@ -34,7 +35,8 @@ def content_version(data: bytes) -> str:
 
 
 def uri_name(uri: str) -> str:
-    """Return a URI as the name of a source. A web URI's query is hashed, because it may hold a signature."""
+    """Return a URI as the name of a source. It has no password, and a query, which may be a signature, is hashed."""
+    uri = re.sub(r"^(\w+://)[^/]*@", r"\1", uri) if "@" in uri else uri
     if not uri.startswith("http") or "?" not in uri:
         return uri
     location, _, query = uri.partition("?")

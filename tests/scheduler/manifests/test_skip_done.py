@@ -14,7 +14,7 @@ from zoofleet._cli.merged_results import MergedResultFile
 from zoofleet._client.skip_done import read_done
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import resolve
-from zoofleet._wire.sources import task_digest
+from zoofleet._wire.sources import task_digest, uri_name
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler.manifests import selection
 from zoofleet.v1 import vision_pb2
@@ -137,6 +137,12 @@ async def test_a_takeover_is_unaffected_by_results_that_are_added_meanwhile(tmp_
         write(tmp_path / "out", *records(done + items[:start]))
         os.utime(tmp_path / "photos" / items[start - 1].item_id[-5:])
         assert await rest_of(storage, spec, items[:start]) == (items[start:], skipped)
+
+
+def test_a_source_has_no_secrets():
+    names = {uri_name(f"https://me:secret@example.org/a.jpg?token=secret{number}") for number in (1, 2)}
+    assert len(names) == 2 and all(name.startswith("https://example.org/a.jpg?") for name in names)
+    assert "secret" not in str(names)
 
 
 def test_results_without_a_source_are_matched_by_name(tmp_path):

@@ -54,7 +54,7 @@ def listed(uri: str, after: str = "") -> list[str]:
 
 
 def reader_of(uri: str, **settings: float) -> ManifestReader:
-    job = SimpleNamespace(spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="")
+    job = SimpleNamespace(spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="", cursor="")
     return ManifestReader(STORAGE, job, SchedulerConfig(**settings), asyncio.Semaphore())
 
 
@@ -190,7 +190,7 @@ def test_azure_with_a_hierarchical_namespace_lists_in_the_same_order(monkeypatch
             yield value
 
     def blob(name: str) -> SimpleNamespace:
-        return SimpleNamespace(name=f"in/{name}", metadata={"hdi_isfolder": "true"} if name == "a" else None)
+        return SimpleNamespace(name=f"in/{name}", etag="1", metadata={"hdi_isfolder": "true"} if name == "a" else None)
 
     pages = each(each(map(blob, page)) for page in (["0"], ["a", "a/x"], ["a.jpg", "b"]))
     container = SimpleNamespace(list_blobs=lambda **_: SimpleNamespace(by_page=lambda: pages))

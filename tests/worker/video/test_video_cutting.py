@@ -51,7 +51,9 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
     channels = [grpc.aio.insecure_channel("127.0.0.1:1"), *[channel] * 100]  # the first worker is lost
     record = SimpleNamespace(worker_id="w", name="workers/w")
     fleet: Any = SimpleNamespace(able=lambda: [record], channel=lambda _: channels.pop(0))
-    job: Any = SimpleNamespace(items=0, tail="", last="", spec=jobs_pb2.Job(tasks=TASKS, manifest_uri=f"{uri}list.txt"))
+    job: Any = SimpleNamespace(
+        items=0, tail="", last="", skipped="", cursor="", spec=jobs_pb2.Job(tasks=TASKS, manifest_uri=f"{uri}list.txt")
+    )
     found: list[StagedItem] = []
     reader = None
     while reader is None or not reader.is_complete:

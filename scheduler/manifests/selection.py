@@ -72,7 +72,7 @@ class Selection:
         if self._job.skip_done and self._done is None:
             self._done = DoneItems(self._job.tasks, earlier_outputs(self._job, self._config))
         before = json.loads(skipped or "{}")
-        self._counts = counts = Counter({reason: before[reason] for reason in DONE_REASONS if reason in before})
+        self._counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
         for place, entry in enumerate(entries):
             item, done = entry.item, None if keep_first and not place else self._done
             if not isinstance(item, ZoofleetError):

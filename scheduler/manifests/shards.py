@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 from zoofleet._media.discovery import FileKind
 from zoofleet._serving.storage.storage import Storage
@@ -63,7 +63,7 @@ class Shards:
         self._wanted = wanted
         self._max_item_bytes = max_item_bytes
         self._counts = counts
-        state = json.loads(cursor) if cursor else {"shard": "", "position": 0, "damaged": []}
+        state: Any = json.loads(cursor) if cursor else {"shard": "", "position": 0, "damaged": []}
         self.first: str = state["shard"]
         self._start: int = state["position"]
         self._damaged: list[str] = state["damaged"]

@@ -53,7 +53,7 @@ def image_column(table: Any, *, by_content: bool = True) -> str | None:
     def is_binary(kind: Any) -> bool:
         return bool(types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind))
 
-    ranked = []
+    ranked: list[tuple[int, bool, int, str]] = []
     for column in table.schema_arrow:
         kind = getattr(column.type, "value_type", column.type)  # of a list or a dictionary
         is_struct = types.is_struct(kind) and any(part.name == "bytes" and is_binary(part.type) for part in kind)
@@ -62,7 +62,7 @@ def image_column(table: Any, *, by_content: bool = True) -> str | None:
             ranked.append((rank, not is_struct, len(ranked), column.name))
     for rank, is_plain, _, name in sorted(ranked):
         if rank < len(_NAMES) or not is_plain or (by_content and _starts_with_media(table, name)):
-            return str(name)
+            return name
     return None
 
 

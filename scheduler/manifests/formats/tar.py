@@ -100,7 +100,7 @@ def _content(
         return FileKind.HIDDEN
     kind = kind_of(name)
     if kind not in (wanted, None):
-        return cast(FileKind, kind)
+        return kind
     if kind and (info.islnk() or info.issym()):
         return InvalidArgumentError(
             f"the member is a link to {info.linkname[:200]!r}; create the shard with tar --dereference "

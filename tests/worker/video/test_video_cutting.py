@@ -50,7 +50,7 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
     channel = grpc.aio.insecure_channel(worker.address)
     channels = [grpc.aio.insecure_channel("127.0.0.1:1"), *[channel] * 100]  # the first worker is lost
     record = SimpleNamespace(worker_id="w", name="workers/w")
-    fleet: Any = SimpleNamespace(able=lambda: [record], channel=lambda _: channels.pop(0))
+    fleet: Any = SimpleNamespace(able=lambda **_: [record], channel=lambda _: channels.pop(0))
     job: Any = SimpleNamespace(
         items=0, tail="", last="", skipped="", cursor="", spec=jobs_pb2.Job(tasks=TASKS, manifest_uri=f"{uri}list.txt")
     )

@@ -154,7 +154,8 @@ class JobsCalls(Connection):
                 f"tenant {tenant!r}, priority {priority}, ttl {ttl}, max_item_retries {max_item_retries}: {error}"
             ) from None
         spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()))
-        (spec.strict_job if job.pool else spec.job).CopyFrom(job)
+        extended = any(map(is_extended, job.tasks))
+        (spec.strict_job if job.pool or extended else spec.job).CopyFrom(job)
         done = await asyncio.to_thread(read_done, done_paths, await self._resolved(spec)) if done_paths else None
         skipper = Skipper(done)
         sent = SegmentItems(items, job.tasks, skipper) if isinstance(items, Videos) else items
@@ -173,13 +174,12 @@ class JobsCalls(Connection):
                     raise
                 resumption.wanted = False
             except ZoofleetError as error:
-                if job.pool and job.tasks and str(error).startswith("0 tasks"):  # it does not know `strict_job`
+                if spec.strict_job.tasks and str(error).startswith("0 tasks"):  # it does not know `strict_job`
+                    if extended:
+                        raise unsupported("scheduler") from None
                     raise UnimplementedError("the scheduler does not support worker pools; upgrade it") from None
                 await resumption.after(error)
         queued = Job.from_proto(created)
-        if any(map(is_extended, job.tasks)) and not any(task.extended for task in created.tasks):
-            await self.cancel_job(queued.name)
-            raise unsupported("scheduler")
         if output is not None and queued.output is None:  # an older scheduler passes over what it does not know
             await self.cancel_job(queued.name)
             raise UnimplementedError(f"the scheduler cannot write results to {output.uri!r}; upgrade it")
@@ -197,7 +197,8 @@ class JobsCalls(Connection):
         try:
             job = await self._call(lambda each: self._jobs.CreateJob(iter([each])), request)
         except InvalidArgumentError as error:
-            if "the job has no items" in str(error):  # an older scheduler has tried to create it
+            # An older scheduler has tried to create it, or does not know `strict_job`.
+            if "the job has no items" in str(error) or (spec.strict_job.tasks and str(error).startswith("0 tasks")):
                 raise UnimplementedError(_NO_SKIP_DONE) from None
             raise
         return list(job.tasks)

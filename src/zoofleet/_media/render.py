@@ -76,7 +76,10 @@ def draw_detections(
     finite = np.flatnonzero(np.isfinite(boxes).all(axis=1)).tolist()
     best_first: list[int] = sorted(finite, key=lambda i: -scores[i])
     colors = colors_by_name(labels, known_colors)
-    style = Style.of(image.size)
+    scale = (image.width * image.height) ** 0.5
+    if finite and known_colors is None:  # large tags would hide small objects; in a video their size must not change
+        scale = min(scale, 12 * float(np.median(np.abs(boxes[finite, 2:] - boxes[finite, :2]).max(axis=1))))
+    style = Style.of((round(scale), round(scale)))
 
     canvas = to_rgb(image).copy()
     if masks is not None:

@@ -1,7 +1,7 @@
 """Extended tasks: those with options that older schedulers and workers would silently ignore.
 
-Schedulers send them only to workers that announce `serves_extended_tasks`. Servers confirm them with a field named
-`extended`, whose absence tells a client that the server is too old.
+Schedulers send them only to workers that announce `serves_extended_tasks`. Workers confirm them with a field named
+`extended`, and jobs are sent as `JobSpec.strict_job`, which older schedulers reject.
 """
 
 from __future__ import annotations
@@ -48,5 +48,5 @@ def check_confirmed(task: vision_pb2.Task, result: vision_pb2.Result) -> None:
 
 
 def unsupported(server: str) -> UnimplementedError:
-    """Return the error for a `scheduler` or `worker` that did not confirm an extended task."""
+    """Return the error for a `scheduler` or `worker` that does not support an extended task."""
     return UnimplementedError(f"the {server} is too old for the task's options and would ignore them; upgrade it")

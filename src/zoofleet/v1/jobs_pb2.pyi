@@ -354,8 +354,8 @@ class JobSpec(message.Message):
 
     @builtins.property
     def strict_job(self) -> Job:
-        """In place of `job`, for a job with a `pool`. A scheduler that predates pools would run such a `job` on any worker; it
-        rejects this with INVALID_ARGUMENT, as a job without tasks.
+        """In place of `job`, for a job with a `pool` or an extended task. An older scheduler would run such a `job` on any
+        worker; it rejects this with INVALID_ARGUMENT, as a job without tasks.
         """
 
     def __init__(

@@ -155,8 +155,8 @@ class Task(message.Message):
     precision: Precision.ValueType
     """The operator's choice where unspecified, which is EXACT unless they changed it."""
     extended: builtins.bool
-    """Output only. Set if the task has options that need a worker with `serves_extended_tasks`. An older scheduler
-    returns the job without it, and may run the task without these options.
+    """Output only. Set if the task has options that need a worker with `serves_extended_tasks`. Send a job with
+    such options as `JobSpec.strict_job`.
     """
     @builtins.property
     def classify(self) -> ClassifyOptions:

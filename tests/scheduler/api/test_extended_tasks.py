@@ -6,7 +6,7 @@ from tests.support.scheduler.queue_steps import MODEL
 
 from zoofleet import AsyncClient, Classify
 from zoofleet.errors import UnavailableError, UnimplementedError
-from zoofleet.scheduler.jobs import upload
+from zoofleet.scheduler.api.jobs_service import JobsService
 
 PLAIN, EXTENDED = Classify(MODEL), Classify(MODEL, embed=True)
 ITEMS = numbered("item", 3)
@@ -43,15 +43,14 @@ async def test_only_new_workers_get_extended_tasks(cluster):
             await client.embed(b"item", model=MODEL)
 
 
-async def test_a_job_that_the_scheduler_does_not_confirm_is_cancelled(cluster, monkeypatch):
-    def as_released(*arguments, resolve_all=upload.resolve_all):
-        resolved = resolve_all(*arguments)
-        resolved[0][0].ClearField("extended")
-        return resolved
+async def test_an_older_scheduler_creates_no_extended_job(cluster, monkeypatch):
+    def as_released(self, spec, upload=JobsService._upload, **options):
+        spec.ClearField("strict_job")
+        return upload(self, spec, **options)
 
-    monkeypatch.setattr(upload, "resolve_all", as_released)
+    monkeypatch.setattr(JobsService, "_upload", as_released)
     await cluster.start()
     async with AsyncClient(cluster.address) as client:
         with pytest.raises(UnimplementedError, match="the scheduler is too old"):
             await client.create_job(ITEMS, [EXTENDED])
-        assert [job.state.name async for job in client.list_jobs()] == ["CANCELLED"]
+        assert [job async for job in client.list_jobs()] == []

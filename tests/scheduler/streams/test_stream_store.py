@@ -2,9 +2,13 @@
 
 import json
 from dataclasses import replace
+from datetime import UTC, datetime
 
+import numpy as np
 import pytest
+from pyarrow import parquet
 
+from zoofleet import Classification, Segmentation
 from zoofleet.errors import AlreadyExistsError, InvalidArgumentError, LeaseLostError, ResourceExhaustedError
 from zoofleet.scheduler.streams.log import START
 from zoofleet.scheduler.streams.output import StreamOutputs
@@ -179,6 +183,33 @@ async def test_files_roll_and_a_takeover_writes_the_same_ones(streams, add, cloc
     again = await write_all()
     assert again.items() >= first.items()
     assert contents(again)[2:] == [[9, 10, None], [11]]
+
+
+@pytest.mark.parametrize("output_format", ["FORMAT_JSONL", "FORMAT_PARQUET"])
+async def test_a_file_has_every_kind_of_record(streams, add, clock, config, tmp_path, output_format):
+    await add(output={"uri": tmp_path.as_uri(), "format": output_format}, retention={"seconds": 4})
+    (lease,) = await streams.claim()
+    await commit(streams, lease, 1, frame(1))
+    await clock.advance(5000)
+    await streams.renew([lease])
+    label_map = Segmentation(np.zeros((1, 1), np.uint8), ("sky",)).to_proto()
+    embedded = Classification(np.zeros(1, np.int64), np.ones(1, np.float32), ("a",), np.ones(2, np.float32)).to_proto()
+    both = frame(2)
+    both.frame.dropped_frame_count = 3
+    both.frame.results.add(precision=1, segmentation=label_map)
+    both.frame.results.add(precision=1, classification=embedded)
+    streams._config = config = replace(config, max_stream_bytes=10**6)
+    await commit(streams, lease, 2, both, StreamRecord(stream="streams/door", outage={"cause": Outage.CAUSE_PAUSED}))
+    await clock.advance(2000)
+    assert (await StreamOutputs(streams, config)._write_next(lease.stream, START))[1] == 1
+    (file,) = tmp_path.glob("door/*/*.*")
+    is_json = file.suffix == ".jsonl"
+    rows = map(json.loads, file.read_text().splitlines()) if is_json else parquet.read_table(file).to_pylist()
+    expired, segmented, classified, paused = rows
+    assert (expired["expired"], segmented["dropped"], classified["dropped"]) == (1, 3, 0)
+    assert (tmp_path / "door" / segmented["label_map"]).read_bytes() == label_map.label_map
+    assert (classified["embedding"], paused["outage"]["cause"], paused["stream"]) == ([1, 1], "paused", "door")
+    assert paused["time"] == ("1970-01-01T00:00:00.000000Z" if is_json else datetime(1970, 1, 1, tzinfo=UTC))
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,9 @@ _SHOWN: Final = 200
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 _LOGIN: Final = re.compile(r"(?<=//)[^/\s]*@")
-_AFTER_HOST: Final = re.compile(r"((?<=\S)\?|(?<=[/&_;])(?:pass(?:word|wd)?|pwd)=)\S*[^\s\"'):]", re.IGNORECASE)
+_AFTER_HOST: Final = re.compile(
+    r"((?<=\S)\?|rtsps?://[^\s?]{0,2048}?[/&_;](?:pass(?:word|wd)?|pwd)=)\S*[^\s\"'):]", re.IGNORECASE
+)
 """Queries, which may be signatures, and the passwords that some cameras take in the path."""
 
 

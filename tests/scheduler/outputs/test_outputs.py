@@ -27,7 +27,6 @@ from zoofleet import AsyncClient, Task, errors
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.status import from_status
-from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.queue.output_state import Progress
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2

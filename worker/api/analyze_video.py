@@ -320,7 +320,8 @@ class VideoCall:
                         state.tracker.interrupt()
             for state, result in zip(work.states, results, strict=True):
                 if state.tracker is not None:
-                    state.tracker.follow(result, work.frame.pts)
+                    # In whole nanoseconds, as jobs have it, so that both count alike at exact thresholds.
+                    state.tracker.follow(result, int(work.frame.pts * 1e9) / 1e9)
             if work.frame.index > self._resume_after:
                 await self._write_frame(work.frame, results, await self._preview(work, results))
             frames.finish()

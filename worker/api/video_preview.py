@@ -25,7 +25,7 @@ def preview(image: Image.Image, result: vision_pb2.Result, options: vision_pb2.V
     picture = image.resize(size, Image.Resampling.HAMMING, reducing_gap=1.0)
     outcome = Result.from_proto(result).outcome
     if not isinstance(outcome, ZoofleetError):
-        regions = [*map(Line.from_proto, options.lines), *map(Zone.from_proto, options.zones)]
+        regions: list[Line | Zone] = [*map(Line.from_proto, options.lines), *map(Zone.from_proto, options.zones)]
         picture = annotate_regions(outcome, annotate(outcome, picture), regions)
         picture.thumbnail((_SIDE, _SIDE))  # a classification adds a strip
     file = io.BytesIO()

@@ -108,7 +108,7 @@ class FramesInOrder:
             place.pts = frame.pts.seconds + frame.pts.nanos / 1e9
             for found in frame.results:
                 if place.tracker is not None:
-                    place.tracker.follow(found, place.pts)
+                    place.tracker.follow(found, frame.pts.ToNanoseconds() / 1e9)
             yield FrameResults.from_proto(frame, name)
         if result.segment.HasField("error"):
             damage = Result(result.item_id, result.model, from_status(result.segment.error))

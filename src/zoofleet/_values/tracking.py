@@ -43,7 +43,7 @@ _LOST_SECONDS: Final = 1.0
 _LOST_FRAMES: Final = 2
 """A track ends when it has had no box for this long and has been missed in this many frames."""
 
-_SPARSE_SECONDS: Final = 0.5
+_SPARSE_SECONDS: Final = 0.25
 """With frames this far apart, predictions are uncertain, and a new object gets an id at once."""
 
 _STEPS_PER_SECOND: Final = 25
@@ -159,7 +159,7 @@ class Tracker:
         usable = np.isfinite(boxes).all(axis=1)
         high = np.flatnonzero(usable & (scores >= self._threshold))
         low = np.flatnonzero(usable & (scores < self._threshold) & (scores >= LOW_SCORE))
-        measured = _measured(np.where(usable[:, None], boxes, 0))
+        measured = _measured(np.where(np.isfinite(boxes), boxes, 0))
 
         def match(tracks: list[_Track], places: npt.NDArray[np.int64], least: float | None) -> npt.NDArray[np.int64]:
             """Give boxes to tracks by overlap, or for None by distance. Return the places of the remaining boxes."""

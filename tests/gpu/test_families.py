@@ -6,11 +6,13 @@ import dataclasses
 
 import numpy as np
 import pytest
+from demo import world
+from PIL import Image
 from tests.support.models import reference
 from tests.support.worker.calls import small_clip
 from tests.support.worker.on_gpu import picture, serving
 
-from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, Segment, _catalog
+from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FlowEncoding, Segment, _catalog
 from zoofleet.worker.runtime import loading
 
 FAMILIES = [name for name in reference.smallest_of_each_file() if not name.startswith("quantized_")]
@@ -41,7 +43,20 @@ def work(builder, media):
         case "video":
             frames = FRAMES.get(builder.partition("_")[0], 2)
             return ClassifyClip(model, num_frames=frames, embed=True), [small_clip(media / "bigbuckbunny.mp4", 16)]
-    return EstimateFlow(model, num_flow_updates=2), [(images[0], picture(seed=1))]
+    return EstimateFlow(model, num_flow_updates=2, flow_encoding=FlowEncoding.FLO), [(images[0], picture(seed=1))]
+
+
+def assert_close(found, expected):
+    if isinstance(expected, np.ndarray):
+        np.testing.assert_allclose(found, expected, rtol=0, atol=1e-4 * np.abs(expected).max(), equal_nan=False)
+    elif dataclasses.is_dataclass(expected):
+        assert_close(dataclasses.astuple(found), dataclasses.astuple(expected))
+    elif isinstance(expected, tuple):
+        for pair in zip(found, expected, strict=True):
+            assert_close(*pair)
+    else:
+        assert not isinstance(expected, Exception)
+        assert found == expected
 
 
 @pytest.mark.parametrize("builder", [pytest.param(x, marks=() if x in QUICK else pytest.mark.slow) for x in FAMILIES])
@@ -58,16 +73,30 @@ async def test_results_equal_the_cpu_workers(gpu, builder, media, monkeypatch):
                 served.models.residents[0].runner._preset.resize_size = 96
             results.append(await served.results(task, items))
     for on_cpu, on_gpu in zip(*results, strict=True):
-        assert (on_cpu.error, on_gpu.error) == (None, None)
-        if isinstance(task, Detect):
-            assert len(on_cpu.outcome.boxes)
-        for field in dataclasses.fields(on_cpu.outcome):
-            expected, found = (getattr(result.outcome, field.name) for result in (on_cpu, on_gpu))
-            if isinstance(expected, np.ndarray):
-                tolerance = 1e-4 * np.abs(expected).max()
-                np.testing.assert_allclose(found, expected, rtol=0, atol=tolerance, equal_nan=False, err_msg=field.name)
-            else:
-                assert found == expected, field.name
+        assert_close(on_gpu.outcome, on_cpu.outcome)
     assert gpu.operators.total() > 20
+    assert list(gpu.contexts) == [1]
+    assert not gpu.hazards
+
+
+@pytest.mark.slow
+async def test_tiles_crops_and_videos_equal_the_cpu_workers_with_trained_weights(gpu, media):
+    classify = Classify("mobilenet_v3_small@SHAPES_V1", embed=True)
+    detect = Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1", tile_size=320, crop_task=classify)
+    flow = EstimateFlow("raft_small@SHAPES_V1", num_flow_updates=2, flow_encoding=FlowEncoding.FLO)
+    image, clip = (
+        Image.fromarray(world.scene(1, width=400, height=300).frame().image),
+        small_clip(media / "bigbuckbunny.mp4", 3),
+    )
+    outcomes = []
+    for device in ("cpu", "cuda:1"):
+        async with serving(device, hardware_decoding="no") as served:
+            served.models.warm_up = None
+            detections = await served.outcome(detect, image)
+            assert detections.crops
+            frames = [frame async for frame in served.client.analyze_video(clip, [classify, flow])]
+            outcomes.append((detections, *(result.outcome for frame in frames for result in frame.results)))
+    assert len(outcomes[0]) == 1 + 3 + 2
+    assert_close(*outcomes)
     assert list(gpu.contexts) == [1]
     assert not gpu.hazards

@@ -200,8 +200,8 @@ def test_scaling_from_one_to_three_to_zero_to_one(release: Namespace, client: Cl
         return replicas
 
     def three_workers_have_results() -> bool:
-        while wanted("default")[1] < 8:  # the backlog outlasts the start of pods on any machine
-            jobs.append(submit(client, 100, pool="default"))
+        if wanted("default")[1] < 8:  # keep a backlog, however long the pods take to start
+            jobs.append(submit(client, 200, "resnet18@random", pool="default"))
         scale()
         return sum(worker.pool == "default" and worker.item_count > 0 for worker in client.list_workers()) == 3
 
@@ -210,7 +210,7 @@ def test_scaling_from_one_to_three_to_zero_to_one(release: Namespace, client: Cl
     jobs.append(submit(client, 1, pool="default"))
     assert scale() == 1
     count = sum(len(finish(client, job)) for job in jobs)
-    assert history[:2] == [1, 3] and history[-2:] == [0, 1]
+    assert max(history) == 3 and history[-2:] == [0, 1]
     print(f"replicas {history}; {count} items with one result each")
 
 

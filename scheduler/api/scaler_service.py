@@ -28,7 +28,7 @@ from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.v1 import external_scaler_pb2 as pb
 from zoofleet.v1 import external_scaler_pb2_grpc as pb_grpc
 
-__all__ = ["METRIC", "ScalerService"]
+__all__ = ["DIRECT_LOAD", "METRIC", "ScalerService"]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ METRIC: Final = "zoofleet_work_seconds"
 _DEFAULT_SECONDS: Final = 60.0
 """Device seconds of work for which one worker is wanted: with much less, it is done before a worker has started."""
 
-_DIRECT_LOAD: Final = 0.7
+DIRECT_LOAD: Final = 0.7
 """Share of a device that direct calls may take. It is below 1, so that a saturated worker asks for another."""
 
 _DEVICES: Final = ("cpu", "cuda")
@@ -200,7 +200,7 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         )
         seconds += await self._is_wanted(trigger)  # any work at all asks for one worker
         loads = await self._stream_loads(trigger)
-        seconds += trigger.seconds * loads.get("", 0.0) / _DIRECT_LOAD
+        seconds += trigger.seconds * loads.get("", 0.0) / DIRECT_LOAD
         if not known:  # where nobody has run anything yet, one worker finds out what it costs
             seconds = min(seconds, trigger.seconds)
         # The measured load includes streams, but not the frames that an overloaded worker drops.
@@ -208,7 +208,7 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
             max(worker.message.status.direct_load, loads.get(worker.worker_id, 0.0))
             for worker in self._workers(trigger)
         )
-        return seconds + trigger.seconds * direct / _DIRECT_LOAD
+        return seconds + trigger.seconds * direct / DIRECT_LOAD
 
     async def _stream_loads(self, trigger: _Trigger) -> dict[str, float]:
         """Return the device shares that camera streams need, by scaled worker; under "" if they have no worker."""
@@ -216,7 +216,7 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         for placement in (await self._streams.placements()).values():
             worker = self._fleet.view.get(placement.worker_id)
             if trigger.concerns(worker) if worker else placement.pool in trigger.pools:
-                loads[worker.worker_id if worker else ""] += min(placement.load, _DIRECT_LOAD)  # one worker at most
+                loads[worker.worker_id if worker else ""] += min(placement.load, DIRECT_LOAD)  # one worker at most
         return loads
 
     def _workers(self, trigger: _Trigger) -> list[WorkerRecord]:

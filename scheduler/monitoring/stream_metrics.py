@@ -9,6 +9,7 @@ from typing import Final
 from prometheus_client.core import Metric
 
 from zoofleet._serving.telemetry.metrics import counter, gauge
+from zoofleet.scheduler.api.scaler_service import DIRECT_LOAD
 from zoofleet.v1.streams_pb2 import Stream, StreamStatus
 
 _MAX_STREAMS: Final = 500
@@ -24,6 +25,9 @@ def stream_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
         "zoofleet_streams", f"Camera streams by state.{note}", dict.fromkeys(_STATES.values(), 0) | states, "state"
     )
     active = [stream for stream in streams if stream.status.state != StreamStatus.STATE_PAUSED]
+    loads = [stream.status.load for stream in active if stream.status.state != StreamStatus.STATE_DOWN]
+    workers = sum(min(load / DIRECT_LOAD, 1) for load in loads)
+    yield gauge("zoofleet_streams_needed_workers", f"Estimated workers that camera streams need.{note}", workers)
     shown = sorted(active, key=_is_running)[:_MAX_STREAMS]
 
     def each(kind: Callable[..., Metric], name: str, text: str, value: Callable[[Stream], float]) -> Metric:

@@ -8,4 +8,7 @@ rules:
           namespace: {resource: namespace}
       name:
         as: zoofleet_work_seconds
-      metricsQuery: sum(max by (model) (zoofleet_queue_device_seconds{<<.LabelMatchers>>})) or vector(0)
+      # 60 is the target of autoscaler.yaml.
+      metricsQuery: >-
+        (sum(max by (model) (zoofleet_queue_device_seconds{<<.LabelMatchers>>})) or vector(0))
+        + 60 * (max(zoofleet_streams_needed_workers{<<.LabelMatchers>>}) or vector(0))

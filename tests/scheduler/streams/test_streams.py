@@ -121,6 +121,7 @@ async def test_a_camera_that_is_down_is_visible_and_retried(cluster, client, cap
     assert 'zoofleet_stream_up{stream="door",tenant="a"} 0.0' in page
     assert 'zoofleet_stream_up{stream="door",tenant="b"} 1.0' in page
     assert 'zoofleet_streams{state="down"} 1.0' in page
+    assert "zoofleet_streams_needed_workers 0.0\n" not in page
     assert "camera/down" in caplog.text and "s3cret" not in caplog.text + page
 
 
@@ -168,6 +169,24 @@ async def test_a_frozen_scheduler_commits_nothing_after_a_takeover(cluster):
         await until(lambda: cluster.log.read_text().count("camera ended") >= 1)
         await reaches(client, "door")
         assert OutageCause.SCHEDULER in ended_outages(await records_of(client, "door"))
+
+
+async def test_a_silent_camera_is_down_and_a_stopping_scheduler_hands_over(cluster, monkeypatch):
+    monkeypatch.setattr(analysis, "_SILENCE_SECONDS", 0.0)
+    first = await cluster.start(lease=600.0)
+    await cluster.start_worker("w", "--extended")
+    async with AsyncClient(cluster.address) as client:
+        await client.add_stream("door", "rtsp://camera/silent", TASK)
+        assert "sent no frame" in str((await reaches(client, "door", StreamState.DOWN)).last_error)
+    await cluster.stop(first)
+    await cluster.start(address=first.address)
+    async with AsyncClient(cluster.address) as client:
+        count = (await client.get_stream("door")).frame_count
+
+        async def has_resumed():
+            return (await client.get_stream("door")).frame_count > count
+
+        await until(has_resumed)
 
 
 @pytest.mark.slow

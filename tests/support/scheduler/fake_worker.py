@@ -147,7 +147,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
         return list(make(vision_pb2.ClassifyResponse, [result]))
 
     async def AnalyzeVideo(self, requests, context):  # noqa: N802
-        """Make up the frames of a camera, whose path may be `down`, `poison` or `large`. Labels count up as ids do."""
+        """Make up frames, labeled with the next track id. A path may be `down`, `poison`, `large` or `silent`."""
         async with aborting(context):
             header = (await anext(requests)).header
             self.note(f"camera {header.uri}")
@@ -173,7 +173,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
                     frame.time.GetCurrentTime()
                     for response in cut(vision_pb2.AnalyzeVideoResponse, frame):
                         yield response
-                    await asyncio.sleep(0.5 if word == "large" else 0.05)
+                    await asyncio.sleep({"large": 0.5, "silent": 3600}.get(word, 0.05))
             finally:
                 self.note("camera ended")
 

@@ -189,7 +189,7 @@ class Soak:
 
 
 def soak(folder, cameras, seconds=0, interval=0):
-    """Run each fault at least once, and return the violations. Shares and memory are judged only if `seconds` is set."""
+    """Run each fault at least once, and return the violations. Without `seconds`, shares and memory are not judged."""
     with ExitStack() as stack:
         run = Soak(stack, folder, cameras, retention=120 if seconds else 3600)
         block_until(lambda: len({event["stream"] for event in run.receiver.events}) == cameras, "nothing is counted")

@@ -161,7 +161,7 @@ def _duration(message: Stream | StreamOutput, field: str, default: float, least:
     if message.HasField(field):  # type: ignore[arg-type]
         seconds = seconds_of(getattr(message, field))
         if not least <= seconds <= most:
-            raise InvalidArgumentError(f"{field} is {seconds:g} s; accepted: {least:g} to {most:.0f} s", field)
+            raise InvalidArgumentError(f"{field} is {seconds:.10g} s; accepted: {least:g} to {most:.0f} s", field)
     duration = Duration()
     duration.FromMilliseconds(round(seconds * 1000))
     return duration

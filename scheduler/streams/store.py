@@ -187,7 +187,9 @@ class StreamStore:
             limit,
         )
         if reply == b"EXISTS":
-            raise AlreadyExistsError(f"stream {name!r} exists with other settings; update it, or choose another name")
+            raise AlreadyExistsError(
+                f"stream {name!r} exists with other settings; replace it (--replace), or choose another name"
+            )
         if reply == b"QUOTA":
             raise ResourceExhaustedError(
                 f"tenant {tenant!r} has reached its limit of {limit} streams (max_tenant_streams); remove one"

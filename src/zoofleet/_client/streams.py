@@ -14,7 +14,7 @@ from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.streams import Stream, StreamOutput, Webhook
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
-from zoofleet._wire.names import stream_name
+from zoofleet._wire.names import check_stream_id, stream_name
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import streams_pb2, streams_pb2_grpc
 
@@ -67,9 +67,10 @@ class StreamsCalls(Connection):
             PermissionDeniedError: the output folder or the webhook is not allowed.
             ResourceExhaustedError: the tenant has reached its limit of streams.
         """
+        full_name = _full(name)
         try:
             uri = source.uri if isinstance(source, Uri) else source
-            stream = streams_pb2.Stream(name=_full(name), tenant=tenant, source=uri, secret=secret)
+            stream = streams_pb2.Stream(name=full_name, tenant=tenant, source=uri, secret=secret)
             stream.pool = pool or self._pool
             for given in [tasks] if isinstance(tasks, Task | VideoTask) else tasks:
                 task = given if isinstance(given, VideoTask) else VideoTask(given)
@@ -179,4 +180,4 @@ class StreamsCalls(Connection):
 
 
 def _full(name: str) -> str:
-    return stream_name(name.removeprefix("streams/"))
+    return stream_name(check_stream_id(name.removeprefix("streams/")))

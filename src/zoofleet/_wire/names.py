@@ -127,12 +127,20 @@ def parse_stream_name(name: str) -> str:
     Raises:
         InvalidArgumentError: the name is not of that form.
     """
-    stream_id = _id_in("streams", name)
+    if not name.startswith("streams/"):
+        raise InvalidArgumentError("the stream's name lacks its prefix; accepted: 'streams/ID'", "name")
+    return check_stream_id(_id_in("streams", name))
+
+
+def check_stream_id(stream_id: str) -> str:
+    """Return a stream's id.
+
+    Raises:
+        InvalidArgumentError: it is malformed.
+    """
     if not is_stream_id(stream_id):
-        shown = "(a URL, not shown)" if "://" in name else repr(name[:80])  # swapped arguments may have a password
-        raise InvalidArgumentError(
-            f"stream name {shown} is invalid; accepted: 'streams/ID' with {STREAM_ID_RULE}", "name"
-        )
+        shown = "is a URL" if "://" in stream_id else f"{stream_id[:80]!r} is invalid"  # a URL may have a password
+        raise InvalidArgumentError(f"stream name {shown}; accepted: {STREAM_ID_RULE}", "name")
     return stream_id
 
 

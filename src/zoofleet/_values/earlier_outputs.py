@@ -174,9 +174,10 @@ def _read_lines(file: BinaryIO, name: str) -> Iterator[Entry]:
     for number, line in enumerate(iter(lambda: file.readline(_MAX_LINE_BYTES), b""), 1):
         try:
             yield from entries_of(line)
-        except ValueError:
+        except ValueError as error:
             # A run that is killed, or still writing, leaves an incomplete last line.
-            is_torn = line.startswith(b"{") and not line.endswith(b"\n") and len(line) < _MAX_LINE_BYTES
+            is_partial = isinstance(error, json.JSONDecodeError | UnicodeError) and len(line) < _MAX_LINE_BYTES
+            is_torn = is_partial and re.fullmatch(rb'\{("[^\r\n]*)?', line)
             if line.strip() and not is_torn:
                 raise InvalidArgumentError(f"line {number} of {name} is not a result") from None
 

@@ -172,6 +172,8 @@ def test_a_video_is_done_only_with_its_last_frame_and_without_errors(tmp_path):
         ({}, NotFoundError, "no results.jsonl or manifest.json"),
         ({"results.jsonl": b"text"}, InvalidArgumentError, "line 1"),
         ({"results.jsonl": b'\n{"uri": "a.jpg"}\n'}, InvalidArgumentError, "line 2"),
+        ({"results.jsonl": b'{"uri": "a.jpg"}'}, InvalidArgumentError, "line 1"),
+        ({"results.jsonl": b'{"item": "a"}\r{"item": "b"}\r'}, InvalidArgumentError, "line 1"),
         ({"manifest.json": b"{"}, InvalidArgumentError, "manifest.json is damaged"),
         ({"manifest.json": b'{"format_version": 2}'}, FailedPreconditionError, "format version 2"),
         ({"manifest.json": "part-00000.jsonl"}, NotFoundError, "part-00000.jsonl is missing"),

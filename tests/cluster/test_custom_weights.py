@@ -150,6 +150,11 @@ def test_detection(client, tmp_path, photo, builder, arguments):
     assert found.categories == tuple(("__background__", "fin", "N/A", "nose")[label] for label in expected["labels"])
     np.testing.assert_allclose(found.boxes, expected["boxes"], atol=0.05)
     np.testing.assert_allclose(found.scores, expected["scores"], atol=1e-3)
+    with pytest.raises(InvalidArgumentError, match="has no category 'fins'; did you mean 'fin'"):
+        client.create_job([photo], [Detect(task.model, categories="fins")])
+    narrowed = {"score_threshold": 0, "max_detections": 2, "categories": "fin"}
+    tiled = client.detect(photo, model=task.model, tile_size=max(photo.size) - 20, **narrowed)
+    assert set(tiled.categories) == {"fin"} and len(tiled.keypoints if arguments else tiled.masks) == len(tiled)
     if arguments:
         assert found.keypoint_names == ("tip", "base")
         # Heat maps are resized to the box's sides rounded up, so rounding errors matter for a side that is whole.
@@ -203,6 +208,30 @@ def test_the_name_works_in_every_command(up, client, home, media, tmp_path):
     assert set(json.loads((tmp_path / "scores.json").read_text())["metrics"].values()) == {1.0}
     for folder in ("stream", "job"):
         assert sum(path.read_text().count(pinned) for path in (tmp_path / folder).glob("*.jsonl")) == 4
+
+
+def test_crops_with_custom_weights_in_jobs_and_videos(up, client, home, media, tmp_path):
+    detector, pinned = "ssdlite320_mobilenet_v3_large@SHAPES_V1", client.get_weights(MODEL).pinned_model
+    (tmp_path / "clip.mp4").write_bytes(small_clip(media / "bigbuckbunny.mp4", 2))
+    options = ("-m", detector, "--category", "circle", "--score-threshold", "0", "--max-detections", "2")
+    options += ("--crop-model", MODEL, "--top-k", "1", "--embed")
+    for name, arguments in {
+        "image": ("submit", media / "coffee.png", "--tile-size", "400", "--annotate", "--out"),
+        "stream": ("video", tmp_path / "clip.mp4", "--out"),
+        "table": ("submit", tmp_path / "clip.mp4", "--output-format", "parquet", "--output-uri"),
+    }.items():
+        run = zoofleet(*arguments, tmp_path / name, *options, address=up.address)
+        assert run.returncode == 0, run.stderr
+    image = json.loads((tmp_path / "image" / "results.jsonl").read_text())
+    frames = [json.loads(line)["results"][0] for line in (tmp_path / "stream" / "clip.jsonl").read_text().splitlines()]
+    rows = pd.concat(map(pd.read_parquet, (tmp_path / "table").rglob("*.parquet"))).to_dict("records")
+    assert len(frames) == len(rows) == 2 and (tmp_path / "image" / image["annotated"]).exists()
+    for record in (image, *frames, *rows):
+        assert record["crop_model"] == pinned and list(record["categories"]) == ["circle"] * 2
+        assert [name in SHAPES for (name,) in record["crop_categories"]] == [True] * 2
+        assert [len(vector) for vector in record["crop_embeddings"]] == [1024] * 2
+    with pytest.raises(UnknownWeightsError):
+        client.create_job([media / "coffee.png"], [Detect(detector, crop_task=Classify(pinned))], tenant="other")
 
 
 def test_the_open_inference_protocol(up, client, home):

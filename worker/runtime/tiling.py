@@ -187,7 +187,7 @@ def _matches(views: Sequence[_View], margin: float) -> Iterator[tuple[float, _Pa
             union = our_area + their_area - common
             same = first.found.labels[:, None] == second.found.labels
             # The boxes of two parts of an object enclose different pixels, so one need only lie within the other.
-            are_parts = same & first.cut.any(axis=1)[:, None] & second.cut.any(axis=1)
+            are_parts = same & np.outer(first.cut.any(axis=1), second.cut.any(axis=1))
             base = np.where(are_parts, np.minimum(our_area, their_area), union)
             for a, b in np.argwhere(common > _MIN_AGREEMENT * base).tolist():
                 yield float(same[a, b] + common[a, b] / union[a, b]), (first, a), (second, b)

@@ -1,13 +1,17 @@
 """Motion JPEG cameras as live sources, and the secrets that log in to cameras."""
 
+import io
 from contextlib import aclosing
 from datetime import UTC, datetime
 
+import numpy as np
 import pytest
+from PIL import Image
 from tests.support.drawn_cameras import PASSWORD, USER, MjpegCamera
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, Uri
+from zoofleet._serving.storage.mjpeg import split_jpegs
 from zoofleet.errors import FailedPreconditionError, InvalidMediaError, PermissionDeniedError, SourceUnavailableError
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.video.camera_secrets import with_login
@@ -58,6 +62,29 @@ async def test_motion_jpeg_cameras():
         camera.kill()
         await client.close()
         await worker.stop()
+
+
+@pytest.mark.parametrize("block", [1, 7, 100_000])
+@pytest.mark.parametrize(
+    "part",
+    [
+        b"--frame\r\nContent-Type: image/jpeg\r\n\r\n%b\r\n\r\n",
+        b"Content-Type: image/jpeg\r\nContent-Length: 1\r\n\r\n%b\r\n--frame\r\n",
+        b"frame\nContent-type: image/jpg\n\n%b\n",
+        b"%b",
+    ],
+    ids=["no length", "boundary last", "no dashes", "bare"],
+)
+def test_frames_are_found_however_a_camera_delimits_them(part, block):
+    def jpeg(seed, **options):
+        pixels = np.random.default_rng(seed).integers(0, 256, (24, 32, 3), np.uint8)
+        Image.fromarray(pixels).save(file := io.BytesIO(), "JPEG", **options)
+        return file.getvalue()
+
+    frames = [jpeg(0), jpeg(1, progressive=True), jpeg(2, comment=jpeg(3)), jpeg(4, restart_marker_blocks=1)]
+    truncated = frames[0][:-50]
+    data = frames[0][-50:] + b"".join(part % each for each in (truncated, *frames, truncated))
+    assert list(split_jpegs(data[start : start + block] for start in range(0, len(data), block))) == frames
 
 
 def test_a_secret_goes_only_to_its_prefixes_and_tenants(tmp_path):

@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import math
+import re
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import unquote
 
 import urllib3
 
-from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.connections import PORTS, Connections, Origin
 from zoofleet._serving.storage.hosts import Hosts, quoted
 from zoofleet._serving.storage.uris import denied, split
 from zoofleet.errors import InvalidMediaError, UnavailableError
 
-__all__ = ["WebCameras"]
+__all__ = ["WebCameras", "split_jpegs"]
 
 _BLOCK_BYTES: Final = 256 * 1024
 _UNAUTHORIZED: Final = 401
+
+_PART: Final = b"--frame\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n%b\r\n"
+_MARKER: Final = re.compile(rb"\xff[\xc0-\xcf\xd8-\xfe]")
+"""A JPEG marker other than a restart marker. Compressed data cannot contain one."""
+_START, _END = 0xD8, 0xD9
+_MAX_FRAME_BYTES: Final = 32 * 1024 * 1024
 
 
 class WebCameras:
@@ -41,7 +47,7 @@ class WebCameras:
             raise denied(uri)
 
     def watch(self, uri: str, consume: Callable[[bytes], None]) -> None:
-        """Pass a camera's bytes to `consume` until it ends the response.
+        """Pass a camera's frames to `consume`, as parts of a multipart stream, until it ends the response.
 
         Raises:
             InvalidMediaError: the camera refuses the request, or the URI is not that of a stream.
@@ -56,13 +62,43 @@ class WebCameras:
             with self._connections.get(origin, target, headers, math.inf) as response:
                 if response.status != _UNAUTHORIZED or headers or parts.username is None:
                     _check_response(response)
-                    while data := response.read1(_BLOCK_BYTES):
-                        consume(data)
-                        progress()
+                    for jpeg in split_jpegs(iter(lambda: response.read1(_BLOCK_BYTES), b"")):
+                        consume(_PART % (len(jpeg), jpeg))
                     return
                 challenges = response.headers.getlist("WWW-Authenticate")
             login = unquote(parts.username), unquote(parts.password or "")
             headers = {"Authorization": _authorization(challenges, f"http://camera{target}", *login)}
+
+
+def split_jpegs(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield each complete JPEG in a byte stream as soon as it ends.
+
+    Whatever is between them is ignored, because many cameras get multipart boundaries and headers wrong.
+
+    Raises:
+        InvalidMediaError: too many bytes came without a complete JPEG.
+    """
+    buffer, start, position = bytearray(), None, 0
+    for block in blocks:
+        buffer += block
+        while (marker := _MARKER.search(buffer, position)) is not None:
+            position = marker.end()
+            if buffer[position - 1] == _END:
+                if start is not None:
+                    yield bytes(buffer[start:position])
+                del buffer[:position]
+                start, position = None, 0
+            elif buffer[position - 1] == _START:  # also after a truncated frame
+                start = marker.start()
+            elif start is not None:  # a segment, which may contain a thumbnail
+                if position + 2 > len(buffer):
+                    position = marker.start()
+                    break
+                position += int.from_bytes(buffer[position : position + 2])
+        else:
+            position = max(position, len(buffer) - 1)
+        if len(buffer) > _MAX_FRAME_BYTES:
+            raise InvalidMediaError(f"the source sent {_MAX_FRAME_BYTES} bytes without a JPEG; accepted: Motion JPEG")
 
 
 def _check_response(response: urllib3.HTTPResponse) -> None:
@@ -73,11 +109,12 @@ def _check_response(response: urllib3.HTTPResponse) -> None:
         hint = "camera redirects are not followed" if response.status < 400 else hint
         raise InvalidMediaError(f"the source refused the request: HTTP status {response.status}{hint and ', '}{hint}")
     kind = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    if not kind.startswith("multipart/") and (response.length_remaining is not None or kind.startswith("text/")):
+    is_other = response.length_remaining is not None or kind.startswith(("text/", "audio/", "video/"))
+    if is_other and not kind.startswith(("multipart/", "video/x-motion-jpeg")):
         # Reconnecting to a file would analyze it, and count its objects, again and again.
         raise InvalidMediaError(
-            f"the source is a file or page ({kind[:60] or 'no content type'}), not a live stream; accepted: Motion "
-            "JPEG (multipart/x-mixed-replace)"
+            f"the source sends {kind[:60] or 'no content type'}, not a live stream of JPEGs; accepted: Motion JPEG "
+            "(multipart/x-mixed-replace)"
         )
 
 

@@ -59,7 +59,7 @@ class Supervisor:
         self._webhooks = Webhooks(streams, config)
         self._running: dict[str, _Running] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_stopping = False
+        self._stopping = asyncio.Event()
 
     async def run(self) -> None:
         """Renew and claim leases until cancelled."""
@@ -100,7 +100,7 @@ class Supervisor:
 
     async def stop(self) -> None:
         """Stop all streams and release their leases, so that another scheduler takes over at once."""
-        self._is_stopping = True
+        self._stopping.set()
         leases = self._leases()
         self._drop(leases)
         with suppress(ZoofleetError):  # then they expire
@@ -111,10 +111,10 @@ class Supervisor:
         return [running.lease for running in self._running.values()]
 
     async def _claim(self) -> None:
-        while not self._is_stopping and (leases := await self._streams.claim()):
+        while not self._stopping.is_set() and (leases := await self._streams.claim()):
             with suppress(ZoofleetError):  # estimates will do
                 await self._costs.refresh()
-            if self._is_stopping:
+            if self._stopping.is_set():
                 await self._streams.release(leases)
                 return
             self._drop(leases)

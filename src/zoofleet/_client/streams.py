@@ -170,8 +170,9 @@ class StreamsCalls(Connection):
                         if response.HasField("record"):
                             yield StreamRecord.from_proto(response.record, response.cursor)
                         elif response.part.last:
-                            yield StreamRecord.from_proto(streams_pb2.StreamRecord.FromString(parts), response.cursor)
+                            record = streams_pb2.StreamRecord.FromString(bytes(parts))
                             parts.clear()
+                            yield StreamRecord.from_proto(record, response.cursor)
                 return
             except ZoofleetError as error:
                 if has_answered:  # a camera may have been silent for longer than the retry timeout

@@ -234,6 +234,7 @@ class JobsServicer(object):
         NOT_FOUND            no such job
         FAILED_PRECONDITION  it has not finished: cancel it first; or its output is being written without an error
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

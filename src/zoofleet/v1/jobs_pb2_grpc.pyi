@@ -129,6 +129,7 @@ class JobsStub:
       NOT_FOUND            no such job
       FAILED_PRECONDITION  it has not finished: cancel it first; or its output is being written without an error
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     WatchJob: _grpc.UnaryStreamMultiCallable[_jobs_pb2.WatchJobRequest, _jobs_pb2.WatchJobResponse]
     """Streams the job now and at each change, at most ten times a second, and ends when it has finished.
@@ -253,6 +254,7 @@ class JobsAsyncStub(JobsStub):
       NOT_FOUND            no such job
       FAILED_PRECONDITION  it has not finished: cancel it first; or its output is being written without an error
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     WatchJob: _aio.UnaryStreamMultiCallable[_jobs_pb2.WatchJobRequest, _jobs_pb2.WatchJobResponse]  # type: ignore[assignment]
     """Streams the job now and at each change, at most ten times a second, and ends when it has finished.
@@ -428,6 +430,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
           NOT_FOUND            no such job
           FAILED_PRECONDITION  it has not finished: cancel it first; or its output is being written without an error
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
     @_abc_1.abstractmethod

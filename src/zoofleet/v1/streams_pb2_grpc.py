@@ -177,6 +177,7 @@ class StreamsServicer(object):
         Status codes:
         FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -95,6 +95,7 @@ class StreamsStub:
     Status codes:
       FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ReadRecords: _grpc.UnaryStreamMultiCallable[_streams_pb2.ReadRecordsRequest, _streams_pb2.ReadRecordsResponse]
     """Streams records in the order in which they were committed.
@@ -170,6 +171,7 @@ class StreamsAsyncStub(StreamsStub):
     Status codes:
       FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ReadRecords: _aio.UnaryStreamMultiCallable[_streams_pb2.ReadRecordsRequest, _streams_pb2.ReadRecordsResponse]  # type: ignore[assignment]
     """Streams records in the order in which they were committed.
@@ -284,6 +286,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
     @_abc_1.abstractmethod

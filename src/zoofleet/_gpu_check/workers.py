@@ -177,7 +177,7 @@ async def _throughput(device: torch.device, image: bytes) -> tuple[Verdict, str]
         size, bare = await asyncio.to_thread(_bare_rate, device)
         async with _serving(device, batch_sizes={"classify": size}, plan_cache=folder) as served:
             measure = partial(_worker_rate, served.worker.address, size, Path(folder, "bench.json"))
-            text = f"{_TIMED} in batches of up to {size}: bare float32 model {bare:.0f} images/s; "
+            text = f"{_TIMED} in batches of up to {size}: bare float32 model {bare:.1f} images/s; "
             text += f"worker with 500x375 JPEGs, EXACT {await measure('exact')}; "
             await served.outcome(Classify(_TIMED, precision=Precision.FAST), image)
             deadline = time.monotonic() + _SEARCH_SECONDS
@@ -228,4 +228,4 @@ async def _worker_rate(address: str, batch_size: int, file: Path, precision: str
     summary = json.loads(await asyncio.to_thread(file.read_text)) if process.returncode == 0 else None
     if summary is None or summary["error_count"]:
         raise InternalError(f"zoofleet bench failed: {output.decode(errors='replace')[-500:]}")
-    return f"{summary['throughput']:.0f} images/s" + "".join(f" ({warning})" for warning in summary["warnings"])
+    return f"{summary['throughput']:.1f} images/s" + "".join(f" ({warning})" for warning in summary["warnings"])

@@ -41,6 +41,7 @@ EVERY = [
 
 TEXTS = {
     "HOST:PORT": "127.0.0.1:9",
+    "HOST[:PORT]": "127.0.0.1:9",
     "FORMAT": "json",
     "URL": "rediss://user:secret@elsewhere:1/2",
     "NAME": "w-7",
@@ -54,7 +55,6 @@ TEXTS = {
     "FOLDER|URL": "s3://bucket/blobs",
     "FILE": "/run/secrets/redis",
     "PASSWORD": "secret",
-    "YES|NO": "yes",
     "AUTO|EAGER": "eager",
     "WHOSE": "own",
     "WHO": "own-user",
@@ -105,6 +105,10 @@ def another(each: Setting) -> tuple[str, object]:
     if each.unit and not each.has_several:
         value = each.kind((each.default or 2) * 1.25 + (each.kind is int))
         return str(value), value
+    if each.name == "webhook_prefixes":
+        return "http://a/ https://b/", ("http://a/", "https://b/")
+    if each.metavar == "YES|NO":
+        return ("no", "no") if each.default == "yes" else ("yes", "yes")
     text = TEXTS[each.metavar]
     return text, VALUES.get(each.metavar, text)
 

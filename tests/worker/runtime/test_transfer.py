@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -129,7 +128,7 @@ def test_bytes_that_a_device_looks_up_are_bit_equal_to_the_preset(name, media):
     (weights,) = (each for each in _catalog.weights(name) if each.default)
     preset = transforms.preset(weights.transforms)()
     runner = runner_type(model)(model, Network(), preset, torch.device("cpu"), config)
-    options = SimpleNamespace(num_flow_updates=1, score_threshold=0.5, max_detections=9)
+    options = runner.default_options()
     rocket = decode_image((media / "rocket.jpg").read_bytes(), 1 << 30)
     for picture in (*PICTURES, rocket, ArrayImage(np.array(PICTURES[0]), 6)):
         prepared = runner.prepare([picture] * runner.window(options).size, options)

@@ -46,7 +46,7 @@ def boxes(found):
 @pytest.fixture
 def small_is_large(monkeypatch):
     """Treat the 320 x 240 scene as the largest image that keeps its size."""
-    monkeypatch.setattr(image_decoding, "_FULL_SIZE_PIXELS", 320 * 240)
+    monkeypatch.setattr(image_decoding, "FULL_SIZE_PIXELS", 320 * 240)
     monkeypatch.setattr(image_decoding, "_REDUCED_PIXELS", 320 * 240)
 
 

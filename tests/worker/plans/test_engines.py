@@ -118,7 +118,9 @@ def test_engines_that_fail_or_stray_are_named_and_not_used(tmp_path, monkeypatch
 
     monkeypatch.setattr(OnnxEngine, "build", broken)
     monkeypatch.setattr(WinogradEngine, "applies", lambda *_: True)
-    monkeypatch.setattr(WinogradEngine, "load", lambda *_: lambda images: torch.zeros(len(images), 8))
+    monkeypatch.setattr(
+        WinogradEngine, "load", lambda *_: lambda images: [torch.zeros(len(images), n) for n in (8, 1024)]
+    )
     trial = builder_of("mobilenet_v3_small@SHAPES_V1", tmp_path).trial(FLOAT32)
     assert trial.is_exact and trial.plan_name == "folded float32"
     strays, fails = trial.failures

@@ -47,7 +47,7 @@ def boxes(found):
 def small_is_large(monkeypatch):
     """Treat the 320 x 240 scene as the largest image that keeps its size."""
     monkeypatch.setattr(image_decoding, "FULL_SIZE_PIXELS", 320 * 240)
-    monkeypatch.setattr(image_decoding, "_REDUCED_PIXELS", 320 * 240)
+    monkeypatch.setattr(image_decoding, "REDUCED_PIXELS", 320 * 240)
 
 
 def enlarged_scene():

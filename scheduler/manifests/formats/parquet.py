@@ -22,7 +22,7 @@ def read_parquet(file: BinaryIO) -> Entries:
 
     Raises:
         FormatError: the file is not Parquet, or has no URI column.
-        EmbeddedImagesError: it has a column of images, and none named `uri`.
+        EmbeddedImagesError: it has a column of images, and none named `uri` or `url`, which have always made it a list.
         FailedPreconditionError: pyarrow is not installed.
     """
     pa = load_pyarrow()
@@ -31,7 +31,7 @@ def read_parquet(file: BinaryIO) -> Entries:
         names = table.schema_arrow.names
         usable = ["" if pa.types.is_struct(column.type) else column.name for column in table.schema_arrow]
         fields = {field: names[position] for field, position in positions(usable).items()}
-        if fields.get("uri", "").lower() != "uri" and image_column(table, by_content="uri" not in fields):
+        if fields.get("uri", "").lower() not in ("uri", "url") and image_column(table, by_content="uri" not in fields):
             raise EmbeddedImagesError("the file has embedded images")
         if "uri" not in fields:
             raise FormatError(f"its columns are {short(names)}; accepted: {EXPECTED}; or a column of embedded images")

@@ -176,7 +176,7 @@ SHARDS = {
     "a.tar": tar_of({"0.cls": b"1", **IMAGES, "5.cls": b"2"}),
     "a.parquet": parquet_of({"url": ["https://example.org/1.jpg"]}),
     "b.tar": WHOLE[: 2 * BLOCKS] + b"?" + WHOLE[2 * BLOCKS + 1 : 5 * BLOCKS - 600],
-    "c/d.parquet": parquet_of({"url": ["https://example.org/gone.jpg"] * 6, **embedded(IMAGES)}, row_group_size=4),
+    "c/d.parquet": parquet_of({"path": ["gone.jpg"] * 6, **embedded(IMAGES)}, row_group_size=4),
     "c/e.parquet": b"PAR1",
     "README.md": b"",
 }
@@ -196,6 +196,15 @@ async def test_another_scheduler_continues_from_any_member(tmp_path, scheme, man
     assert (len(items), counts) == (count, skipped)
     for start in range(1, count + 1):
         assert await rest_of(storage, spec, items[:start]) == (items[start:], skipped)
+
+
+@pytest.mark.parametrize("column", ["uri", "url"])
+async def test_a_parquet_file_with_a_released_uri_column_stays_a_list(tmp_path, column):
+    storage, top = Storage([tmp_path.as_uri()]), f"{tmp_path.as_uri()}/"
+    uris = [f"{top}{number}.jpg" for number in range(6)]
+    storage.write(top + "a.parquet", parquet_of({column: uris, **embedded(IMAGES)}))
+    items, _ = await rest_of(storage, spec_of(top + "a.parquet"), [])
+    assert len(items) == 6 and all(uri in str(item) for uri, item in zip(uris, items, strict=True))
 
 
 async def test_which_manifests_are_shards(tmp_path):

@@ -343,10 +343,10 @@ async def test_many_viewers_cost_as_much_as_one(
     made = 0
     make = Views._make
 
-    async def counted(views: Views, tenant: str) -> dict[str, str]:
+    async def counted(*arguments) -> dict[str, str]:
         nonlocal made
         made += 1
-        return await make(views, tenant)
+        return await make(*arguments)
 
     monkeypatch.setattr(Views, "_make", counted)
     url = await start(cluster)

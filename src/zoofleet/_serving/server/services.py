@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from zoofleet.inference import open_inference_pb2
-from zoofleet.v1 import dead_letters_pb2, external_scaler_pb2, fleet_pb2, jobs_pb2, models_pb2, vision_pb2
+from zoofleet.v1 import dead_letters_pb2, external_scaler_pb2, fleet_pb2, jobs_pb2, models_pb2, streams_pb2, vision_pb2
 
 __all__ = ["INFERENCE", "MODELS", "VISION", "add_tools", "descriptors", "find_by_name"]
 
@@ -28,6 +28,7 @@ _FILES: Final = (
     models_pb2,
     jobs_pb2,
     dead_letters_pb2,
+    streams_pb2,
     fleet_pb2,
     external_scaler_pb2,
     open_inference_pb2,

@@ -32,7 +32,7 @@ def proto_breaks(old, new):
     """Compare the protos of two trees with `buf breaking`."""
     images = [_compile(tree, old / f"{name}.binpb") for name, tree in (("new", new), ("old", old))]
     buf = subprocess.run(
-        ["buf", "breaking", images[0], "--against", images[1], "--config", "buf.yaml"],
+        [Path(sys.executable).with_name("buf"), "breaking", images[0], "--against", images[1], "--config", "buf.yaml"],
         cwd=ROOT,
         capture_output=True,
         text=True,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import ssl
 import sys
 import threading
@@ -120,9 +121,10 @@ async def test_zero_to_four_workers_and_back(cluster: Cluster) -> None:
 
 async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster) -> None:
     """What it can do in that time counts, the rest goes to another one, and nothing runs twice."""
-    manifest = (Path(__file__).parents[3] / "deploy" / "base" / "worker.yaml").read_text()
+    base = Path(__file__).parents[3] / "deploy" / "base"
+    manifest = (base / "worker.yaml").read_text()
     (pod,) = (each["spec"]["template"]["spec"] for each in yaml.safe_load_all(manifest) if each["kind"] == "Deployment")
-    (grace,) = (float(each["value"]) for each in pod["containers"][0]["env"] if each["name"] == "ZOOFLEET_GRACE")
+    (grace,) = map(float, re.findall(r"- ZOOFLEET_GRACE=(\d+)", (base / "kustomization.yaml").read_text()))
     margin = pod["terminationGracePeriodSeconds"] - grace
     grace /= 3  # the margin for exiting stays whole
     item_seconds = grace / 3.5

@@ -9,6 +9,8 @@ import pytest
 from tests.compatibility import interfaces
 from tests.compatibility.releases import RELEASES, ROOT, extract, variables
 
+from zoofleet.models.ops import _library
+
 pytestmark = pytest.mark.slow
 
 PYTHON_BREAKS = """
@@ -22,6 +24,7 @@ def test_removals_and_new_requirements_are_reported(tmp_path):
     old, new = extract(RELEASES[-1], tmp_path / "old"), tmp_path / "new"
     for name in ("src", "protos"):
         shutil.copytree(ROOT / name, new / name)
+    shutil.copy(_library.cpu._name, new / "src/zoofleet/models/ops")  # installed outside of the tree
     for name, before, after in (
         ("src/zoofleet/_cli/serve.py", '"--standalone", envvar="ZOOFLEET_STANDALONE"', '"--alone"'),
         ("src/zoofleet/_cli/serve.py", "    ] = DEFAULT_PORT,", "    ],"),

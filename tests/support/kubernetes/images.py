@@ -27,6 +27,10 @@ def _configurations() -> dict[str, dict[str, object]]:
     path = "PATH=/opt/python/bin:/opt/redis/bin:/usr/bin"
     python = [path, "LD_LIBRARY_PATH=/opt/python/lib", f"PYTHONPATH={':'.join(['/opt/source/src', *_SITES])}"]
     python += ["PYTHONDONTWRITEBYTECODE=1", "PYTHONUNBUFFERED=1", "ORT_DISABLE_TELEMETRY=1"]
+    kernels = "zoofleet/models/ops/libzoofleet_ops.so"  # an editable installation keeps it outside of the tree
+    python += [
+        f"ZOOFLEET_OPS_LIBRARY={site}/{kernels}" for site, path in _SITES.items() if Path(path, kernels).exists()
+    ]
     program = f"python{sys.version_info.major}.{sys.version_info.minor}"
     zoofleet = {"User": "65532:65532", "Entrypoint": [program, "-m", "zoofleet"]}
     redis = yaml.safe_load((ROOT / "deploy/chart/values.yaml").read_text())["redis"]["image"]

@@ -10,13 +10,11 @@ from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import SEGMENT_FRAMES
 from zoofleet._wire.status import from_status
 from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError, ThrottledError
-from zoofleet.scheduler.config import MAX_ITEM_RETRIES, SchedulerConfig
+from zoofleet.scheduler.config import MAX_ITEM_RETRIES
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _TILED_WEIGHT: Final = 32
 """Tiles that an image is assumed to have. Workers measure the time per tile, and schedulers do not decode images."""
-
-_UNSET: Final = "-"
 
 
 def set_terms(spec: jobs_pb2.Job, given: jobs_pb2.Job) -> None:
@@ -46,13 +44,6 @@ def set_terms(spec: jobs_pb2.Job, given: jobs_pb2.Job) -> None:
 def weight_of(task: vision_pb2.Task) -> int:
     """Return for how many plain items one of a task's items is taken: a segment has many frames, an image tiles."""
     return SEGMENT_FRAMES if task.HasField("video") else _TILED_WEIGHT if task.detect.tile_size else 1
-
-
-def to_argument(spec: jobs_pb2.Job, config: SchedulerConfig) -> str:
-    """Return a job's terms, the limit that its items must keep to, and their weight, as `publish.lua` takes them."""
-    share = repr(spec.max_error_share) if spec.HasField("max_error_share") else _UNSET
-    retries = spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries
-    return f"{deadline_of(spec) or 0} {share} {retries} {config.max_tenant_items} {max(map(weight_of, spec.tasks))}"
 
 
 def is_throttled(result: vision_pb2.Result) -> bool:

@@ -16,7 +16,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
-from zoofleet.scheduler.queue.job_policy import to_argument, weight_of
+from zoofleet.scheduler.queue.job_policy import deadline_of, weight_of
 from zoofleet.scheduler.queue.job_reader import to_hash
 from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule, limits_of
 from zoofleet.scheduler.queue.quotas import too_many_bytes, too_many_items, too_many_jobs
@@ -205,24 +205,36 @@ class Submission(JobControl):
         part_bytes, room = limits_of(spec.tasks, config)
         rule = PartRule(PART_RESULTS // weight_of(spec.tasks[0]), part_bytes)
         letters = [keys.letter(letter_id) for letter_id in job.letters]
-        arguments = [
-            job.job_id,
-            spec.tenant,
-            spec.priority,
-            spec.ttl.ToMilliseconds(),
-            job.request_id,
-            job.digest,
-            config.max_tenant_jobs,
-            spec.SerializeToString(),
-            ("+" if job.is_reserved else "") if job.item_count is None else job.item_count,
-            job.data_count,
-            f"{to_argument(spec, config)} {job.trace}",
-            f"{rule} {room} {spec.output.uri}" if spec.HasField("output") else "",
-            taker.worker_id,
-            taker.instance,
-            f"{taker.window} {milliseconds(config.lease)} {config.max_tenant_running} {taker.is_full:d} {taker.cost}",
-            len(spec.tasks),
-        ]
+        named: dict[str, Any] = {
+            "job": job.job_id,
+            "tenant": spec.tenant,
+            "priority": spec.priority,
+            "ttl": spec.ttl.ToMilliseconds(),
+            "request": job.request_id,
+            "digest": job.digest,
+            "max_jobs": config.max_tenant_jobs,
+            "max_items": config.max_tenant_items,
+            "spec": spec.SerializeToString(),
+            "item_count": ("+" if job.is_reserved else "") if job.item_count is None else job.item_count,
+            "data_count": job.data_count,
+            "deadline": deadline_of(spec) or 0,
+            "share": repr(spec.max_error_share) if spec.HasField("max_error_share") else "",
+            "retries": spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries,
+            "weight": max(map(weight_of, spec.tasks)),
+            "trace": job.trace,
+            "folder": spec.output.uri,
+            "rule": str(rule),
+            "room": room,
+            "worker": taker.worker_id,
+            "instance": taker.instance,
+            "window": taker.window,
+            "is_full": int(taker.is_full),
+            "cost": taker.cost,
+            "lease_ms": milliseconds(config.lease),
+            "max_running": config.max_tenant_running,
+            "task_count": len(spec.tasks),
+        }
+        arguments: list[Any] = []
         for task in spec.tasks:
             arguments += [
                 keys.queued_name(task.model, spec.pool, extended=task.extended),
@@ -230,7 +242,7 @@ class Submission(JobControl):
             ]
         if last:
             arguments += self._staging((job.item_count or 0) - len(last), last, progress)
-        answer = await self._store.run_with_keys("publish", letters, *arguments)
+        answer = await self._store.run("publish", *arguments, more_keys=letters, **named)
         if answer[0] in _FULL and await self._make_room(answer[0], spec.tenant, len(spec.tasks), last):
-            answer = await self._store.run_with_keys("publish", letters, *arguments)
+            answer = await self._store.run("publish", *arguments, more_keys=letters, **named)
         return tuple(answer)

@@ -2,12 +2,16 @@
 
 A script is named by its file's stem, which is unique across the folders of `lua/`. The files of `lua/includes/`, joined
 in name order, are the prelude.
+
+A line `-- @name` in a script's header names an argument, which the script gets as a local and `Store.run` takes by
+keyword. Arguments without a name follow, from `ARGV[REST]` on.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -19,6 +23,7 @@ _DEFINITION: Final = re.compile(r"^(?=local )", re.MULTILINE)
 _HEAD: Final = re.compile(r"local (?:function )?([\w, ]+)")
 _COMMENT: Final = re.compile(r"--.*")
 _WORD: Final = re.compile(r"\w+")
+_ARGUMENT: Final = re.compile(r"^-- @(\w+)", re.MULTILINE)
 
 _GUARD: Final = (
     f"local FORMAT = {REDIS_FORMAT} do local found = tonumber((redis.pcall('GET', KEYS[1] .. ':format'))) "
@@ -41,6 +46,20 @@ def sources() -> dict[str, str]:
 
 
 @cache
+def parameters(name: str) -> tuple[str, ...]:
+    """Return the names of a script's named arguments, in order."""
+    return tuple(_ARGUMENT.findall(sources()[name]))
+
+
+def in_order(name: str, named: Mapping[str, object]) -> list[object]:
+    """Return the named arguments of a script in the order of ARGV. Raises TypeError if one is missing or unknown."""
+    names = parameters(name)
+    if wrong := named.keys() ^ names:
+        raise TypeError(f"missing or unknown arguments of {name}.lua: {', '.join(sorted(wrong))}")
+    return [named[parameter] for parameter in names]
+
+
+@cache
 def linked(name: str) -> tuple[str, str]:
     """Return a script as Redis receives it, and its SHA-1 digest for EVALSHA."""
     source = _GUARD + link(prelude(), sources()[name])
@@ -55,6 +74,8 @@ def link(prelude: str, script: str) -> str:
     script in a row.
     """
     result, words = script, set(_WORD.findall(_COMMENT.sub("", script)))
+    if names := _ARGUMENT.findall(script):
+        result = f"local REST, {', '.join(names)} = {len(names) + 1}, unpack(ARGV, 1, {len(names)}) {script}"
     for definition in reversed(_DEFINITION.split(prelude)):
         head = _HEAD.match(definition)
         if head is None or words.isdisjoint(_WORD.findall(head[1])):

@@ -154,14 +154,16 @@ class Store:
         if (trouble := self.trouble) is not None and is_new_format(trouble.__cause__):
             raise UnavailableError(str(trouble))
 
-    async def run(self, name: str, *arguments: Any) -> Any:
+    async def run(self, name: str, /, *arguments: Any, more_keys: Sequence[str] = (), **named: Any) -> Any:
         """Run the Lua script of this name as one atomic step, and return its reply.
+
+        The arguments that the script's header names are passed by keyword, and precede `arguments`.
 
         Raises:
             UnavailableError: too few replicas have it in time, among other reasons. The step was taken; where the
                 caller takes it again, replicas are waited for again.
         """
-        return await self.run_with_keys(name, (), *arguments)
+        return await self.run_with_keys(name, more_keys, *scripts.in_order(name, named), *arguments)
 
     async def run_with_keys(self, name: str, more_keys: Sequence[str], *arguments: Any) -> Any:
         """Do the same with a script that takes keys of its own, from `KEYS[3]` on."""

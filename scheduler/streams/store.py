@@ -295,18 +295,20 @@ class StreamStore:
             preview: a new annotated frame, if any.
             events: the webhook events of the records.
         """
-        await self._fenced(
+        await self._while_leased(
             "commit_records",
             lease,
-            number,
-            self._config.max_stream_bytes,
-            status.SerializeToString(),
-            latest.SerializeToString(),
-            str(placement or ""),
-            preview,
-            len(records),
             *(record.SerializeToString() for record in records),
             *events,
+            stream=lease.stream.key,
+            token=lease.token,
+            number=number,
+            max_bytes=self._config.max_stream_bytes,
+            status=status.SerializeToString(),
+            latest=latest.SerializeToString(),
+            placement=str(placement or ""),
+            preview=preview,
+            record_count=len(records),
         )
 
     async def save(self, lease: Lease, fields: Mapping[str, str | bytes]) -> None:
@@ -325,10 +327,13 @@ class StreamStore:
         return held
 
     async def _fenced(self, script: str, lease: Lease, *arguments: Any) -> Any:
+        return await self._while_leased(script, lease, lease.stream.key, lease.token, *arguments)
+
+    async def _while_leased(self, script: str, lease: Lease, /, *arguments: Any, **named: Any) -> Any:
         pauses = backoff(0.1, 1.0, jitter=0.5)
         while True:
             try:
-                reply = await self._store.run(script, lease.stream.key, lease.token, *arguments)
+                reply = await self._store.run(script, *arguments, **named)
             except (UnavailableError, ResourceExhaustedError):
                 await asyncio.sleep(next(pauses))
                 continue

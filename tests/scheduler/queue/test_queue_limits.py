@@ -115,8 +115,8 @@ async def test_large_items_come_past_the_script_among_small_ones(store: Store, m
     await register(store)
     answers, run = [], store.run
 
-    async def recorded(*arguments: Any) -> Any:
-        answers.append(await run(*arguments))
+    async def recorded(*arguments: Any, **named: Any) -> Any:
+        answers.append(await run(*arguments, **named))
         return answers[-1]
 
     monkeypatch.setattr(store, "run", recorded)

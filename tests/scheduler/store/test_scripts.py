@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
 
+import pytest
+
 from zoofleet.scheduler.store import scripts
 from zoofleet.scheduler.store.store import Store
 
@@ -55,6 +57,13 @@ async def test_scripts_have_all_that_they_name_and_no_more(store: Store) -> None
         assert globals_of(code) <= GIVEN, name
         assert source.count("\n") == (scripts.prelude() + script).count("\n"), "errors name other lines"
     assert "local function stage" not in scripts.linked("pulse")[0]
+
+
+async def test_a_missing_or_unknown_argument_is_refused(store):
+    named = dict.fromkeys(scripts.parameters("claim"), 0)
+    del named["costs"]
+    with pytest.raises(TypeError, match=r"claim\.lua: cost, costs"):
+        await store.run("claim", cost=1, **named)
 
 
 def test_script_names_are_unique() -> None:

@@ -19,7 +19,7 @@ async def test_a_newer_redis_format_is_refused(store):
     refusal = "Redis has format version 3; this scheduler supports up to 2"
     for name in scripts.sources():
         with pytest.raises(UnavailableError, match=refusal):
-            await store.run(name)
+            await store.run(name, **dict.fromkeys(scripts.parameters(name), 0))
     with pytest.raises(UnavailableError, match=refusal):
         await store.check()
     assert refusal in str(store.trouble)

@@ -3,28 +3,36 @@
 --
 -- KEYS[3..]  dead letters whose items the job has, and which go with this step
 --
--- ARGV[1]   job
--- ARGV[2]   tenant
--- ARGV[3]   priority
--- ARGV[4]   milliseconds to keep it for once finished
--- ARGV[5]   request id, or ''
--- ARGV[6]   digest of spec and items
--- ARGV[7]   most unfinished jobs of a tenant
--- ARGV[8]   serialized spec
--- ARGV[9]   items of the upload, or '' where they come from a manifest; '+' if older schedulers must not read that
--- ARGV[10]  those of them that have data
--- ARGV[11]  deadline in milliseconds since the epoch, or 0; max_error_share, or -; max_item_retries; most items in a
---           tenant's unfinished jobs; for how many plain items each item is taken; the context of its trace, if it has one
--- ARGV[12]  the rule for the parts of its output; the bytes of results that may be unwritten, or 0 if written results
---           stay in Redis; the output's folder. '' where it has none
--- ARGV[13]  a worker that would take the whole job at once, which has one task, data for each item, and neither a
---           deadline nor an output; '' where there is none
--- ARGV[14]  instance id of that worker's process
--- ARGV[15]  its window; milliseconds that a lease lasts; most items of a tenant that are leased at once; 1 where it holds enough
---           already, else 0; the job's device time there in microseconds
--- ARGV[16]  number of the job's tasks
--- ARGV[17.. in twos]  of each task: model; serialized task
--- and then the last items of the upload, as `admit` in prelude.lua takes them, where they are not staged yet
+-- @job
+-- @tenant
+-- @priority
+-- @ttl            milliseconds to keep it for once finished
+-- @request        request id, or ''
+-- @digest         digest of spec and items
+-- @max_jobs       maximum unfinished jobs of a tenant
+-- @max_items      maximum items in a tenant's unfinished jobs
+-- @spec           serialized spec
+-- @item_count     items of the upload, or '' if they come from a manifest; '+' if older schedulers must not read that
+-- @data_count     those of them that have data
+-- @deadline       milliseconds since the epoch, or 0
+-- @share          max_error_share, or ''
+-- @retries        max_item_retries
+-- @weight         how many plain items each item counts as
+-- @trace          the context of its trace, or ''
+-- @folder         the output's folder, or '' without an output
+-- @rule           the rule for the parts of the output
+-- @room           bytes of results that may be unwritten, or 0 if written results stay in Redis
+-- @worker         a worker that would take the whole job at once, or ''. Such a job has one task, data for each item, and
+--                 neither a deadline nor an output
+-- @instance       instance id of that worker's process
+-- @window         its window
+-- @is_full        1 if it holds enough already, else 0
+-- @cost           the job's device time there in microseconds
+-- @lease_ms       milliseconds that a lease lasts
+-- @max_running    maximum leased items of a tenant
+-- @task_count
+-- ARGV[REST.. in twos]  of each task: model; serialized task
+-- and then the last items of the upload, as `admit` in includes/11_uploads.lua takes them, if they are not staged yet
 --
 -- Returns {OK, its fields}; {LEASED, fencing token, time in milliseconds, 1 or 0}: the worker has got it, and is to run it before
 -- what it holds of others where the last is 1; {EXISTS, job} and {CONFLICT, job}: the request id has made that job, with the same
@@ -35,9 +43,8 @@
 -- Microseconds of device time by which a tenant may be ahead of its turn.
 local MAX_LEAD = 500 * 1000
 
-local job, tenant, request, digest = ARGV[1], ARGV[2], ARGV[5], ARGV[6]
-local name, items, tasks = key('job', job), tonumber(ARGV[9]) or 0, tonumber(ARGV[16])
-local expanding, last = not tonumber(ARGV[9]), 17 + 2 * tasks
+local name, items, tasks = key('job', job), tonumber(item_count) or 0, tonumber(task_count)
+local expanding, last = not tonumber(item_count), REST + 2 * tasks
 -- Whether all items come with this step, which then stores none of what an upload needs on its way.
 local is_short = ARGV[last] == '0'
 
@@ -60,8 +67,8 @@ end
 -- Whatever may have taken some of the upload away, a job that is acknowledged has all that was sent.
 local complete = is_short or items == 0 or is_uploading(job)
   and redis.call('LLEN', name .. ':ids') == items
-  and redis.call('HLEN', name .. ':items') == tonumber(ARGV[10])
-  and redis.call('XLEN', name .. ':results') == (items - ARGV[10]) * tasks
+  and redis.call('HLEN', name .. ':items') == tonumber(data_count)
+  and redis.call('XLEN', name .. ':results') == (items - data_count) * tasks
 for place = 3, #KEYS do
   complete = complete and redis.call('EXISTS', KEYS[place]) == 1
 end
@@ -70,10 +77,9 @@ if not complete then
   return {'GONE'}
 end
 local active = redis.call('SCARD', key('tenant', tenant, 'active'))
-if active >= tonumber(ARGV[7]) then
+if active >= tonumber(max_jobs) then
   return {'JOBS'}
 end
-local deadline, share, retries, max_items, weight, trace = unpack(split(ARGV[11], ' '))
 local queued = tonumber(redis.call('HGET', key('queued'), tenant) or 0)
 if queued + items > tonumber(max_items) then
   queued = recount_queued(tenant)
@@ -81,8 +87,7 @@ end
 if queued + items > tonumber(max_items) then
   return {'ITEMS', queued}
 end
-local rule, room, folder = string.match(ARGV[12], '^(%S+) (%d+) (.*)$')
-if rule then
+if folder ~= '' then
   local owner = redis.call('HGET', key('outputs', 'folders'), folder)
   if owner and has_output_to_come(owner) then
     return {'FOLDER', owner}
@@ -111,7 +116,7 @@ end
 -- Whether a tenant may be served before its turn: it has nothing under way and nothing that waits, so that its turn would be
 -- the next one. What it takes counts as a turn, and may be ahead of the others' by so much at most that a tenant of many small
 -- jobs gets no more than its share.
-local function may_go_ahead(cost)
+local function may_go_ahead()
   if redis.call('HEXISTS', key('turns'), tenant) + redis.call('HEXISTS', key('running'), tenant) > 0 then
     return false
   end
@@ -126,30 +131,28 @@ end
 -- Leases the whole job to the worker that would take it, past the lanes. Where others wait, or the worker holds enough, only a
 -- tenant that may go ahead gets that. Returns the fencing token, or nil, the time in milliseconds, and whether it goes ahead.
 local function hand_over()
-  local worker, instance = ARGV[13], ARGV[14]
-  local window, duration, most, is_full, cost = unpack(split(ARGV[15], ' '))
   if redis.call('EXISTS', key('heads', QUARANTINE), key('reserved'), key('alone', worker), key('faults', worker)) > 0 then
     return nil
   end
   local registered, suspect, draining = unpack(redis.call('HMGET', key('worker', worker), 'instance', 'suspect', 'drain'))
   local goes_ahead = is_full == '1' or redis.call('EXISTS', key('turns')) == 1
   if registered ~= instance or suspect or draining or held_by(worker) + items > window * (goes_ahead and 2 or 1)
-    or (redis.call('HGET', key('running'), tenant) or 0) + items > tonumber(most)
-    or goes_ahead and not may_go_ahead(tonumber(cost)) then
+    or (redis.call('HGET', key('running'), tenant) or 0) + items > tonumber(max_running)
+    or goes_ahead and not may_go_ahead() then
     return nil
   end
-  local token, now = grant(job, tenant, 0, 0, items, items, worker, instance, tonumber(duration))
+  local token, now = grant(job, tenant, 0, 0, items, items, worker, instance, tonumber(lease_ms))
   return token, now, goes_ahead
 end
 
 local token, now, goes_ahead
-if ARGV[13] ~= '' then
+if worker ~= '' then
   token, now, goes_ahead = hand_over()
 end
 now = now or now_ms()
 local sequence = redis.call('INCR', key('sequence'))
-local score = whole(sequence * JOB_STEP - ARGV[3] * PRIORITY_STEP)
-local fields = {'spec', ARGV[8], 'tenant', tenant, 'priority', ARGV[3], 'ttl', ARGV[4], 'state', token and RUNNING or QUEUED,
+local score = whole(sequence * JOB_STEP - priority * PRIORITY_STEP)
+local fields = {'spec', spec, 'tenant', tenant, 'priority', priority, 'ttl', ttl, 'state', token and RUNNING or QUEUED,
   'items', items, 'tasks', tasks, 'results', items * tasks, 'committed', 0, 'errors', 0, 'score', score,
   'bytes', bytes, 'result_bytes', result_bytes, 'create', now, 'request', request, 'queued', items,
   'max_item_retries', retries}
@@ -164,13 +167,13 @@ end
 if weight ~= '1' then
   set('weight', weight)
 end
-if trace then
+if trace ~= '' then
   set('trace', trace)
 end
-if share ~= '-' then
+if share ~= '' then
   set('max_error_share', share)
 end
-if rule then
+if folder ~= '' then
   set('output:rule', rule)
   set('output:folder', folder)
   if room ~= '0' then
@@ -180,15 +183,15 @@ end
 if expanding then
   set('expanding', 1)
   set('base', 0)
-  redis.call('ZADD', key('expanding'), whole(ARGV[9] == '+' and RESERVED or 0), job)
+  redis.call('ZADD', key('expanding'), whole(item_count == '+' and RESERVED or 0), job)
 end
 for task = 0, tasks - 1 do
-  set('model:' .. task, ARGV[17 + 2 * task])
-  set('task:' .. task, ARGV[18 + 2 * task])
+  set('model:' .. task, ARGV[REST + 2 * task])
+  set('task:' .. task, ARGV[REST + 1 + 2 * task])
   set('left:' .. task, items)
 end
 redis.call('HSET', name, unpack(fields))
-if rule then
+if folder ~= '' then
   schedule_output(job, now)
 end
 if items > 0 then
@@ -204,11 +207,11 @@ if token then
   return {'LEASED', token, now, goes_ahead and 1 or 0}
 end
 for task = 0, items > 0 and tasks - 1 or -1 do
-  enqueue(tenant, job, ARGV[17 + 2 * task], whole(score + 2 * task), task, 0, items)
+  enqueue(tenant, job, ARGV[REST + 2 * task], whole(score + 2 * task), task, 0, items)
 end
 -- Items over the size limit have their results already; where all are, or too many, this ends the job. So it
 -- does where all items were skipped.
-local failed = expanding and 0 or items - ARGV[10]
+local failed = expanding and 0 or items - data_count
 local latest = failed > 0 and redis.call('XREVRANGE', name .. ':results', '+', '-', 'COUNT', 1)[1]
 for task = 0, tasks - 1 do
   if (failed > 0 or items == 0 and not expanding) and is_active(job) then

@@ -1,22 +1,22 @@
 -- Leases the next chunk to a worker.
 --
--- ARGV[1]   worker
--- ARGV[2]   instance id of its process
--- ARGV[3]   most items
--- ARGV[4]   most bytes of items; a larger one is leased alone
--- ARGV[5]   milliseconds that the lease lasts
--- ARGV[6]   the worker's window: most items that it holds at once, of all replicas
--- ARGV[7]   milliseconds for which it stays reserved for the quarantine without another claim
--- ARGV[8]   builders that the worker can load, separated by commas; also with a leading + if it serves custom weights
--- ARGV[9]   models that it has loaded, separated by commas
--- ARGV[10]  models that it must not get now, separated by commas
--- ARGV[11]  serialized status that stands for the results of an item whose data are lost
--- ARGV[12]  most items of a tenant that are leased at once
--- ARGV[13]  microseconds of device time that an item takes this worker, by model or by builder: ',model=number' for each;
---           where neither is there it is UNKNOWN_COST
--- ARGV[14]  microseconds of device time after which a chunk takes no further item; 0 for any
--- ARGV[15]  builders for whose weights the worker has no free memory, each after a comma
--- ARGV[16]  the worker's pool
+-- @worker
+-- @instance        instance id of its process
+-- @chunk_items     maximum items
+-- @chunk_bytes     maximum bytes of items; a larger one is leased alone
+-- @chunk_us        microseconds of device time after which a chunk takes no further item; 0 for any
+-- @lease_ms        milliseconds that the lease lasts
+-- @worker_window   maximum items that the worker holds at once, of all replicas
+-- @reserve_ms      milliseconds for which it stays reserved for the quarantine without another claim
+-- @builder_names   builders that the worker can load, separated by commas; also with a leading + if it serves custom weights
+-- @loaded_models   models that it has loaded, separated by commas
+-- @refused_models  models that it must not get now, separated by commas
+-- @data_lost       serialized status that stands for the results of an item whose data are lost
+-- @max_running     maximum leased items of a tenant
+-- @costs           microseconds of device time that an item takes this worker, by model or by builder: ',model=number' for
+--                  each; UNKNOWN_COST applies if neither is there
+-- @crowded         builders for whose weights the worker has no free memory, each after a comma
+-- @worker_pool
 --
 -- Returns nothing, or, where there is work for this worker, {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
@@ -36,7 +36,7 @@ local UNKNOWN_COST = 10000
 -- Device time by which the turn of a tenant that no worker could serve for long may stay behind that of the others.
 local MAX_LAG = 1024 * UNKNOWN_COST
 
-local worker, instance, max_items, max_bytes = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
+local max_items, max_bytes = tonumber(chunk_items), tonumber(chunk_bytes)
 
 local function set_of(text)
   local members = {}
@@ -47,11 +47,11 @@ local function set_of(text)
 end
 
 -- Of the builders, which are more than a hundred, a claim asks for a few: a search in the text costs less than a table.
-local builders, loaded, refused = ',' .. ARGV[8] .. ',', set_of(ARGV[9]), set_of(ARGV[10])
+local builders, loaded, refused = ',' .. builder_names .. ',', set_of(loaded_models), set_of(refused_models)
 
 local function runs(queued)
   local pool, model = split_pool(queued)
-  return (pool == '' or pool == ARGV[16]) and not refused[model]
+  return (pool == '' or pool == worker_pool) and not refused[model]
     and string.find(builders, ',' .. string.match(model, '^[^@]*') .. ',', 1, true)
 end
 
@@ -70,9 +70,9 @@ end
 local function cost_of(model)
   model = plain(model)
   for _, name in ipairs({model, (string.match(model, '^[^@]*'))}) do
-    local _, stop = string.find(ARGV[13], ',' .. name .. '=', 1, true)
+    local _, stop = string.find(costs, ',' .. name .. '=', 1, true)
     if stop then
-      return math.max(tonumber(string.match(ARGV[13], '^%d+', stop + 1)), 1)
+      return math.max(tonumber(string.match(costs, '^%d+', stop + 1)), 1)
     end
   end
   return UNKNOWN_COST
@@ -83,7 +83,7 @@ local function chunk_of(model, weight)
   if weight > 1 then
     return 1
   end
-  local limit = tonumber(ARGV[14])
+  local limit = tonumber(chunk_us)
   return limit == 0 and max_items or math.max(math.min(max_items, math.floor(limit / cost_of(model))), 1)
 end
 
@@ -125,9 +125,9 @@ local function cut(job, tasks, task, first, count, most)
       end
       indices[#indices + 1], items[#items + 1], ids[#ids + 1] = index, item, id
     else
-      local stored = record_status(job, tasks, task, index, ARGV[11])
+      local stored = record_status(job, tasks, task, index, data_lost)
       if stored then
-        count_results(job, task, 1, 1, stored, ARGV[11])
+        count_results(job, task, 1, 1, stored, data_lost)
       end
       if not is_active(job) then
         return indices, items, ids, index
@@ -165,7 +165,7 @@ local function lease(lane, model, entry, score)
   if #ids < #indices then
     ids = ids_of(job, indices)
   end
-  local token, now = grant(job, tenant, task, first, after - first, #indices, worker, instance, tonumber(ARGV[5]))
+  local token, now = grant(job, tenant, task, first, after - first, #indices, worker, instance, tonumber(lease_ms))
   if lane == QUARANTINE then
     redis.call('SET', key('alone', worker), token)
   end
@@ -199,7 +199,7 @@ local function choose(tenant)
   end
   local job, task = unpack(split(entry, ':'))
   local skips = key('skips')
-  local is_crowded = string.find(ARGV[15] .. ',', ',' .. string.match(plain(model), '^[^@]*') .. ',', 1, true)
+  local is_crowded = string.find(crowded .. ',', ',' .. string.match(plain(model), '^[^@]*') .. ',', 1, true)
   local most = is_crowded and MAX_CROWDED_SKIPS or MAX_SKIPS
   if tonumber(redis.call('HGET', skips, job .. ':' .. task) or 0) >= most then
     return model, entry, score
@@ -228,7 +228,7 @@ local function reserve()
   if holder and holder ~= worker and redis.call('EXISTS', key('worker', holder)) == 1 then
     return false
   end
-  redis.call('SET', key('reserved'), worker, 'PX', ARGV[7])
+  redis.call('SET', key('reserved'), worker, 'PX', reserve_ms)
   return true
 end
 
@@ -265,7 +265,7 @@ local function next_with_room()
   offered = offered or max_items
   local tenant, turn = next_tenant()
   while tenant do
-    max_items = math.min(offered, ARGV[12] - (redis.call('HGET', key('running'), tenant) or 0))
+    max_items = math.min(offered, max_running - (redis.call('HGET', key('running'), tenant) or 0))
     if max_items > 0 then
       return tenant, turn
     end
@@ -321,7 +321,7 @@ if aside and (held > 0 or now_ms() < tonumber(aside)) then
   return nil
 end
 -- One that failed lately leaves what must run alone to others: the fault may be its own, and those have few attempts left.
-local is_shaky = fault and now_ms() - fault < tonumber(ARGV[7]) and redis.call('SCARD', key('workers')) > 1
+local is_shaky = fault and now_ms() - fault < tonumber(reserve_ms) and redis.call('SCARD', key('workers')) > 1
 if not is_shaky and reserve() then
   return held == 0 and claim_alone() or nil
 end
@@ -330,7 +330,7 @@ if alone and redis.call('EXISTS', key('lease', alone)) == 1 then
   return nil
 end
 -- Nothing is claimed until a good part of a chunk fits, so that chunks do not crumble.
-local window = tonumber(ARGV[6])
+local window = tonumber(worker_window)
 if window - held < math.min(max_items, math.floor((window + 1) / 2)) then
   return nil
 end

@@ -3,7 +3,7 @@
 -- ARGV[1]    job
 -- ARGV[2]    tenant
 -- ARGV[3]    number of the job's tasks
--- ARGV[4..]  the items, as `stage` in prelude.lua takes them
+-- ARGV[4..]  the items, as `stage` in includes/11_uploads.lua takes them
 --
 -- Returns {OK}, or what `stage` says.
 

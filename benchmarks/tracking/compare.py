@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from zoofleet._values.tracking import Tracker
+from zoofleet._tracking.tracking import Tracker
 
 RATE = 25
 THRESHOLD = 0.5

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.kinds import precision_of, resolve_all
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.names import check_pool

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.records import harmless_name, record_of
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults

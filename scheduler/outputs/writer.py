@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
 from zoofleet.errors import JobNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig

@@ -22,8 +22,8 @@ from PIL import Image
 from zoofleet._media.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
+from zoofleet._tracking.tracking import LOW_SCORE, TrackedTask
 from zoofleet._values.tasks import Precision
-from zoofleet._values.tracking import LOW_SCORE, TrackedTask
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import cut
 from zoofleet._wire.status import to_status

@@ -20,7 +20,7 @@ from zoofleet._client.retry import Backoff
 from zoofleet._client.short_jobs import ShortJobs
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.resources import Job, Output, UploadLimits
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task

@@ -26,7 +26,7 @@ from tests.support.waiting import until
 
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
 from zoofleet._wire.status import error_result
 from zoofleet.errors import InvalidMediaError

@@ -34,9 +34,9 @@ from zoofleet import (
     ZoneCount,
 )
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.records import record_of
-from zoofleet._values.tracking import TrackedTask
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.outputs.parquet import encode

@@ -24,7 +24,7 @@ from zoofleet._client.video_segments import SegmentItems, video_tasks
 from zoofleet._media.cutting import cut, read_index, runs_of
 from zoofleet._media.segments import decode, is_predictable
 from zoofleet._media.videos import Frame, VideoReader
-from zoofleet._values.frames_in_order import FramesInOrder
+from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.parts import Joiner

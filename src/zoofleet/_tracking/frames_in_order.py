@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.results import Result
 from zoofleet._values.segment_items import span_of
-from zoofleet._values.tracking import TrackedTask
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError

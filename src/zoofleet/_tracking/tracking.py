@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from zoofleet._values.counting import Counter, Sighting
+from zoofleet._tracking.counting import Counter, Sighting
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["LOW_SCORE", "TrackedTask", "Tracker"]

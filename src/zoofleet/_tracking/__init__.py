@@ -1,0 +1,1 @@
+"""Object tracking and counting over the frames of a video."""

@@ -20,7 +20,7 @@ from pycocotools import mask as coco
 from torch import Tensor
 from torch.nn import functional
 
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet.models.detection import paste_masks
 from zoofleet.models.ops import _reference, box_iou, nms, paste_masks_to_rle, roi_align, upsampled_argmax
 from zoofleet.models.transforms import ImageClassification

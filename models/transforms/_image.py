@@ -16,8 +16,8 @@ from PIL import Image
 from torch import Tensor
 from torch.nn import functional as F
 
-from zoofleet._media.array_image import pixels_of
-from zoofleet._media.reduction import original_size
+from zoofleet._media.image.array_image import pixels_of
+from zoofleet._media.image.reduction import original_size
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import resize_normalize
 from zoofleet.models.ops._bytes import resize_bytes

@@ -12,7 +12,7 @@ from PIL import Image
 
 from zoofleet._cli import output
 from zoofleet._cli.output import ResultWriter
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet._values.results import Result, Segmentation
 
 INPUTS = Path(__file__).parents[1] / "data" / "inputs"

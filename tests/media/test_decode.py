@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 from tests.support.worker.calls import png
 
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet.errors import (
     InvalidMediaError,
     ItemTooLargeError,

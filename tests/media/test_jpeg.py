@@ -15,10 +15,10 @@ import simplejpeg
 import torch
 from PIL import Image
 
-from zoofleet._media import images
-from zoofleet._media.array_image import pixels_of
-from zoofleet._media.images import decode_image
-from zoofleet._media.reduction import original_size
+from zoofleet._media.image import images
+from zoofleet._media.image.array_image import pixels_of
+from zoofleet._media.image.images import decode_image
+from zoofleet._media.image.reduction import original_size
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 from zoofleet.models import transforms
 from zoofleet.models.transforms._image import to_float

@@ -9,8 +9,8 @@ import numpy.typing as npt
 import pytest
 from PIL import Image
 
-from zoofleet._media import render
-from zoofleet._media.palette import voc_palette
+from zoofleet._media.drawing import render
+from zoofleet._media.drawing.palette import voc_palette
 from zoofleet.errors import InvalidArgumentError
 
 Float32 = npt.NDArray[np.float32]

@@ -19,7 +19,7 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 from PIL import Image
 
-from zoofleet._media.reduction import original_size
+from zoofleet._media.image.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet._tracking.tracking import LOW_SCORE, TrackedTask

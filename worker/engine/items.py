@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from PIL import Image
 
-from zoofleet._media.array_image import ArrayImage
+from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._values.tasks import Precision
 from zoofleet.worker.runtime.runner import Prepared, Runner
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 from PIL import Image
 
-from zoofleet._media.reduction import set_original_size
+from zoofleet._media.image.reduction import set_original_size
 from zoofleet._serving.faults import fault
 from zoofleet._values.results import Detections
 from zoofleet._values.tasks import Precision

@@ -6,7 +6,7 @@ import io
 from collections.abc import Sequence
 from typing import Any, BinaryIO, Final, cast
 
-from zoofleet._media.cutting import read_index
+from zoofleet._media.video.cutting import read_index
 from zoofleet._values.segment_items import span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._wire.limits import SEGMENT_FRAMES, item_too_large

@@ -18,10 +18,10 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from zoofleet._media.arriving import ArrivingVideo
-from zoofleet._media.hardware import cuda_decoder
-from zoofleet._media.segments import Codec, EncodedPacket, decode
-from zoofleet._media.videos import Frame, VideoReader, sampled
+from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.hardware import cuda_decoder
+from zoofleet._media.video.segments import Codec, EncodedPacket, decode
+from zoofleet._media.video.videos import Frame, VideoReader, sampled
 from zoofleet._wire.sampling import FrameTimes, every, key, rule
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2

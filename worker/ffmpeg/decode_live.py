@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, BinaryIO, Final
 
-from zoofleet._media.arriving import ArrivingVideo
-from zoofleet._media.videos import Frame, VideoReader
+from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._wire.sampling import key
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg.decode_file import Output, Source, Takers, describe

@@ -13,9 +13,9 @@ from av.container import InputContainer
 from av.packet import Packet
 from av.video.frame import VideoFrame
 
-from zoofleet._media.arriving import ArrivingVideo
-from zoofleet._media.segments import CHECKED_KEYS, Codec, is_predictable, stands_alone
-from zoofleet._media.videos import VideoReader
+from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.segments import CHECKED_KEYS, Codec, is_predictable, stands_alone
+from zoofleet._media.video.videos import VideoReader
 from zoofleet._wire.sampling import FrameTimes, Times
 
 __all__ = ["SparseReader"]

@@ -9,7 +9,7 @@ from typing import Final
 
 from PIL import Image
 
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.worker.config import WorkerConfig
 
@@ -26,7 +26,7 @@ _large_images: Final = ThreadPoolExecutor(1, "decode_large")
 
 
 def decode_bounded(data: bytes, config: WorkerConfig, min_side: int | None = None) -> Image.Image:
-    """Decode an image as `decode_image` does. `zoofleet._media.reduction.original_size` gives its full size.
+    """Decode an image as `decode_image` does. `zoofleet._media.image.reduction.original_size` gives its full size.
 
     Raises:
         InvalidMediaError: the image cannot be decoded.

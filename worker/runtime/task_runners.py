@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.labels import labels_of
-from zoofleet._media.reduction import original_size
+from zoofleet._media.image.reduction import original_size
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation, categories_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError

@@ -20,8 +20,8 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet import errors
-from zoofleet._media.array_image import ArrayImage
-from zoofleet._media.reduction import set_original_size
+from zoofleet._media.image.array_image import ArrayImage
+from zoofleet._media.image.reduction import set_original_size
 from zoofleet._serving.faults import fault
 from zoofleet.errors import InternalError, InvalidMediaError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg import decode_file, forkserver

@@ -19,7 +19,7 @@ from typing import Final
 
 import numpy as np
 
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
 from zoofleet.errors import NotFoundError, ZoofleetError

@@ -26,7 +26,7 @@ from zoofleet._cli import (
     workers,
 )
 from zoofleet._cli.console import fail
-from zoofleet._media.quiet import quiet_pillow
+from zoofleet._media.image.quiet import quiet_pillow
 from zoofleet._wire.tracing import start_tracing
 from zoofleet.errors import ZoofleetError
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from PIL import Image
 
     from zoofleet import FrameResults, Line, Zone
-    from zoofleet._media.sound import SoundCopy
+    from zoofleet._media.video.sound import SoundCopy
 
 _MAX_WIDTH: Final = 1920
 """Largest width of an annotated video, in pixels: that of full HD, which all common players take."""
@@ -43,7 +43,7 @@ class AnnotatedVideo:
         self, source: Path, target: Path, models: Sequence[ModelName], regions: Sequence[Line | Zone] = ()
     ) -> None:
         try:
-            from zoofleet._media.videos import VideoReader
+            from zoofleet._media.video.videos import VideoReader
             from zoofleet._values.pictures import Legend
         except ImportError:
             raise FailedPreconditionError(
@@ -86,7 +86,7 @@ class AnnotatedVideo:
         import numpy as np
         from PIL import Image, ImageOps
 
-        from zoofleet._media.render import side_by_side
+        from zoofleet._media.drawing.render import side_by_side
 
         image = self._image(frame.frame_index)
         if image is None:
@@ -137,7 +137,7 @@ class AnnotatedVideo:
     def _open(self, size: tuple[int, int]) -> None:
         import av
 
-        from zoofleet._media.sound import SoundCopy
+        from zoofleet._media.video.sound import SoundCopy
 
         if self._target_path.exists():
             _warn(f"Replacing {self._target_path}")

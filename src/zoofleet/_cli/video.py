@@ -182,7 +182,7 @@ def _opened(source: str) -> tuple[VideoSource, SourceNames]:
 def _duration(path: Path) -> float:
     """Return a video's length in seconds according to its container. 0 if unknown, or if PyAV is not installed."""
     try:
-        from zoofleet._media.videos import VideoReader
+        from zoofleet._media.video.videos import VideoReader
 
         with path.open("rb") as file, closing(VideoReader(file)) as reader:
             return reader.duration

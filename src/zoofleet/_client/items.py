@@ -18,7 +18,7 @@ from PIL import Image
 
 from zoofleet._client.pil_images import encode_image
 from zoofleet._client.skip_done import Skipper
-from zoofleet._media.pixels import from_array
+from zoofleet._media.image.pixels import from_array
 from zoofleet._media.sources import read_error
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES

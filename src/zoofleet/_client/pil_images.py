@@ -7,8 +7,8 @@ from typing import Final
 
 from PIL import Image, ImageFile
 
-from zoofleet._media.pixels import orientation_of, to_eight_bits, upright
-from zoofleet._media.png import encode_png
+from zoofleet._media.image.pixels import orientation_of, to_eight_bits, upright
+from zoofleet._media.image.png import encode_png
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidMediaError
 
@@ -48,7 +48,7 @@ def _unloaded_file(image: Image.Image) -> bytes | None:
     position = file.tell()
     try:
         if image.format == "TIFF":
-            from zoofleet._media.tiffs import main_page  # tifffile is slow to import
+            from zoofleet._media.image.tiffs import main_page  # tifffile is slow to import
 
             page = main_page(file)  # refuses camera raw files
             if page is not None and page is page.parent.pages.first and page.parent.pages.is_multipage:

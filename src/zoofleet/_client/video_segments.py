@@ -113,7 +113,7 @@ class SegmentItems:
                 yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
 
     def _segments(self, name: str, file: BinaryIO) -> Iterator[vision_pb2.Item]:
-        from zoofleet._media.cutting import read_index
+        from zoofleet._media.video.cutting import read_index
 
         video = self._cut.get(name)
         if video is None:

@@ -14,11 +14,12 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from zoofleet._media import render, rle
-from zoofleet._media.drawing import Color, colors_by_name
-from zoofleet._media.images import decode_image
-from zoofleet._media.pixels import from_array, orientation_of, to_rgb, upright
-from zoofleet._media.regions import draw_regions
+from zoofleet._media import rle
+from zoofleet._media.drawing import render
+from zoofleet._media.drawing.primitives import Color, colors_by_name
+from zoofleet._media.drawing.regions import draw_regions
+from zoofleet._media.image.images import decode_image
+from zoofleet._media.image.pixels import from_array, orientation_of, to_rgb, upright
 from zoofleet._media.sources import read_error
 from zoofleet._values.counts import Line, Zone
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation

@@ -15,8 +15,8 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet._media import flows, rle
-from zoofleet._media.palette import voc_palette
-from zoofleet._media.png import decode_png, encode_png
+from zoofleet._media.drawing.palette import voc_palette
+from zoofleet._media.image.png import decode_png, encode_png
 from zoofleet._values.counts import Counts
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, FailedPreconditionError, InvalidMediaError, ZoofleetError

@@ -19,7 +19,7 @@ from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 
 if TYPE_CHECKING:
-    from zoofleet._media.cutting import Run, VideoIndex
+    from zoofleet._media.video.cutting import Run, VideoIndex
 
 __all__ = ["SegmentedVideo"]
 
@@ -67,7 +67,7 @@ class SegmentedVideo:
         Raises:
             InvalidMediaError: the file has changed, and lacks some of the packets.
         """
-        from zoofleet._media.cutting import cut, runs_of
+        from zoofleet._media.video.cutting import cut, runs_of
 
         runs = runs_of(
             self._index,

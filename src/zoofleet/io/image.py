@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet._media.sources import read_error
 
 __all__ = ["read_image"]

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from zoofleet import AsyncClient, Detect, Detections, FlowEncoding, MaskEncoding
-from zoofleet._media.png import decode_png
+from zoofleet._media.image.png import decode_png
 from zoofleet._values import results
 from zoofleet.worker import Worker
 

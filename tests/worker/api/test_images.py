@@ -13,7 +13,7 @@ from PIL import Image
 from tests.support.waiting import until
 from tests.support.worker.calls import item, run
 
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.images import decode_image
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2

@@ -16,7 +16,7 @@ from torch.nn import functional
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._media.videos import sampled
+from zoofleet._media.video.videos import sampled
 from zoofleet._values.results import Classification, Detections, Flow, Segmentation
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.models import get_model, transforms

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._media.array_image import ArrayImage
-from zoofleet._media.images import decode_image
+from zoofleet._media.image.array_image import ArrayImage
+from zoofleet._media.image.images import decode_image
 from zoofleet.models import transforms
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.runtime.task_runners import runner_type

@@ -19,8 +19,8 @@ from tests.support.worker.calls import analyze
 from tests.support.worker.videos import decoded, messages
 
 from zoofleet import AsyncClient, Classify, Uri
-from zoofleet._media.containers import recognise
-from zoofleet._media.videos import Frame, VideoReader
+from zoofleet._media.video.containers import recognise
+from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._wire.calls import Ending, typed_errors
 from zoofleet._wire.status import from_status
 from zoofleet.errors import (

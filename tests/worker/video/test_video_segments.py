@@ -21,9 +21,9 @@ from tests.support.worker.videos import assert_same, drawn_video
 
 from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FrameResults, Segment, Videos, VideoTask
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._media.cutting import cut, read_index, runs_of
-from zoofleet._media.segments import decode, is_predictable
-from zoofleet._media.videos import Frame, VideoReader
+from zoofleet._media.video.cutting import cut, read_index, runs_of
+from zoofleet._media.video.segments import decode, is_predictable
+from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._wire.kinds import resolve

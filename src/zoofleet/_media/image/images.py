@@ -14,12 +14,12 @@ import numpy as np
 import simplejpeg
 from PIL import ExifTags, Image, ImageFile, UnidentifiedImageError
 
-from zoofleet._media import tiffs
-from zoofleet._media.array_image import ArrayImage
-from zoofleet._media.jpegs import END_MARKER, lacks_only_end_marker, may_have_orientation
-from zoofleet._media.pixels import from_samples, orientation_of, to_rgb, upright
-from zoofleet._media.quiet import quiet_pillow
-from zoofleet._media.reduction import original_size, reduction_factor, set_original_size
+from zoofleet._media.image import tiffs
+from zoofleet._media.image.array_image import ArrayImage
+from zoofleet._media.image.jpegs import END_MARKER, lacks_only_end_marker, may_have_orientation
+from zoofleet._media.image.pixels import from_samples, orientation_of, to_rgb, upright
+from zoofleet._media.image.quiet import quiet_pillow
+from zoofleet._media.image.reduction import original_size, reduction_factor, set_original_size
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["decode_image", "describe"]
@@ -60,7 +60,7 @@ def decode_image(
     """Decode an image to upright RGB, as an image viewer shows it.
 
     The orientation is applied, so that all results are in coordinates of the upright image. An animation or a file with
-    several pages gives its first image. `zoofleet._media.pixels` converts other depths and color spaces.
+    several pages gives its first image. `zoofleet._media.image.pixels` converts other depths and color spaces.
 
     Args:
         data: a JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF or HEIC file.
@@ -70,7 +70,7 @@ def decode_image(
         min_side: decode a JPEG at 1/2, 1/4 or 1/8 scale if both sides keep at least this many pixels.
 
     Returns:
-        The image. `zoofleet._media.reduction.original_size` gives its size before any reduction.
+        The image. `zoofleet._media.image.reduction.original_size` gives its size before any reduction.
 
     Raises:
         ItemTooLargeError: the header declares more than `max_pixels` pixels. Nothing was decoded.

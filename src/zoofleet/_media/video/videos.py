@@ -25,13 +25,13 @@ from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 from PIL import Image
 
-from zoofleet._media import hdr
-from zoofleet._media.arriving import ArrivingVideo
-from zoofleet._media.containers import HEAD_BYTES, is_playlist, recognise
-from zoofleet._media.elements import FollowedFile
-from zoofleet._media.hardware import planar
-from zoofleet._media.reduction import reduction_factor
-from zoofleet._media.timeline import Timeline, frame_rate, has_flag
+from zoofleet._media.image.reduction import reduction_factor
+from zoofleet._media.video import hdr
+from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.containers import HEAD_BYTES, is_playlist, recognise
+from zoofleet._media.video.elements import FollowedFile
+from zoofleet._media.video.hardware import planar
+from zoofleet._media.video.timeline import Timeline, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
 __all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "main_stream", "sampled"]

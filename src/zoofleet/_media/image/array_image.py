@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from zoofleet._media.pixels import upright
+from zoofleet._media.image.pixels import upright
 
 __all__ = ["ArrayImage", "pixels_of"]
 

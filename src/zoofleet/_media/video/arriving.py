@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import BinaryIO, Final
 
-from zoofleet._media.containers import HEAD_BYTES, Container, recognise
+from zoofleet._media.video.containers import HEAD_BYTES, Container, recognise
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, ResourceExhaustedError
 
 __all__ = ["ArrivingVideo"]

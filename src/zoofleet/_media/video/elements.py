@@ -10,7 +10,7 @@ import functools
 import math
 from typing import BinaryIO, Final
 
-from zoofleet._media.arriving import ArrivingVideo
+from zoofleet._media.video.arriving import ArrivingVideo
 
 __all__ = ["FollowedFile"]
 

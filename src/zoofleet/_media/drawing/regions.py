@@ -9,8 +9,8 @@ from typing import Final
 import numpy as np
 from PIL import Image, ImageDraw
 
-from zoofleet._media.drawing import DARK, LIGHT, Style, corners_of, draw_tag
-from zoofleet._media.pixels import to_rgb
+from zoofleet._media.drawing.primitives import DARK, LIGHT, Style, corners_of, draw_tag
+from zoofleet._media.image.pixels import to_rgb
 
 __all__ = ["draw_regions"]
 

@@ -14,7 +14,8 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw
 
-from zoofleet._media.drawing import (
+from zoofleet._media.drawing.palette import voc_palette
+from zoofleet._media.drawing.primitives import (
     ACCENT,
     DARK,
     LIGHT,
@@ -35,8 +36,7 @@ from zoofleet._media.drawing import (
     shorten,
 )
 from zoofleet._media.flows import UNKNOWN
-from zoofleet._media.palette import voc_palette
-from zoofleet._media.pixels import to_rgb
+from zoofleet._media.image.pixels import to_rgb
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["draw_classification", "draw_detections", "draw_label_map", "flow_to_image", "side_by_side"]

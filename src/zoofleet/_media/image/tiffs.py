@@ -14,7 +14,7 @@ import tifffile
 from PIL import ExifTags, Image, ImageChops
 from tifffile import EXTRASAMPLE, PHOTOMETRIC, TiffPage
 
-from zoofleet._media.pixels import from_samples
+from zoofleet._media.image.pixels import from_samples
 from zoofleet.errors import InvalidMediaError
 
 __all__ = ["SIGNATURES", "decode_page", "describe_page", "main_page", "needs_tifffile", "raw_error"]

@@ -17,8 +17,8 @@ import numpy.typing as npt
 from av.container import InputContainer
 from av.packet import Packet
 
-from zoofleet._media.segments import CHECKED_KEYS, Codec, EncodedPacket, Position, is_predictable, stands_alone
-from zoofleet._media.videos import ANY_SIZE, VideoReader
+from zoofleet._media.video.segments import CHECKED_KEYS, Codec, EncodedPacket, Position, is_predictable, stands_alone
+from zoofleet._media.video.videos import ANY_SIZE, VideoReader
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["Run", "VideoIndex", "cut", "read_index", "runs_of"]

@@ -12,7 +12,7 @@ from av.packet import Packet, PacketSideData, packet_sidedata_type_from_literal
 from av.video.codeccontext import VideoCodecContext
 from av.video.frame import VideoFrame
 
-from zoofleet._media.videos import FFMPEG_ERRORS, main_stream
+from zoofleet._media.video.videos import FFMPEG_ERRORS, main_stream
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["CHECKED_KEYS", "Codec", "EncodedPacket", "Position", "decode", "is_predictable", "stands_alone"]

@@ -13,8 +13,8 @@ from av.container import OutputContainer
 from av.format import Flags
 from av.packet import Packet
 
-from zoofleet._media.timeline import MAX_GAP_SECONDS, MAX_OVERLAP_SECONDS, has_flag
-from zoofleet._media.videos import FFMPEG_ERRORS
+from zoofleet._media.video.timeline import MAX_GAP_SECONDS, MAX_OVERLAP_SECONDS, has_flag
+from zoofleet._media.video.videos import FFMPEG_ERRORS
 from zoofleet.errors import InvalidMediaError
 
 __all__ = ["SoundCopy"]

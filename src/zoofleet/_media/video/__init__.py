@@ -1,0 +1,1 @@
+"""Video containers, decoding and cutting."""

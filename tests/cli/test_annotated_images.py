@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from zoofleet._cli import output
-from zoofleet._cli.output import ResultWriter
+from zoofleet._cli.results import output
+from zoofleet._cli.results.output import ResultWriter
 from zoofleet._media.image.images import decode_image
 from zoofleet._values.results import Result, Segmentation
 

@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from zoofleet._cli import _commands
 from zoofleet._cli.options import to_uri
-from zoofleet._cli.output import ResultWriter
+from zoofleet._cli.results.output import ResultWriter
 from zoofleet._client.items import item_ids
 from zoofleet._media.rle import encode
 from zoofleet._media.sources import read_error

@@ -6,9 +6,9 @@ import json
 import pytest
 from rich.console import Console
 
-from zoofleet._cli import output
 from zoofleet._cli.console import escape, printable
-from zoofleet._cli.output import FileNames, ResultFile, json_line
+from zoofleet._cli.results import output
+from zoofleet._cli.results.output import FileNames, ResultFile, json_line
 from zoofleet.errors import FailedPreconditionError
 
 

@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster
 from tests.support.forked import PYTHON
 
 from zoofleet import Client
-from zoofleet._cli.output import ResultFile
+from zoofleet._cli.results.output import ResultFile
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.errors import ItemTooLargeError
 

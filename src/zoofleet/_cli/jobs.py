@@ -90,9 +90,9 @@ def results(
 
     With --out, the exit code is 1 if any item failed.
     """
-    from zoofleet._cli.collect import collect, collect_videos
-    from zoofleet._cli.output import ResultWriter, json_line
-    from zoofleet._cli.video_jobs import video_record
+    from zoofleet._cli.results.collect import collect, collect_videos
+    from zoofleet._cli.results.output import ResultWriter, json_line
+    from zoofleet._cli.results.video_jobs import video_record
     from zoofleet._values.records import record_of
 
     with connect(address) as client:

@@ -55,7 +55,7 @@ from zoofleet.errors import (
 if TYPE_CHECKING:
     from zoofleet import Client, Job, Line, Task, Videos, VideoTask, Zone
     from zoofleet._cli.inputs import Selection
-    from zoofleet._cli.output import ResultWriter
+    from zoofleet._cli.results.output import ResultWriter
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 
@@ -198,9 +198,9 @@ def submit(
     """
     from zoofleet import ClassifyClip, FlowEncoding, Manifest, MaskEncoding, Output, OutputFormat
     from zoofleet._cli.inputs import Selection, select
-    from zoofleet._cli.merged_results import open_merged
-    from zoofleet._cli.output import ResultWriter
-    from zoofleet._cli.video_jobs import names_videos
+    from zoofleet._cli.results.merged_results import open_merged
+    from zoofleet._cli.results.output import ResultWriter
+    from zoofleet._cli.results.video_jobs import names_videos
 
     if bool(paths) == bool(manifest):
         raise typer.BadParameter("pass either files or --manifest")
@@ -406,7 +406,7 @@ def _follow(
     client: Client, run: _Run, writer: ResultWriter | None, regions: Sequence[Line | Zone], *, annotate: bool
 ) -> bool:
     """Follow a job to its end, and return whether everything succeeded. Without a writer, the job has an output."""
-    from zoofleet._cli.collect import await_output, collect, collect_videos
+    from zoofleet._cli.results.collect import await_output, collect, collect_videos
 
     if writer is None:
         seconds = sum(run.videos.seconds.values()) * len(run.job.tasks) if run.videos else 0.0

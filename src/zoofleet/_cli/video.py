@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._cli.annotated_video import AnnotatedVideo
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, progress, stdout
 from zoofleet._cli.counts import Totals
@@ -36,6 +35,7 @@ from zoofleet._cli.options import (
     Track,
     Zones,
 )
+from zoofleet._cli.results.annotated_video import AnnotatedVideo
 from zoofleet._cli.tasks import in_videos, regions_of, tasks_of
 from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -43,7 +43,7 @@ from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
     from zoofleet import FrameResults, VideoInfo, VideoTask
-    from zoofleet._cli.video_results import SourceNames
+    from zoofleet._cli.results.video_results import SourceNames
     from zoofleet._client.video_analysis import VideoSource
 
 
@@ -101,7 +101,7 @@ def video(
     append to NAME.jsonl and report latency and dropped frames. If another
     camera already uses NAME, the host, path and a hash are used instead.
     """
-    from zoofleet._cli.video_results import open_results
+    from zoofleet._cli.results.video_results import open_results
 
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))
@@ -162,7 +162,7 @@ def video(
 def _opened(source: str) -> tuple[VideoSource, SourceNames]:
     """Return the video that the command's argument names, and the names for its output files."""
     from zoofleet import Uri
-    from zoofleet._cli.video_results import SourceNames
+    from zoofleet._cli.results.video_results import SourceNames
 
     if source == "-":
         return sys.stdin.buffer, SourceNames("video", "video-stdin")

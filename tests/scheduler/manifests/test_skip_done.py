@@ -10,7 +10,7 @@ from tests.scheduler.manifests.test_shards import embedded, parquet_of, rest_of,
 from tests.support.scheduler.queue_steps import MODEL
 
 from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, OutputFormat
-from zoofleet._cli.merged_results import MergedResultFile
+from zoofleet._cli.results.merged_results import MergedResultFile
 from zoofleet._client.skip_done import read_done
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import resolve

@@ -11,7 +11,7 @@ from zoofleet._cli.options import is_uri
 
 if TYPE_CHECKING:
     from zoofleet import FrameResults, Line, Zone
-    from zoofleet._cli.annotated_video import AnnotatedVideo
+    from zoofleet._cli.results.annotated_video import AnnotatedVideo
 
 
 def video_record(frame: FrameResults) -> dict[str, Any]:
@@ -38,7 +38,7 @@ class AnnotatedVideos:
     """
 
     def __init__(self, folder: Path, last_frames: Mapping[str, int], regions: Sequence[Line | Zone] = ()) -> None:
-        from zoofleet._cli.output import FileNames
+        from zoofleet._cli.results.output import FileNames
 
         self._folder = folder
         self._regions = regions
@@ -49,7 +49,7 @@ class AnnotatedVideos:
 
     def add(self, frame: FrameResults) -> None:
         """Take the next frame of a video."""
-        from zoofleet._cli.annotated_video import AnnotatedVideo
+        from zoofleet._cli.results.annotated_video import AnnotatedVideo
 
         if frame.video not in self._last_frames:
             return

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
-from zoofleet._cli.video_jobs import AnnotatedVideos, video_record
+from zoofleet._cli.results.video_jobs import AnnotatedVideos, video_record
 
 if TYPE_CHECKING:
     from zoofleet import Client, Job, Line, Videos, Zone
-    from zoofleet._cli.output import ResultFile, ResultWriter
+    from zoofleet._cli.results.output import ResultFile, ResultWriter
 
 Failures = Sequence[tuple[str, str]]
 """The id and the error of each item that failed."""

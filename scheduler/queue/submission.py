@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AbortedError,
@@ -16,7 +17,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
-from zoofleet.scheduler.queue.job_policy import deadline_of, weight_of
+from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.job_reader import to_hash
 from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule, limits_of
 from zoofleet.scheduler.queue.quotas import too_many_bytes, too_many_items, too_many_jobs

@@ -100,6 +100,7 @@ async def bench(address: str, **load: Any) -> Summary:
 RATE = 50.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [Mode.CALLS, Mode.STREAM])
 async def test_a_stall_shows_in_the_percentiles_of_an_open_loop(stalling: tuple[Stalling, str], mode: Mode) -> None:
     servicer, address = stalling
@@ -114,6 +115,7 @@ async def test_a_stall_shows_in_the_percentiles_of_an_open_loop(stalling: tuple[
     assert summary.error_count == 0 and summary.codes == {"OK": summary.item_count}
 
 
+@pytest.mark.slow
 async def test_requests_that_wait_for_room_count_from_their_turn(stalling: tuple[Stalling, str]) -> None:
     servicer, address = stalling
     servicer.stall_at = 25
@@ -152,6 +154,7 @@ async def test_requests_without_an_answer_fail_at_their_timeout(stalling: tuple[
     assert summary.item_count + summary.error_count == summary.request_count
 
 
+@pytest.mark.slow
 async def test_the_warm_up_does_not_count(stalling: tuple[Stalling, str]) -> None:
     servicer, address = stalling
     servicer.stall_at = 5
@@ -162,6 +165,7 @@ async def test_the_warm_up_does_not_count(stalling: tuple[Stalling, str]) -> Non
     assert summary.latency.p50 < STALL / 2  # the stall was over before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [Mode.CALLS, Mode.STREAM])
 async def test_a_server_that_goes_away_is_counted_and_does_not_end_the_load(server: Server, mode: Mode) -> None:
     async def end() -> None:
@@ -235,6 +239,7 @@ def test_synthetic_jpegs_differ_and_have_their_size() -> None:
     assert {Image.open(io.BytesIO(picture)).size for picture in pictures} == {(50, 37)}
 
 
+@pytest.mark.slow
 def test_the_command_prints_and_writes(server: Server, tmp_path: Path) -> None:
     out = tmp_path / "bench.json"
     short = ("--duration", "0.5", "--warmup", "0.1")
@@ -246,6 +251,7 @@ def test_the_command_prints_and_writes(server: Server, tmp_path: Path) -> None:
     assert record["asked_rate"] == 40 and record["item_count"] > 0 and record["codes"]["OK"] == record["item_count"]
 
 
+@pytest.mark.slow
 def test_ctrl_c_prints_what_there_is(server: Server) -> None:
     command = [PYTHON, "-m", "zoofleet", "bench", "-m", "resnet18@random", "-d", "600", "--warmup", "0"]
     with subprocess.Popen(
@@ -260,6 +266,7 @@ def test_ctrl_c_prints_what_there_is(server: Server) -> None:
     assert "closed loop" in said and "codes: OK" in said
 
 
+@pytest.mark.slow
 def test_the_command_asks_for_a_precision(server: Server) -> None:
     short = ("--duration", "0.3", "--warmup", "0")
     done = zoofleet("bench", "-m", "resnet18@random", "--precision", "fast", *short, address=server.address)
@@ -267,6 +274,7 @@ def test_the_command_asks_for_a_precision(server: Server) -> None:
     assert "precision: EXACT" in done.stdout  # what the server says that it ran at
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

@@ -136,6 +136,7 @@ def test_submit_lists_files_that_cannot_be_read(server: Server, photos: Path, tm
     assert len(server.flaky.job_items) == 2
 
 
+@pytest.mark.slow
 def test_submit_says_nothing_of_odd_files(server: Server, tmp_path: Path) -> None:
     (tmp_path / "photos").mkdir()
     for name, data in odd_images().items():
@@ -159,6 +160,7 @@ def test_an_annotated_video_may_have_tags_that_are_no_utf8(server: Server, tmp_p
     assert (out / "clip.mp4").stat().st_size
 
 
+@pytest.mark.slow
 def test_a_video_is_followed_at_the_frames_asked_for(server: Server, media: Path, tmp_path: Path) -> None:
     found = detections(track_ids=np.array([7]), image_size=(720, 1280), rles=None)
     result = vision_pb2.Result(model="ssd300_vgg16@random", detections=found.to_proto())
@@ -217,6 +219,7 @@ def test_a_job_that_ended_early_is_no_success(server: Server, photos: Path, tmp_
     assert run.returncode == 1 and "failed: 2 results" in run.stdout and "deadline of the job" in run.stdout
 
 
+@pytest.mark.slow
 def test_flow_runs_on_each_picture_and_the_next(server: Server, photos: Path, tmp_path: Path) -> None:
     (photos / "sub" / "B.PNG").rename(photos / "B.PNG")
     run = zoofleet("submit", photos, "-m", "raft_small@random", "-o", tmp_path / "o", "-d", address=server.address)
@@ -237,6 +240,7 @@ def test_masks_travel_as_asked_for(server: Server, photos: Path) -> None:
     assert server.flaky.job.tasks[0].detect.mask_encoding == vision_pb2.MASK_ENCODING_PNG
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
@@ -272,6 +276,7 @@ def test_jobs_and_workers(server: Server, photos: Path) -> None:
     assert "workers/2" in zoofleet("workers", "list", address=server.address).stdout
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_the_job_and_says_so(server: Server, photos: Path, tmp_path: Path) -> None:
     code, said = server.interrupt_while_reading("submit", photos, "-m", "resnet50@random", "-o", tmp_path / "out")
     assert code == 130, said

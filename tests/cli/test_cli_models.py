@@ -69,6 +69,7 @@ def test_the_list_has_every_model_with_its_facts() -> None:
     assert rows["raft_small"][1:5] == ["estimate-flow", "1.0 M", "47.66", "epe 1.9901"]
 
 
+@pytest.mark.slow
 def test_the_list_is_filtered_by_pattern_and_task() -> None:
     names = {"mobilenet_v3_large", "lraspp_mobilenet_v3_large", "ssdlite320_mobilenet_v3_large"}
     lines = models("list", "*mobilenet_v3_large", "S3D").stdout.splitlines()[3:]
@@ -102,6 +103,7 @@ class _Scheduler(models_pb2_grpc.ModelsServicer):
         return answer
 
 
+@pytest.mark.slow
 def test_what_is_loaded_is_asked_of_the_scheduler() -> None:
     server = grpc.server(ThreadPoolExecutor(1))
     models_pb2_grpc.add_ModelsServicer_to_server(_Scheduler(), server)  # type: ignore[abstract]
@@ -116,6 +118,7 @@ def test_what_is_loaded_is_asked_of_the_scheduler() -> None:
     assert "127.0.0.1:1" in models("list", "--loaded").stderr
 
 
+@pytest.mark.slow
 def test_show_lists_weight_sets_with_metrics_and_urls() -> None:
     shown = models("show", "resnet50").stdout
     for weights in _catalog.weights("resnet50"):
@@ -201,6 +204,7 @@ def test_one_bad_file_does_not_keep_the_others(hub: Hub, data: Path, tmp_path: P
     assert files(tmp_path / "out") == {good: hub.files[good]}
 
 
+@pytest.mark.slow
 def test_an_interrupted_pull_is_taken_up(hub: Hub, data: Path, tmp_path: Path) -> None:
     path = next(path for path in hub.files if "squeezenet1_1" in path)
     folder = tmp_path / "out"

@@ -38,6 +38,7 @@ def found(count: int) -> Detections:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:OpenCV:UserWarning")
 def test_supervision_takes_detections() -> None:
     detections = to_supervision(found(2))

@@ -34,6 +34,7 @@ def unavailable() -> UnavailableError:
     return UnavailableError("the scheduler is going away")
 
 
+@pytest.mark.slow
 def test_a_job_whose_answer_was_lost_is_sent_again_under_its_id(client: Client, server: Server) -> None:
     server.flaky.failures, server.flaky.error = 2, unavailable
     job = client.create_job([b"x", Item(b"yy", "mine"), bytes(5 << 20)], TASKS, tenant="me")
@@ -43,6 +44,7 @@ def test_a_job_whose_answer_was_lost_is_sent_again_under_its_id(client: Client, 
     assert [item.item_id for item in server.flaky.job_items] == ["0", "mine", "2"]
 
 
+@pytest.mark.slow
 def test_a_job_of_which_the_store_lost_something_is_sent_again(client: Client, server: Server) -> None:
     server.flaky.failures, server.flaky.error = 1, lambda: AbortedError("the store lost some of it")
     assert client.create_job([b"x", b"y"], TASKS).item_count == 2

@@ -124,6 +124,7 @@ def test_unanswered_items_are_sent_again(client: Client, server: Server, fail_af
     assert len(server.flaky.streams) == 4
 
 
+@pytest.mark.slow
 def test_a_stream_rides_out_a_restart(client: Client, server: Server) -> None:
     stream = client.stream(TASK, (b"x" for _ in range(500)))
     ids = [next(stream).item_id for _ in range(20)]

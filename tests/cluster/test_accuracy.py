@@ -172,6 +172,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.builder)
 def test_right_through_the_cluster_and_mistakes_are_caught(case: Case, client: Client, folder: Path) -> None:
     dataset = case.open(folder)

@@ -67,6 +67,7 @@ def test_bad_images_in_a_job(client: Client, media: Path) -> None:
     assert all(results[item.item_id].error is None for item in good)
 
 
+@pytest.mark.slow
 def test_truncated_and_false_clips_in_a_job(client: Client, media: Path) -> None:
     clip = (media / "bigbuckbunny.mp4").read_bytes()
     items = [Item(clip[: len(clip) // 2], "truncated"), Item(b"no clip", "text"), Item(clip, "good")]
@@ -79,6 +80,7 @@ def test_truncated_and_false_clips_in_a_job(client: Client, media: Path) -> None
     assert results["good"].error is None
 
 
+@pytest.mark.slow
 def test_a_truncated_video_gives_the_frames_before_the_cut(client: Client, media: Path) -> None:
     whole = io.BytesIO()
     # Matroska needs no index at its end, so that half of it is half a video.

@@ -21,6 +21,7 @@ from zoofleet._values.tasks import Precision
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("redis_installed")
 @pytest.mark.timeout(600)

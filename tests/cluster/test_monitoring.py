@@ -33,7 +33,7 @@ DASHBOARDS = sorted((MONITORING / "dashboards").glob("*.json"))
 NAME = re.compile(r"\bzoofleet_\w+\b")
 MODEL = "squeezenet1_1@random"
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def queries() -> list[str]:

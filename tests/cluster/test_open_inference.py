@@ -124,6 +124,7 @@ def check_classes(tensors: Tensors, native: Any) -> None:
 
 
 @pytest.mark.parametrize("server", ["worker", "scheduler"])
+@pytest.mark.slow
 class TestEqualToTheNativeCalls:
     """Each task's small model, to the bit, from each kind of input."""
 
@@ -190,6 +191,7 @@ class TestEqualToTheNativeCalls:
             np.testing.assert_array_equal(tensors["flow"][0], native.flow)
 
 
+@pytest.mark.slow
 def test_a_batch_of_unequal_pictures_is_filled_up(servers: Servers) -> None:
     blank = io.BytesIO()
     Image.new("RGB", (64, 48)).save(blank, "PNG")
@@ -205,6 +207,7 @@ def test_a_batch_of_unequal_pictures_is_filled_up(servers: Servers) -> None:
     assert (label_maps[0, :48, :64] < 255).all() and (label_maps[1] < 255).all()
 
 
+@pytest.mark.slow
 def test_scores_are_named_as_triton_names_them(servers: Servers) -> None:
     wanted = triton.InferRequestedOutput("scores", class_count=2)
     with triton.InferenceServerClient(servers.scheduler) as client:
@@ -217,6 +220,7 @@ def test_scores_are_named_as_triton_names_them(servers: Servers) -> None:
     assert float(score) == pytest.approx(native["scores"][0][0], abs=1e-6)
 
 
+@pytest.mark.slow
 def test_the_documented_examples_run(servers: Servers, tmp_path: Path) -> None:
     text = (Path(__file__).parents[2] / "docs" / "open-inference.md").read_text(encoding="utf-8")
     (tmp_path / "street.jpg").write_bytes(servers.pictures[0])
@@ -254,6 +258,7 @@ def test_typed_contents_count_as_raw_ones(servers: Servers) -> None:
     np.testing.assert_array_equal(answer["scores"], expected["scores"])
 
 
+@pytest.mark.slow
 def test_streams_answer_in_order_and_go_on_after_an_error(servers: Servers) -> None:
     answers: queue.Queue[Any] = queue.Queue()
     expected = [infer(servers.scheduler, CLASSIFIER, media_of([p]))["labels"].tolist() for p in servers.pictures]
@@ -271,6 +276,7 @@ def test_streams_answer_in_order_and_go_on_after_an_error(servers: Servers) -> N
     assert got[0].get_response().parameters["triton_final_response"].bool_param
 
 
+@pytest.mark.slow
 async def test_asyncio_clients_and_a_status_for_a_stream(servers: Servers) -> None:
     picture = media_of([servers.pictures[0]])
     async with tritonclient.grpc.aio.InferenceServerClient(servers.scheduler) as client:
@@ -320,6 +326,7 @@ BAD: Final[dict[str, tuple[Callable[[], triton.InferInput], str]]] = {
 }
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_is_refused_by_name(servers: Servers) -> None:
     with triton.InferenceServerClient(servers.scheduler) as client:
 
@@ -353,6 +360,7 @@ def test_what_does_not_fit_is_refused_by_name(servers: Servers) -> None:
     assert isinstance(error, InvalidArgumentError) and error.field == "inputs"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["worker", "scheduler"])
 def test_models_are_described_loaded_and_unloaded(servers: Servers, server: str) -> None:
     model = "squeezenet1_1@random"
@@ -389,6 +397,7 @@ def test_models_are_described_loaded_and_unloaded(servers: Servers, server: str)
         assert state() != "READY"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["worker", "scheduler"])
 def test_health_and_reflection_know_every_service(servers: Servers, server: str) -> None:
     with grpc.insecure_channel(getattr(servers, server)) as channel:
@@ -410,6 +419,7 @@ def test_health_and_reflection_know_every_service(servers: Servers, server: str)
         assert own_server.data.calls_started > 0
 
 
+@pytest.mark.slow
 def test_what_a_client_gives_up_is_dropped_on_the_worker(servers: Servers) -> None:
     model, pairs = "raft_small@random", np.zeros((20, 2, 128, 128, 3), np.uint8)
     with triton.InferenceServerClient(servers.worker) as client:
@@ -428,6 +438,7 @@ def test_what_a_client_gives_up_is_dropped_on_the_worker(servers: Servers) -> No
         assert run(1, 60) - before < len(pairs), "the last pair runs after those of the call before, as far as they run"
 
 
+@pytest.mark.slow
 def test_a_worker_that_dies_costs_no_request(servers: Servers) -> None:
     """The last test: the fleet has one worker less from here on."""
     answers: queue.Queue[Any] = queue.Queue()
@@ -446,6 +457,7 @@ def test_a_worker_that_dies_costs_no_request(servers: Servers) -> None:
         client.stop_stream()
 
 
+@pytest.mark.slow
 def test_our_messages_are_the_public_protocols() -> None:
     """Names, numbers and types of all fields that we have are those that Triton's client has."""
     theirs = {**service_pb2.DESCRIPTOR.message_types_by_name, **model_config_pb2.DESCRIPTOR.message_types_by_name}

@@ -52,6 +52,7 @@ def test_worker_killed_in_the_middle_of_a_job(cluster: Cluster) -> None:
         assert_complete(client, job.name)
 
 
+@pytest.mark.slow
 def test_scheduler_killed_in_the_middle_of_a_job(cluster: Cluster) -> None:
     scheduler = cluster.start_scheduler()
     cluster.start_worker()
@@ -65,6 +66,7 @@ def test_scheduler_killed_in_the_middle_of_a_job(cluster: Cluster) -> None:
         assert_complete(client, job.name)
 
 
+@pytest.mark.slow
 def test_a_video_goes_on_when_its_worker_is_killed(cluster: Cluster, media: Path) -> None:
     cluster.start_scheduler()
     worker = cluster.start_worker()

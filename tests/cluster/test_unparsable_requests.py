@@ -22,7 +22,7 @@ from zoofleet import Client
 from zoofleet._wire.status import DETAILS_KEY, from_rpc_error
 from zoofleet.errors import InvalidArgumentError
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 INPUTS: Final = 25
 """For each method and position in its stream."""

@@ -19,7 +19,7 @@ from tests.support.worker.videos import assert_same, drawn_video
 from zoofleet import Classify, Client, Detect, FrameResults, JobState, Videos, VideoTask
 from zoofleet.errors import FailedPreconditionError
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 TASK = Classify("mobilenet_v3_large@random")
 

@@ -143,6 +143,7 @@ def test_a_dataset_is_read_by_others(tmp_path: Path) -> None:
     assert (flow == expected).all() and valid.all()
 
 
+@pytest.mark.slow
 def test_clips_move_as_they_are_called(tmp_path: Path) -> None:
     dataset.write_clips(tmp_path, seed=2, count=len(MOTIONS))
     assert {path.parent.name for path in tmp_path.glob("clips/*/*.mp4")} == set(MOTIONS)
@@ -157,6 +158,7 @@ def test_clips_move_as_they_are_called(tmp_path: Path) -> None:
         assert sign * (end.box[0] - start.box[0]) > 0
 
 
+@pytest.mark.slow
 def test_a_resumed_training_equals_one_without_a_break(tmp_path: Path) -> None:
     recipe = RECIPES["backbone_mobilenet_v3_small"]
 
@@ -217,6 +219,7 @@ def test_a_file_in_place_of_a_folder_is_refused(
     assert f"{message} {tmp_path / 'file'}" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_command_trains_and_another_recipe_begins_with_it(tmp_path: Path) -> None:
     def run(name: str, steps: int) -> subprocess.CompletedProcess[str]:
         command = ["-m", "demo.train", name, "--out", str(tmp_path), "--steps", str(steps), "--threads", "1"]

@@ -47,6 +47,7 @@ def pods(documents: list[Document]) -> Iterator[tuple[str, Document]]:
     return ((name, template["spec"]) for name, template in pod_templates(documents))
 
 
+@pytest.mark.slow
 def test_documents_fit_their_schemas(overlay: list[Document]) -> None:
     for document in overlay:
         assert document["kind"] == "Namespace" or document["metadata"]["namespace"] in ("zoofleet", "vision")

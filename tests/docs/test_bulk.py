@@ -19,7 +19,7 @@ import pytest
 from moto.server import ThreadedMotoServer
 from tests.support.client.up import Up
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DOCS = Path(__file__).parents[2] / "docs" / "bulk.md"
 BLOCKS = re.findall(r"```(sh|python|csv)\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)

@@ -22,6 +22,8 @@ import zoofleet
 from zoofleet import Client, errors
 from zoofleet._catalog import ModelName, categories
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 
@@ -152,7 +154,6 @@ def test_an_output(home: tuple[Path, Up]) -> None:  # test_output_formats.py run
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
 def test_near_duplicates(home: tuple[Path, Up]) -> None:
     archive = home[0] / "archive"
     archive.mkdir()

@@ -21,7 +21,7 @@ from zoofleet._catalog import ModelName, categories
 from zoofleet._evaluate import Evaluation, Progress, evaluate, open_dataset, portions
 from zoofleet.v1 import vision_pb2
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 CLASSIFIER = "resnet18@random"  # small ones find all categories equally likely
 DETECTOR = "ssdlite320_mobilenet_v3_large@random"

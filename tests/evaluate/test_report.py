@@ -166,6 +166,7 @@ def test_mistakes_are_said_before_anything_is_sent(arguments: list[str], code: i
     assert "Traceback" not in run.stderr
 
 
+@pytest.mark.slow
 def test_ctrl_c_says_which_job_goes_on(server: Server, media: Path, tmp_path: Path) -> None:
     (tmp_path / "tench").mkdir()
     shutil.copy(media / "rocket.jpg", tmp_path / "tench")

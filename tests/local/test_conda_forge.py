@@ -25,6 +25,7 @@ def finding(cache: Path, **environment: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_one_of_several_processes_fetches_a_redis_server(tmp_path: Path) -> None:
     processes = [finding(tmp_path) for _ in range(2)]
     answers = [process.communicate(timeout=120) for process in processes]

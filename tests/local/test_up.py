@@ -77,6 +77,7 @@ def test_jobs_outlive_it_and_nothing_else_does(up: Up, media: Path, tmp_path: Pa
         assert len(list(client.read_results(job.name))) == 1
 
 
+@pytest.mark.slow
 def test_a_second_one_on_the_same_data_is_refused(up: Up) -> None:
     second = refused(data_dir=up.data_dir)
     assert f"another 'zoofleet up' (pid {up.process.pid}) is using" in second.stderr
@@ -85,6 +86,7 @@ def test_a_second_one_on_the_same_data_is_refused(up: Up) -> None:
     assert f"port {port} of 127.0.0.1: Address already in use" in third.stderr
 
 
+@pytest.mark.slow
 def test_what_dies_is_started_again(up: Up, media: Path) -> None:
     for role in ("worker", "scheduler"):
         victim = up.child(role)
@@ -105,6 +107,7 @@ def test_what_dies_is_started_again(up: Up, media: Path) -> None:
     assert "redis-server exited; restarting" in log
 
 
+@pytest.mark.slow
 def test_no_process_is_left_when_it_is_killed(up: Up) -> None:
     children = up.children()
     assert len(children) == 3
@@ -112,6 +115,7 @@ def test_no_process_is_left_when_it_is_killed(up: Up) -> None:
     block_until(lambda: not any(child.is_running() and child.status() != "zombie" for child in children), str(children))
 
 
+@pytest.mark.slow
 def test_a_second_interrupt_ends_it_at_once(up: Up) -> None:
     children = up.children()
     up.child("worker").suspend()  # it would never drain
@@ -122,6 +126,7 @@ def test_a_second_interrupt_ends_it_at_once(up: Up) -> None:
     assert not any(child.is_running() for child in children)
 
 
+@pytest.mark.slow
 def test_settings_reach_its_programs_and_no_secret_is_on_a_command_line(
     redis_server: RedisServer, tmp_path: Path, media: Path
 ) -> None:
@@ -154,6 +159,7 @@ def test_settings_reach_its_programs_and_no_secret_is_on_a_command_line(
         assert up.stop(signal.SIGTERM) == 0
 
 
+@pytest.mark.slow
 def test_a_variable_that_its_programs_refuse_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZOOFLEET_LEASE", "-1")
     run = refused("--device", "cpu", data_dir=tmp_path / "data")
@@ -161,11 +167,13 @@ def test_a_variable_that_its_programs_refuse_is_named(tmp_path: Path, monkeypatc
     assert "scheduler exited during startup (exit code 1)" in run.stdout
 
 
+@pytest.mark.slow
 def test_each_program_has_a_port_for_its_metrics(tmp_path: Path) -> None:
     config = UpConfig(port=0, data_dir=tmp_path, metrics_address="[::1]:9090")
     assert [_metrics(config, place)[1] for place in range(3)] == ["[::1]:9090", "[::1]:9091", "[::1]:9092"]
 
 
+@pytest.mark.slow
 def test_two_that_start_together_do_not_both_take_the_default_status_port(monkeypatch):
     default = free_port()
     monkeypatch.setattr(sys.modules[_status_port.__module__], "DEFAULT_STATUS_PORT", default)
@@ -174,6 +182,7 @@ def test_two_that_start_together_do_not_both_take_the_default_status_port(monkey
         assert _status_port(None, stack) != default
 
 
+@pytest.mark.slow
 def test_a_program_is_killed_only_after_its_own_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     grace = WorkerConfig.describe("grace")
     assert _patience(grace) > WorkerConfig().grace
@@ -181,12 +190,14 @@ def test_a_program_is_killed_only_after_its_own_grace(monkeypatch: pytest.Monkey
     assert _patience(grace) > 300
 
 
+@pytest.mark.slow
 def test_what_cannot_start_ends_it(tmp_path: Path) -> None:
     run = refused("--device", "toaster", data_dir=tmp_path / "data")
     assert "device is 'toaster'" in run.stdout
     assert "worker exited during startup (exit code 1)" in run.stdout
 
 
+@pytest.mark.slow
 async def test_a_program_that_gives_up_by_itself_is_started_again() -> None:
     output = io.StringIO()
     program = Program(Console(file=output, width=200), "worker", "red", ["no-such-command"])

@@ -42,6 +42,7 @@ def _images(count: int, side: int) -> Tensor:
     return torch.randn(count, 3, side, side, generator=torch.Generator().manual_seed(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "side"), FAMILIES.items())
 def test_a_training_step_reaches_every_parameter(name: str, side: int) -> None:
     torch.manual_seed(0)

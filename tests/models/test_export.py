@@ -23,6 +23,8 @@ from zoofleet.models import get_model
 from zoofleet.models.detection import Detector
 from zoofleet.models.detection.generalized_rcnn import GeneralizedRCNN
 
+pytestmark = pytest.mark.slow
+
 CATALOG = _catalog.builders()
 
 SIDES = {"inception_v3": 75, "s3d": 224, "maxvit_t": 224, "ssd300_vgg16": 300}
@@ -113,7 +115,6 @@ def test_compiled_networks_are_one_graph(quick: tuple[str, nn.Module]) -> None:
             torch.testing.assert_close(_leaves(compiled(*args)), _leaves(network(*args)), rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.slow
 @torch.no_grad()
 @pytest.mark.parametrize("name", OTHERS)
 def test_all_other_networks_are_exported(name: str) -> None:

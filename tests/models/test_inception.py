@@ -83,6 +83,7 @@ def test_transform_input_turns_imagenet_scale_into_minus_one_to_one(name: str) -
         torch.testing.assert_close(model((pixels - mean) / std), plain(2 * pixels - 1), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @families
 def test_published_weights_bring_their_input_and_no_untrained_heads(
     name: str, publish: Callable[[WeightsEnum, dict[str, Any]], None]

@@ -14,6 +14,8 @@ from torch.utils import _pytree as pytree
 from zoofleet.models import get_model
 from zoofleet.models.detection import FCOS, Detector
 
+pytestmark = pytest.mark.slow
+
 DETECTORS = (
     "fasterrcnn_resnet50_fpn",
     "fasterrcnn_mobilenet_v3_large_320_fpn",

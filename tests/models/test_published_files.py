@@ -29,6 +29,8 @@ from zoofleet import _catalog
 from zoofleet._catalog import WeightsInfo, download
 from zoofleet.models import WeightsEnum, get_model, get_weight
 
+pytestmark = pytest.mark.slow
+
 ROWS = [row for row in _catalog.all_weights() if not download.in_repository(row.url)]
 
 

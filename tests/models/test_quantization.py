@@ -123,7 +123,7 @@ def converted(request: pytest.FixtureRequest) -> Iterator[Converted]:
         yield Converted(request.param, model, pictures, before, model(pictures))
 
 
-@pytest.mark.parametrize("name", parts.builders(NAMES))
+@pytest.mark.parametrize("name", parts.marked(NAMES, ["quantized_shufflenet_v2_x0_5"]))
 def test_the_layout_equals_the_manifest(name: str) -> None:
     if "mobilenet" in name and "qnnpack" not in SUPPORTED:
         pytest.skip("this build of PyTorch has no qnnpack")
@@ -150,6 +150,7 @@ def _by_hand(name: str, engine: str, **options: Any) -> Any:
     return model.eval()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:must run observer before")
 @pytest.mark.parametrize("name", QUICK)
 @torch.no_grad()
@@ -171,6 +172,7 @@ def test_random_weights_get_the_references_scales(name: str, monkeypatch: pytest
     assert torch.equal(next_draw, expected_draw)
 
 
+@pytest.mark.slow
 def test_int8_agrees_with_float_on_structured_inputs(converted: Converted) -> None:
     right = torch.arange(SCENES).repeat_interleave(len(converted.pictures) // SCENES)
     top1, top1_float = converted.int8_logits.argmax(1), converted.float_logits.argmax(1)
@@ -181,6 +183,7 @@ def test_int8_agrees_with_float_on_structured_inputs(converted: Converted) -> No
     assert not converted.int8.training
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_int8_weights_come_back_from_a_file_exactly(converted: Converted, tmp_path: Any) -> None:
     path = tmp_path / "int8.pth"
@@ -200,6 +203,7 @@ def _assert_same_state(model: nn.Module, other: nn.Module) -> None:
             assert torch.equal(one, two) if isinstance(one, Tensor) else one == two, key
 
 
+@pytest.mark.slow
 def test_the_scale_of_the_input_spans_the_image_that_is_drawn_after_the_weights() -> None:
     torch.manual_seed(0)
     quantization.shufflenet_v2_x0_5()
@@ -210,6 +214,7 @@ def test_the_scale_of_the_input_spans_the_image_that_is_drawn_after_the_weights(
     assert state["quant.zero_point"].tolist() == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK)
 @torch.inference_mode()
 def test_fusing_changes_no_result(name: str) -> None:
@@ -222,6 +227,7 @@ def test_fusing_changes_no_result(name: str) -> None:
     assert not any("running_mean" in key for key in model.state_dict())
 
 
+@pytest.mark.slow
 def test_fusing_for_training_keeps_the_norms() -> None:
     by_mode, by_argument = _bare("quantized_shufflenet_v2_x0_5").train(), _bare("quantized_shufflenet_v2_x0_5").train()
     by_mode.fuse_model()
@@ -233,6 +239,7 @@ def test_fusing_for_training_keeps_the_norms() -> None:
 # Engines and errors.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["x86", "fbgemm", "qnnpack", "onednn"])
 @torch.inference_mode()
 def test_every_engine_of_this_processor_stays_close_to_float(engine: str) -> None:
@@ -248,6 +255,7 @@ def test_every_engine_of_this_processor_stays_close_to_float(engine: str) -> Non
     assert torch.cosine_similarity(model(pictures) - before.mean(0), spread).min() > 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", [None, "onednn", "qnnpack"])
 @torch.inference_mode()
 def test_weights_of_one_engine_run_on_another(given: str | None, publish: Publish) -> None:
@@ -261,12 +269,14 @@ def test_weights_of_one_engine_run_on_another(given: str | None, publish: Publis
     assert similarity.min() > (0.99 if given else 1 - 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [quantization.resnet18, quantization.mobilenet_v2])
 def test_an_unknown_engine_is_refused_with_the_choices(build: Callable[..., nn.Module]) -> None:
     with pytest.raises(InvalidArgumentError, match="one of fbgemm, onednn, qnnpack, x86, got 'tensorrt'"):
         build(quantize=True, backend="tensorrt")
 
 
+@pytest.mark.slow
 def test_an_engine_that_the_processor_lacks_is_refused_with_the_choices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends, "quantized", SimpleNamespace(supported_engines=["none", "qnnpack", "onednn"]))
     with pytest.raises(FailedPreconditionError, match="INT8 with x86 on this processor; it has onednn, qnnpack"):
@@ -276,6 +286,7 @@ def test_an_engine_that_the_processor_lacks_is_refused_with_the_choices(monkeypa
         quantization.resnet18(quantize=True)
 
 
+@pytest.mark.slow
 def test_conversion_refuses_what_it_cannot_convert() -> None:
     pictures = [_pictures(range(1))[:1]]
     with pytest.raises(InvalidArgumentError, match="ResNet cannot be quantized; build it with"):
@@ -288,6 +299,7 @@ def test_conversion_refuses_what_it_cannot_convert() -> None:
         quantization.convert(model, pictures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["quantized_mobilenet_v2", "quantized_resnet18"])
 def test_two_threads_on_one_int8_model_equal_one(name: str) -> None:
     pictures = _pictures(range(1))
@@ -317,6 +329,7 @@ def _logits(model: nn.Module, pictures: Tensor) -> Tensor:
 # Published files.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("older", [False, True])
 @torch.inference_mode()
 def test_mobilenet_v3s_weights_are_converted_after_loading(older: bool, publish: Publish) -> None:
@@ -337,6 +350,7 @@ def test_mobilenet_v3s_weights_are_converted_after_loading(older: bool, publish:
     assert int8.state_dict()["features.0.0.weight"].is_quantized
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "weights", "in_file", "heads"),
     [
@@ -362,6 +376,7 @@ def test_inception_weights_bring_their_input_and_no_untrained_heads(
             build(weights=weights, progress=False, quantize=True, aux_logits=True)
 
 
+@pytest.mark.slow
 def test_float_weights_are_refused_where_int8_is_asked_for(publish: Publish) -> None:
     model = QuantizableShuffleNetV2((4, 8, 4), (24, 48, 96, 192, 1024))
     publish(ShuffleNet_V2_X0_5_QuantizedWeights.DEFAULT, model.state_dict())
@@ -369,6 +384,7 @@ def test_float_weights_are_refused_where_int8_is_asked_for(publish: Publish) -> 
         quantization.shufflenet_v2_x0_5(weights="DEFAULT", progress=False, quantize=True)
 
 
+@pytest.mark.slow
 def test_googlenet_in_training_returns_its_heads_logits() -> None:
     model = quantization.googlenet(num_classes=4, init_weights=False).train()
     outputs = model(_pictures(range(1))[:2])

@@ -41,6 +41,7 @@ def test_images_are_rgb_and_upright(tmp_path: Path) -> None:
     assert read_image(tmp_path / "turned.jpg").shape == (3, 50, 40)
 
 
+@pytest.mark.slow
 def test_videos_are_read_whole(media: Path) -> None:
     video, sound, info = read_video(media / "bigbuckbunny.mp4")
     assert video.shape[1:] == (720, 1280, 3) and video.dtype == torch.uint8
@@ -70,6 +71,7 @@ def test_videos_whose_tags_are_no_utf8_are_read(container: str, tmp_path: Path) 
     assert video.shape == (FRAMES, 48, 64, 3) and info == {"video_fps": 25}
 
 
+@pytest.mark.slow
 def test_nothing_is_said_of_odd_files(tmp_path: Path) -> None:
     for name, data in odd_images().items():
         (tmp_path / name).write_bytes(data)

@@ -226,6 +226,7 @@ finally:
 """
 
 
+@pytest.mark.slow
 def test_the_command_line_lists_and_pulls_it(checkout: Path, tmp_path: Path) -> None:
     url = put(checkout / FOLDER, save(STATE))
     data = tmp_path / "data"

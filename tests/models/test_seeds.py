@@ -32,6 +32,8 @@ from zoofleet import _catalog, transforms
 from zoofleet.models import detection, get_weight, list_models, ops
 from zoofleet.models._loading import _Undrawn
 
+pytestmark = pytest.mark.slow
+
 SNIPPETS = Path(__file__).parents[1] / "data" / "seeds"
 ROOT = Path(__file__).parents[2]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 import torch
 from tests.support.models import seeded
 from torch import Tensor, nn
@@ -11,6 +12,8 @@ from torch import Tensor, nn
 from zoofleet.models.optical_flow import raft_small
 from zoofleet.models.segmentation import deeplabv3_mobilenet_v3_large
 from zoofleet.models.video import r3d_18
+
+pytestmark = pytest.mark.slow
 
 STEPS = 20
 

@@ -230,6 +230,7 @@ def test_sizes_that_cannot_be_are_refused(build: Callable[[], nn.Module], messag
         build()
 
 
+@pytest.mark.slow
 def test_weights_fix_the_image_size(monkeypatch: pytest.MonkeyPatch) -> None:
     published = models.vit_b_16(image_size=384).state_dict()
     monkeypatch.setattr(_hub, "load_state_dict", lambda url, **_: published)

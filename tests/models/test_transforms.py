@@ -76,6 +76,7 @@ def normalized(image: Floats, row: Mapping[str, Any], default: Mapping[str, Any]
     return torch.from_numpy(np.moveaxis(scaled, -1, -3)).float()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("row", rows("ImageClassification", "SemanticSegmentation"))
 def test_images_equal_pillow(row: Mapping[str, Any], size: tuple[int, int]) -> None:
@@ -115,6 +116,7 @@ def bilinear(frame: Floats, size: tuple[int, int]) -> Floats:
     return mixed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("row", rows("VideoClassification"))
 def test_clips_equal_plain_sampling(row: Mapping[str, Any], size: tuple[int, int]) -> None:

@@ -56,6 +56,7 @@ def script() -> ModuleType:
     return module
 
 
+@pytest.mark.slow
 def test_a_type_checker_knows_the_members(tmp_path: Path) -> None:
     files = {"right.py": RIGHT, "typo.py": TYPO, "mypy.ini": CONFIG}
     for name, text in files.items():

@@ -30,8 +30,27 @@ SHAPES_SAY_ALL = ("vgg", "regnet", "resnet", "resnext", "wide_resnet", "quantize
 OTHERS = [name for name, info in _catalog.builders().items() if name not in WIDER and info.task != "detection"]
 """Detectors have tests of their own, where what they make of an image serves their losses as well."""
 
+QUICKEST = ("lraspp_mobilenet_v3_large", "quantized_shufflenet_v2_x0_5", "resnet18")
+QUICK = (
+    *QUICKEST,
+    "convnext_tiny",
+    "deeplabv3_mobilenet_v3_large",
+    "densenet121",
+    "efficientnet_b0",
+    "googlenet",
+    "mnasnet0_5",
+    "mobilenet_v2",
+    "mobilenet_v3_small",
+    "r3d_18",
+    "raft_small",
+    "regnet_y_400mf",
+    "squeezenet1_1",
+    "swin_t",
+)
+"""The builders of the quick suite."""
 
-@pytest.fixture(scope="module", params=parts.builders(OTHERS))
+
+@pytest.fixture(scope="module", params=parts.marked(OTHERS, QUICK))
 def built(request: pytest.FixtureRequest) -> Built:
     return reference.build(request.param)
 
@@ -68,6 +87,6 @@ def test_a_wider_model_equals_the_reference(name: str) -> None:
     reference.assert_matches(model(*reference.inputs(expected["input"]["kind"])), expected["output"])
 
 
-@pytest.mark.parametrize("name", reference.smallest_of_each_file())
+@pytest.mark.parametrize("name", parts.marked(reference.smallest_of_each_file(), QUICKEST))
 def test_two_threads_on_one_model_equal_one(name: str) -> None:
     checks.assert_thread_safe(name)

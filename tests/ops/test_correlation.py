@@ -167,6 +167,7 @@ print(peak() - before)
 """
 
 
+@pytest.mark.slow
 def test_raft_large_fits_in_2_gib() -> None:
     # A process of its own, since the peak is the process's.
     done = subprocess.run([sys.executable, "-c", _PEAK_OF_RAFT_LARGE], capture_output=True, text=True, check=True)
@@ -192,6 +193,7 @@ def test_bad_arguments(message: str, call: Callable[[], Tensor]) -> None:
         call()
 
 
+@pytest.mark.slow
 def test_opcheck(generator: torch.Generator) -> None:
     forward = torch.ops.zoofleet.correlation_lookup.default
     backward = torch.ops.zoofleet.correlation_lookup_backward.default

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from tests.ops import emulated
 
+pytestmark = pytest.mark.slow
+
 TESTS = "tests/ops/test_cuda.py"
 
 

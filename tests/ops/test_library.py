@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from zoofleet.models.ops import _library
 
 
@@ -16,6 +18,7 @@ def import_ops(library: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_override_is_loaded(tmp_path: Path) -> None:
     copy = tmp_path / "kernels.so"
     copy.write_bytes(Path(_library.cpu._name).read_bytes())
@@ -24,6 +27,7 @@ def test_override_is_loaded(tmp_path: Path) -> None:
     assert result.stdout == "[0]\n"
 
 
+@pytest.mark.slow
 def test_missing_library_raises_at_import_and_says_where_it_looked(tmp_path: Path) -> None:
     result = import_ops(tmp_path / "gone.so")
     assert result.returncode != 0
@@ -32,6 +36,7 @@ def test_missing_library_raises_at_import_and_says_where_it_looked(tmp_path: Pat
     assert "scripts/build-ops" in result.stderr
 
 
+@pytest.mark.slow
 def test_file_that_is_no_library(tmp_path: Path) -> None:
     broken = tmp_path / "broken.so"
     broken.write_bytes(b"text")
@@ -40,6 +45,7 @@ def test_file_that_is_no_library(tmp_path: Path) -> None:
     assert "file too short" in result.stderr
 
 
+@pytest.mark.slow
 def test_library_of_another_interface(tmp_path: Path) -> None:
     source = tmp_path / "stale.c"
     source.write_text("int zoofleet_ops_abi(void) { return 99; }")

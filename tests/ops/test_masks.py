@@ -174,6 +174,7 @@ def test_bad_arguments(message: str, call: Callable[[], object]) -> None:
         call()
 
 
+@pytest.mark.slow
 def test_opcheck(generator: torch.Generator) -> None:
     masks, boxes = torch.rand(4, 7, 7, generator=generator), random_boxes(4, (20, 30), generator)
     paste = torch.ops.zoofleet.paste_masks_to_rle.default

@@ -30,6 +30,7 @@ def program() -> Program:
     return Program.read(installed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capability", [75, 90, 120])
 def test_compiles_from_turing_to_blackwell(capability: int, compiler: Compiler, program: Program) -> None:
     target = compiler.target(capability)

@@ -43,6 +43,7 @@ def threads(request: pytest.FixtureRequest) -> object:
     torch.set_num_threads(before)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("mode", ["bilinear", "bicubic"])
 @pytest.mark.parametrize("full", [(1, 1), (1, 300), (300, 1), (3, 2), (100, 60), (97, 251), (720, 1280)])

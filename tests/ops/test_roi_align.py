@@ -54,6 +54,7 @@ def test_equals_reference(
     torch.testing.assert_close(gradient, expected_gradient)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aligned", [False, True])
 @pytest.mark.parametrize("sampling_ratio", [-1, 2])
 def test_gradcheck(sampling_ratio: int, aligned: bool, features: Tensor) -> None:
@@ -190,6 +191,7 @@ def test_batch_index_that_names_no_image(index: float) -> None:
         torch.ops.zoofleet.roi_align_backward(torch.ones(1, 1, 2, 2), row, [1, 1, 4, 4], 1.0, 2, False)
 
 
+@pytest.mark.slow
 def test_opcheck(features: Tensor) -> None:
     pool, spread = torch.ops.zoofleet.roi_align.default, torch.ops.zoofleet.roi_align_backward.default
     for dtype in (torch.float64, torch.float32, torch.float16):

@@ -24,6 +24,7 @@ def threads(request: pytest.FixtureRequest) -> object:
 SHAPES = [(21, 65, 98), (1, 5, 7), (2, 1, 1), (3, 1, 40), (3, 40, 1), (256, 9, 11)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("size", [(427, 640), (375, 500), (37, 53), (1, 1), (3, 1), (98, 65), (9, 11)])

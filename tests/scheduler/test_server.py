@@ -44,6 +44,7 @@ def test_it_loads_nothing_heavy() -> None:
     assert done.stdout.strip() == "set()"
 
 
+@pytest.mark.slow
 async def test_an_idle_scheduler_is_small_and_ends_on_sigterm(cluster: Cluster) -> None:
     process, address = await cluster.start_process(python=sys.executable, shutdown_grace=3600.0)
     client = cluster.connect(address)

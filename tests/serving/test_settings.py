@@ -119,6 +119,7 @@ def test_each_is_described(program: str, each: Setting) -> None:
     assert re.fullmatch("--[a-z-]+", each.option) and re.fullmatch("ZOOFLEET_[A-Z_]+", each.variable)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "each"), EVERY)
 def test_each_is_reached_by_its_option_and_its_variable(given: list[Settings], program: str, each: Setting) -> None:
     text, value = another(each)
@@ -288,6 +289,7 @@ def worker(tmp_path: Path) -> Iterator[tuple[str, Path]]:
         assert process.wait(60) == 0
 
 
+@pytest.mark.slow
 def test_a_worker_process_obeys_its_variables(worker: tuple[str, Path], media: Path) -> None:
     address, batches = worker
     task = vision_pb2.ClassifyRequest(task=vision_pb2.Task(model="mobilenet_v3_small@random"))

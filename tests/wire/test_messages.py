@@ -218,6 +218,7 @@ def test_metrics_of_weights_may_be_missing_values() -> None:
         Model.from_proto(proto)
 
 
+@pytest.mark.slow
 def test_a_message_of_countless_parts_is_refused_before_it_takes_gigabytes() -> None:
     kind = open_inference_pb2.ModelInferRequest.DESCRIPTOR
     tensor = open_inference_pb2.ModelInferRequest.InferInputTensor(shape=[1, 1080, 1920, 3])

@@ -53,6 +53,7 @@ async def log_of(worker: Process) -> str:
     return output.decode()
 
 
+@pytest.mark.slow
 async def test_a_device_that_hangs_ends_its_streams_with_a_reason_and_then_the_process() -> None:
     async with serving_fleet() as fleet, faulty_worker("hang", fleet.address, hang_timeout=1.0, grace=30.0) as worker:
         await until(lambda: bool(fleet.registered))
@@ -113,6 +114,7 @@ async def test_a_worker_with_a_failed_part_stops_to_its_end(monkeypatch: pytest.
         worker._pipeline.decoders.submit(print)
 
 
+@pytest.mark.slow
 async def test_a_job_with_an_item_that_hangs_comes_to_its_end(redis_server: RedisServer) -> None:
     config = SchedulerConfig(
         address="127.0.0.1:0", redis_url=redis_server.url, heartbeat_interval=0.2, max_attempts=3, refusal_backoff=0.05
@@ -143,6 +145,7 @@ async def test_a_job_with_an_item_that_hangs_comes_to_its_end(redis_server: Redi
     assert codes == [HUNG_EXIT_CODE] * 3
 
 
+@pytest.mark.slow
 async def test_a_poisoned_device_ends_the_process_and_no_item_of_its_job_as_an_error(redis_server: RedisServer) -> None:
     config = SchedulerConfig(
         address="127.0.0.1:0", redis_url=redis_server.url, heartbeat_interval=0.2, refusal_backoff=0.05

@@ -94,6 +94,7 @@ async def read_all(call: Any) -> int:
     return count
 
 
+@pytest.mark.slow
 async def test_sigterm_finishes_what_is_in_flight_and_ends_idle_streams(media: Path) -> None:
     rocket = (media / "rocket.jpg").read_bytes()
     async with process(grace=60.0) as (worker, address), grpc.aio.insecure_channel(address) as channel:
@@ -119,6 +120,7 @@ async def test_sigterm_finishes_what_is_in_flight_and_ends_idle_streams(media: P
     assert "draining" in log and "stopped" in log
 
 
+@pytest.mark.slow
 async def test_nothing_is_said_of_odd_files() -> None:
     async with process(grace=10) as (worker, address):
         items = [item(data, item_id=name) for name, data in odd_images().items()]
@@ -149,6 +151,7 @@ async def test_requests_that_do_not_parse_are_counted_in_the_log(
     assert said == [f"malformed requests: {count} rejected, {last}" for count in (1, 3)]
 
 
+@pytest.mark.slow
 async def test_a_stream_that_is_half_closed_ends_well_at_sigterm(media: Path) -> None:
     pair = item(*[small(media / "chelsea.png")] * 2)
     async with process(grace=60.0) as (worker, address), grpc.aio.insecure_channel(address) as channel:
@@ -166,6 +169,7 @@ async def test_a_stream_that_is_half_closed_ends_well_at_sigterm(media: Path) ->
         await ended(worker)
 
 
+@pytest.mark.slow
 async def test_what_is_not_done_within_the_grace_is_cut_off(media: Path) -> None:
     pair = item(*[small(media / "chelsea.png")] * 2)
     async with process(grace=0.0) as (worker, address), grpc.aio.insecure_channel(address) as channel:

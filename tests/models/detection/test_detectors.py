@@ -64,6 +64,7 @@ def ssdlite() -> SSD:
     return model
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_results_are_in_each_images_own_coordinates(model: Detector) -> None:
     results = model(scenes.images())
@@ -92,6 +93,7 @@ def test_results_are_in_each_images_own_coordinates(model: Detector) -> None:
             assert (points[..., :2] >= start - 1e-3).all() and (points[..., :2] <= end + 1e-3).all()
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_nothing_found_gives_empty_tensors(model: Detector) -> None:
     head: Any = getattr(model, "roi_heads", model)
@@ -114,6 +116,7 @@ def test_nothing_found_gives_empty_tensors(model: Detector) -> None:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [(1, 1), (1, 400), (333, 5)])
 @torch.inference_mode()
 def test_extreme_shapes_are_taken(model: Detector, size: tuple[int, int]) -> None:
@@ -122,6 +125,7 @@ def test_extreme_shapes_are_taken(model: Detector, size: tuple[int, int]) -> Non
     assert (found["boxes"][:, 2:] <= torch.tensor((size[1], size[0]))).all()
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_half_precision_weights_give_float32_boxes_and_scores(ssdlite: SSD) -> None:
     expected = ssdlite.predict(scenes.images())
@@ -141,6 +145,7 @@ def test_images_of_a_batch_do_not_see_each_other(ssdlite: SSD) -> None:
         torch.testing.assert_close(alone, expected, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.slow
 @torch.inference_mode()
 def test_masks_come_over_their_boxes_if_they_are_not_pasted() -> None:
     model = _model("maskrcnn_resnet50_fpn")
@@ -248,6 +253,7 @@ def test_targets_of_a_branch_are_demanded(name: str, key: str, message: str) -> 
             model.losses(scenes.images(), targets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builder", "options", "message"),
     [
@@ -395,6 +401,7 @@ def test_backbone_is_frozen_from_its_first_layers_on(layers: int, trained: set[s
     assert all(p.requires_grad for p in backbone.fpn.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "layers", "first_trained"),
     [
@@ -431,6 +438,7 @@ def _as_first_published(state: dict[str, Tensor]) -> dict[str, Tensor]:
     return renamed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "weights", "eps"),
     [

@@ -14,9 +14,10 @@ from zoofleet.models.detection import Detector
 ROUNDS_AS_THE_FACTS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 """Elsewhere the sampler draws other background, which moves the loss of the classes by percents."""
 RTOL = {} if ROUNDS_AS_THE_FACTS else {"loss_classifier": 5e-2}
+QUICK = ("fasterrcnn_mobilenet_v3_large_320_fpn", "ssdlite320_mobilenet_v3_large")
 
 
-@pytest.fixture(scope="module", params=parts.marked(scenes.NAMES, reference.smallest_of_each_file()))
+@pytest.fixture(scope="module", params=parts.marked(scenes.NAMES, QUICK))
 def built(request: pytest.FixtureRequest) -> Iterator[Built]:
     built = reference.build(request.param)
     assert isinstance(built.model, Detector)
@@ -45,7 +46,9 @@ def test_losses_equal_the_reference(built: Built) -> None:
             assert found[case][key] == pytest.approx(value, rel=RTOL.get(key, 1e-3)), f"{case}: {key}"
 
 
-@pytest.mark.parametrize("name", [name for name in reference.smallest_of_each_file() if name in scenes.NAMES])
+@pytest.mark.parametrize(
+    "name", parts.marked([name for name in reference.smallest_of_each_file() if name in scenes.NAMES], QUICK)
+)
 def test_gradients_are_finite_and_reach_every_parameter(name: str) -> None:
     model = scenes.small(name).train()
     nothing = [{key: value[:0] for key, value in target.items()} for target in scenes.targets()]

@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from zoofleet.models import get_model
 from zoofleet.models.detection.keypoint_rcnn import KeypointRCNNHeads
 
+pytestmark = pytest.mark.slow
+
 STEPS = 20
 
 TRAINED = (

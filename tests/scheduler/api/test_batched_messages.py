@@ -43,6 +43,7 @@ async def stream(cluster: Cluster, data: list[bytes]) -> Counter[str]:
     return answered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knowing", [(), ("a",), ("a", "b")])
 async def test_a_stream_over_old_and_new_workers_answers_each_item_once(
     cluster: Cluster, knowing: tuple[str, ...]
@@ -57,6 +58,7 @@ async def test_a_stream_over_old_and_new_workers_answers_each_item_once(
         assert any(size > 1 for size in batch_sizes(cluster, name)) == (name in knowing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dying", [0, 1])  # one of them is the stream's first worker
 async def test_items_in_batches_of_a_worker_that_dies_are_answered_by_others(cluster: Cluster, dying: int) -> None:
     await cluster.start()
@@ -71,6 +73,7 @@ async def test_items_in_batches_of_a_worker_that_dies_are_answered_by_others(clu
     assert await streaming == Counter(map(str, range(1000)))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("options", [[], ["--batches"]])
 async def test_a_job_is_answered_once_by_old_and_new_workers_though_an_item_kills_them(

@@ -54,6 +54,7 @@ async def test_a_worker_comes_beats_and_goes(cluster: Cluster) -> None:
     assert type(await failure(fleet.HeartbeatWorker(beat))) is errors.WorkerNotFoundError
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_silent_worker_is_given_up(cluster: Cluster) -> None:
     await cluster.start()
@@ -140,6 +141,7 @@ async def test_the_catalog_is_listed_with_what_is_loaded(cluster: Cluster) -> No
     assert type(await failure(models.ListModels(bad))) is errors.InvalidArgumentError
 
 
+@pytest.mark.slow
 async def test_models_are_moved_on_the_right_worker(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--memory", "10", "--builders", "resnet50", "vgg11")

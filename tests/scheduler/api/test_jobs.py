@@ -257,6 +257,7 @@ async def test_a_reader_goes_on_where_it_was(cluster: Cluster) -> None:
     assert await client.read(name, cursor) == []
 
 
+@pytest.mark.slow
 async def test_a_watcher_sees_the_job_through(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a")

@@ -111,6 +111,7 @@ def hosts_reached(pid: int, port: int) -> set[str]:
     }
 
 
+@pytest.mark.slow
 async def test_calls_go_to_both_schedulers_and_go_on_with_one(cluster: Cluster, proxy: Proxy) -> None:
     names, _ = await asyncio.get_running_loop().create_datagram_endpoint(NameServer, local_addr=(HOSTS[0], 0))
     name = f"dns://{HOSTS[0]}:{names.get_extra_info('sockname')[1]}/zoofleet-schedulers:{proxy.schedulers}"

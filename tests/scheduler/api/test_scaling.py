@@ -91,6 +91,7 @@ async def test_metadata_that_is_wrong(cluster: Cluster) -> None:
             assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
+@pytest.mark.slow
 async def test_zero_to_four_workers_and_back(cluster: Cluster) -> None:
     """Real worker processes, started and stopped as the numbers say, under a job; nothing is lost or done twice."""
     await cluster.start()
@@ -119,6 +120,7 @@ async def test_zero_to_four_workers_and_back(cluster: Cluster) -> None:
     assert seen[1] == 4 and seen[1:] == sorted(seen[1:], reverse=True), "up, and down to nothing without turning back"
 
 
+@pytest.mark.slow
 async def test_a_worker_ends_within_the_grace_of_the_manifests(cluster: Cluster) -> None:
     """What it can do in that time counts, the rest goes to another one, and nothing runs twice."""
     base = Path(__file__).parents[3] / "deploy" / "base"
@@ -216,6 +218,7 @@ def pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, 
         server.shutdown()
 
 
+@pytest.mark.slow
 async def test_kubernetes_hears_which_worker_has_the_least_to_lose(
     cluster: Cluster, pods: dict[str, dict[str, str]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -55,6 +55,7 @@ async def test_a_write_to_a_caller_who_has_gone_is_no_fault(
     assert [message for message in said if "servicer method" in message or "a call" in message] == []
 
 
+@pytest.mark.slow
 async def test_a_command_to_redis_swallows_no_cancellation(store: Store) -> None:
     async def ask_for_ever() -> None:
         while True:

@@ -216,6 +216,7 @@ async def test_draining_workers_get_no_streams(cluster: Cluster) -> None:
     await until(refused)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_streams_outlive_an_outage_in_which_registrations_expire(cluster: Cluster) -> None:
     await cluster.start()
@@ -298,6 +299,7 @@ async def test_calls_at_once_use_workers_that_lack_the_model(cluster: Cluster) -
     await until(has_loaded_it)
 
 
+@pytest.mark.slow
 async def test_a_model_that_has_no_room_beside_others_is_not_loaded_for_load(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--loaded", OTHER_MODEL, "--memory", "1")
@@ -341,6 +343,7 @@ async def test_one_stream_is_spread_over_workers_under_its_own_ids(cluster: Clus
     assert min(names(results)[f"workers/{name}"] for name in "ab") >= 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_batch", [False, True])
 async def test_a_burst_of_slow_items_is_spread_at_once(cluster: Cluster, *, is_batch: bool) -> None:
     await cluster.start()
@@ -381,6 +384,7 @@ class MeteredRouter(Router):
             super().__setattr__("peak", max(self.peak, value))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [64 * 1024 * 1024, 1024 * 1024])
 async def test_parts_of_items_and_results_stay_together(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, most: int
@@ -428,6 +432,7 @@ async def test_a_stream_goes_on_where_a_further_worker_cannot_load_the_model(clu
     assert names(results) == {"workers/a": 200}
 
 
+@pytest.mark.slow
 async def test_a_stream_goes_on_where_a_further_worker_refuses_it(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--loaded", MODEL)
@@ -491,6 +496,7 @@ async def shared_stream(
     return call, results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 20])
 async def test_a_further_worker_that_dies_or_drains_takes_nothing_along(cluster: Cluster, batch: int) -> None:
     options = ["--batches"] if batch > 1 else []
@@ -593,6 +599,7 @@ class Caller:
         raise grpc.aio.AbortError(details)
 
 
+@pytest.mark.slow
 async def test_a_client_that_vanishes_at_any_moment_leaves_nothing(cluster: Cluster) -> None:
     scheduler = await cluster.start()
     await cluster.start_worker("a", "--loaded", MODEL)

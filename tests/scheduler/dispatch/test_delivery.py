@@ -38,6 +38,7 @@ async def test_a_job_ends_with_a_result_for_each_item_and_task(cluster: Cluster)
     assert len(cluster.executions()) == 202
 
 
+@pytest.mark.slow
 async def test_large_items_and_results_travel_in_parts(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a")
@@ -67,6 +68,7 @@ async def test_a_killed_worker_loses_nothing(cluster: Cluster) -> None:
     assert (await cluster.client.get(name)).error_count == 0
 
 
+@pytest.mark.slow
 async def test_what_a_dead_worker_has_answered_does_not_run_again(cluster: Cluster) -> None:
     await cluster.start()
     worker = await cluster.start_worker("a", "--parallel", "1")
@@ -83,6 +85,7 @@ async def test_what_a_dead_worker_has_answered_does_not_run_again(cluster: Clust
     assert sorted(cluster.executions()) == sorted([*(f"fast {index}" for index in range(15)), *["sleep 0.6"] * 2])
 
 
+@pytest.mark.slow
 async def test_a_chunk_slower_than_its_lease_runs_once(cluster: Cluster) -> None:
     await cluster.start(lease=2.0, redis_timeout=1.5)
     await cluster.start_worker("a")
@@ -92,6 +95,7 @@ async def test_a_chunk_slower_than_its_lease_runs_once(cluster: Cluster) -> None
     assert cluster.executions() == ["sleep 4.5"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_hung_worker_loses_its_work(cluster: Cluster) -> None:
     await cluster.start()
@@ -108,6 +112,7 @@ async def test_a_hung_worker_loses_its_work(cluster: Cluster) -> None:
     assert "workers/a" not in await cluster.client.workers()
 
 
+@pytest.mark.slow
 async def test_a_draining_worker_hands_nothing_to_blame(cluster: Cluster) -> None:
     await cluster.start()
     worker = await cluster.start_worker("a", "--parallel", "2")
@@ -135,6 +140,7 @@ async def test_an_operator_drains_a_worker(cluster: Cluster) -> None:
     assert {result.classification.categories[0] for result in results.values()} == {"workers/b"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("poison", ["poison", "freeze"])
 async def test_a_poison_item_ends_alone(cluster: Cluster, poison: str) -> None:
@@ -184,6 +190,7 @@ async def test_a_killed_scheduler_is_replaced(cluster: Cluster) -> None:
     assert (await cluster.client.get(name)).error_count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_one_of_two_schedulers_may_die(cluster: Cluster) -> None:
     await cluster.start()
@@ -229,6 +236,7 @@ async def test_an_orderly_stop_hands_back_at_once(cluster: Cluster) -> None:
     assert (lease.attempts, lease.job_id) == (0, name.removeprefix("jobs/"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_frozen_redis_only_delays(cluster: Cluster) -> None:
     await cluster.start()

@@ -13,6 +13,7 @@ from tests.support.waiting import until
 from zoofleet.scheduler.dispatch import task_stream
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_poison_takes_no_innocent_item_along_at_two_schedulers(cluster: Cluster) -> None:
     await cluster.start()
@@ -39,6 +40,7 @@ async def test_poison_takes_no_innocent_item_along_at_two_schedulers(cluster: Cl
     assert all(cluster.executions().count(poison) <= 4 for poison in ("poison 4", "poison 5"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_schedulers_that_pause_or_die_count_against_no_item(cluster: Cluster) -> None:
     process, client = await second_scheduler(cluster)
@@ -65,6 +67,7 @@ async def test_schedulers_that_pause_or_die_count_against_no_item(cluster: Clust
     assert_right(sent, await client.results(name))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_pause_of_the_scheduler_ends_no_work(cluster: Cluster) -> None:
     process, client = await second_scheduler(cluster)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from tests.support.scheduler.cluster import Cluster, assert_right, numbered, second_scheduler
 from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
 from tests.support.waiting import until
@@ -13,6 +14,7 @@ from zoofleet._wire.status import from_status
 from zoofleet.v1 import jobs_pb2
 
 
+@pytest.mark.slow
 async def test_weights_that_cannot_be_fetched_are_waited_for(cluster: Cluster) -> None:
     await cluster.start(load_timeout=4.0)
     refusing = await cluster.start_worker("b", "--refuse", "WeightsUnavailableError")
@@ -33,6 +35,7 @@ async def test_weights_that_cannot_be_fetched_are_waited_for(cluster: Cluster) -
     assert not (await cluster.client.get(name)).HasField("wait_reason")
 
 
+@pytest.mark.slow
 async def test_a_job_whose_weights_never_come_fails_with_their_error(cluster: Cluster) -> None:
     await cluster.start(load_timeout=1.5)
     _, other = await second_scheduler(cluster, load_timeout=1.5)
@@ -57,6 +60,7 @@ async def test_a_job_whose_weights_never_come_fails_with_their_error(cluster: Cl
         ]
 
 
+@pytest.mark.slow
 async def test_a_fleet_that_drains_or_is_gone_fails_no_job(cluster: Cluster) -> None:
     await cluster.start(load_timeout=0.5)
     refusing = await cluster.start_worker("a", "--refuse", "WeightsUnavailableError")

@@ -23,6 +23,7 @@ from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import vision_pb2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cancelled", "closed", "cut"])
 async def test_an_upload_that_breaks_off_makes_no_job(cluster: Cluster, how: str) -> None:
     await cluster.start()

@@ -26,6 +26,7 @@ def executions_of(cluster: Cluster, items: list[bytes]) -> list[int]:
     return [begun[item.decode()] for item in items]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_paused_job_stays_so_while_its_scheduler_dies(cluster: Cluster) -> None:
     first, address = await cluster.start_process()
@@ -57,6 +58,7 @@ async def test_a_paused_job_stays_so_while_its_scheduler_dies(cluster: Cluster) 
     assert [results[f"item-{index}"].classification.labels[0] for index in range(40)] == [label(item) for item in items]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_items_that_wait_for_a_retry_outlive_worker_and_scheduler(cluster: Cluster) -> None:
     changes = {"retry_backoff": 2.0}
@@ -106,6 +108,7 @@ async def test_a_job_over_its_error_budget_ends_and_says_why(cluster: Cluster) -
     assert sum(executions_of(cluster, items)) < 100
 
 
+@pytest.mark.slow
 async def test_a_deadline_stops_what_runs_and_keeps_what_is_in(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--parallel", "1", "--max-inflight", "4")
@@ -172,6 +175,7 @@ async def test_the_sdk_controls_jobs(cluster: Cluster) -> None:
         assert isinstance(ended.error, errors.DeadlineExceededError)
 
 
+@pytest.mark.slow
 async def test_the_command_line_controls_jobs(cluster: Cluster) -> None:
     await cluster.start()
     name = await cluster.client.create([b"x"])

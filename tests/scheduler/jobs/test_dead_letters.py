@@ -275,6 +275,7 @@ async def test_the_list_of_an_earlier_version_expires(queue: Queue, store: Store
     assert 0 < await store.call("TTL", f"{keys.ROOT}:dead_letters") <= 7 * 24 * 3600
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_an_item_that_kills_workers_can_be_looked_at_and_run_again(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start()
@@ -306,6 +307,7 @@ async def test_an_item_that_kills_workers_can_be_looked_at_and_run_again(cluster
             await client.read_dead_letter_item(letter.name)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_dead_letter_keeps_its_file_in_the_blob_store(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
@@ -346,6 +348,7 @@ async def test_bad_requests_are_refused(cluster: Cluster) -> None:
         assert await client.requeue_dead_letters(all_tenants=True) == []
 
 
+@pytest.mark.slow
 async def test_the_command_line_lists_requeues_and_purges(cluster: Cluster) -> None:
     await register(cluster.store)
     for tenant in ("a", "b", "b"):

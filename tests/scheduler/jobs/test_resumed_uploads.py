@@ -79,6 +79,7 @@ async def labels(cluster: Cluster, name: str) -> dict[str, int]:
     return {key: result.classification.labels[0] for key, result in (await cluster.client.results(name)).items()}
 
 
+@pytest.mark.slow
 async def test_an_upload_cut_ten_times_becomes_one_right_job(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(blob_uri=str(tmp_path / "blobs"), blob_item_bytes=10_000)  # less than most items have
     items = [b"%d " % index + random.randbytes(20_000 if index % 3 else 200) for index in range(3000)]
@@ -123,6 +124,7 @@ async def broken(cluster: Cluster, items: list[bytes], request_id: str) -> Stage
     return found
 
 
+@pytest.mark.slow
 async def test_a_generator_goes_on_in_a_second_call(cluster: Cluster) -> None:
     await cluster.start()
     items = [b"%d " % index + bytes(10_000) for index in range(1000)]
@@ -141,6 +143,7 @@ async def test_a_generator_goes_on_in_a_second_call(cluster: Cluster) -> None:
     assert await labels(cluster, job.name) == {str(index): label(item) for index, item in enumerate(items)}
 
 
+@pytest.mark.slow
 async def test_other_items_under_the_same_request_id_are_not_mixed_in(cluster: Cluster) -> None:
     await cluster.start()
     items = [b"%d " % index + bytes(10_000) for index in range(1000)]
@@ -155,6 +158,7 @@ async def test_other_items_under_the_same_request_id_are_not_mixed_in(cluster: C
     assert await labels(cluster, job.name) == {str(index): label(item) for index, item in enumerate(others)}
 
 
+@pytest.mark.slow
 async def test_two_uploads_at_once_become_one_job(cluster: Cluster) -> None:
     await cluster.start()
     items = [b"%d " % index + bytes(5_000) for index in range(2000)]
@@ -179,6 +183,7 @@ async def test_two_uploads_at_once_become_one_job(cluster: Cluster) -> None:
     assert await labels(cluster, second.name) == {str(index): label(item) for index, item in enumerate(items)}
 
 
+@pytest.mark.slow
 async def test_a_broken_upload_makes_room_for_others_and_expires(cluster: Cluster) -> None:
     await cluster.start(max_tenant_bytes=10_000_000, upload_timeout=2.0)
     items = [b"%d " % index + bytes(10_000) for index in range(900)]

@@ -45,6 +45,7 @@ async def has_files(folder: Path, count: int) -> bool:
     return len(files(folder)) == count
 
 
+@pytest.mark.slow
 async def test_older_results_leave_redis_and_are_read_as_one_log(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     await cluster.start(blob_uri=str(blobs), chunk_items=256)
@@ -107,6 +108,7 @@ async def test_replicas_with_different_stores_do_not_run_side_by_side(cluster: C
     assert process.poll() is None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_replica_killed_between_segment_and_note_loses_and_doubles_nothing(
     cluster: Cluster, tmp_path: Path
@@ -130,6 +132,7 @@ async def test_a_replica_killed_between_segment_and_note_loses_and_doubles_nothi
     assert files(blobs, "results") == [segment]
 
 
+@pytest.mark.slow
 async def test_two_schedulers_archive_one_log(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     await cluster.start(blob_uri=str(blobs), chunk_items=256, sweep_interval=0.02)
@@ -143,6 +146,7 @@ async def test_two_schedulers_archive_one_log(cluster: Cluster, tmp_path: Path) 
     assert len(files(blobs, "results")) == 2
 
 
+@pytest.mark.slow
 async def test_results_stay_in_redis_while_the_store_is_away(
     cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -168,6 +172,7 @@ async def test_results_stay_in_redis_while_the_store_is_away(
     assert len(await cluster.client.results(name)) == 2100
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_chunk_waits_for_a_store_that_is_away(cluster: Cluster, tmp_path: Path) -> None:
     blobs, away = tmp_path / "blobs", tmp_path / "away"
@@ -251,6 +256,7 @@ async def test_of_two_replicas_with_different_stores_that_begin_at_once_one_is_r
         blobs.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
@@ -269,6 +275,7 @@ async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluste
     assert not (await cluster.client.results(kept))["item-0"].HasField("error")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("end", ["cancel", "expire", "abandon"])
 async def test_files_go_with_their_job(cluster: Cluster, tmp_path: Path, end: str) -> None:
@@ -307,6 +314,7 @@ async def test_the_store_has_a_limit_of_its_own(cluster: Cluster, tmp_path: Path
     assert await held(cluster, large) == 2
 
 
+@pytest.mark.slow
 async def test_a_bucket_is_a_store_too(cluster: Cluster) -> None:
     uri = "memory://bucket/zoofleet"  # the scheduler is in this process
     bucket = Storage([uri])
@@ -327,6 +335,7 @@ async def test_a_bucket_is_a_store_too(cluster: Cluster) -> None:
     await until(gone)
 
 
+@pytest.mark.slow
 async def test_folders_of_clusters_that_are_gone_are_deleted_and_no_others(cluster: Cluster, tmp_path: Path) -> None:
     blobs = tmp_path / "blobs"
     now = int(time.time())

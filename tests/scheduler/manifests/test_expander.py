@@ -123,6 +123,7 @@ async def test_errors_in_the_middle_are_results(cluster: Cluster, tmp_path: Path
     assert [name for name, result in results.items() if result.HasField("error")] == ["line 151"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
 async def test_two_schedulers_expand_each_item_once(cluster: Cluster, tmp_path: Path, killed: bool) -> None:
     first, address = await cluster.start_process(uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
@@ -143,6 +144,7 @@ async def test_two_schedulers_expand_each_item_once(cluster: Cluster, tmp_path: 
     await check_nothing_is_left(cluster, name)
 
 
+@pytest.mark.slow
 async def test_a_scheduler_that_was_frozen_adds_nothing(cluster: Cluster, tmp_path: Path) -> None:
     first, address = await cluster.start_process(uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
     client = cluster.connect(address)
@@ -166,6 +168,7 @@ async def counted(client: RawClient, name: str) -> bool:
     return bool((await client.get(name)).item_count)
 
 
+@pytest.mark.slow
 async def test_a_job_is_cancelled_while_its_manifest_is_read(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path)
     await cluster.start_worker("a")
@@ -180,6 +183,7 @@ async def test_a_job_is_cancelled_while_its_manifest_is_read(cluster: Cluster, t
     await check_nothing_is_left(cluster, name)
 
 
+@pytest.mark.slow
 async def test_a_job_waits_for_room_that_others_take_and_not_for_its_own(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path, max_tenant_bytes=20_000, load_timeout=2)
     other = await cluster.client.create([bytes(19_000)])
@@ -199,6 +203,7 @@ async def test_a_job_waits_for_room_that_others_take_and_not_for_its_own(cluster
     assert isinstance(from_status(job.error), ResourceExhaustedError)
 
 
+@pytest.mark.slow
 async def test_a_paused_job_goes_on_where_it_stopped(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path)
     await cluster.start_worker("a")
@@ -212,6 +217,7 @@ async def test_a_paused_job_goes_on_where_it_stopped(cluster: Cluster, tmp_path:
     await check_nothing_is_left(cluster, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("field", "code"), [("deadline", 4), ("max_error_share", 10)])
 async def test_a_job_ends_early_while_its_manifest_is_read(
     cluster: Cluster, tmp_path: Path, field: str, code: int
@@ -226,6 +232,7 @@ async def test_a_job_ends_early_while_its_manifest_is_read(
     await check_nothing_is_left(cluster, name)
 
 
+@pytest.mark.slow
 async def test_the_results_of_a_manifest_are_written_to_an_output(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path, output_prefixes=(tmp_path.as_uri(),))
     await cluster.start_worker("a", "--batches")
@@ -305,6 +312,7 @@ async def test_a_repeated_request_makes_one_job(cluster: Cluster, tmp_path: Path
     assert caught.value.code() == grpc.StatusCode.ALREADY_EXISTS
 
 
+@pytest.mark.slow
 async def test_a_manifest_that_has_changed_fails_the_job(cluster: Cluster, tmp_path: Path) -> None:
     scheduler = await cluster.start(uri_prefixes=(tmp_path.as_uri(),), manifest_window=64)
     uri = write(tmp_path / "list.jsonl", listing(map(str, range(1000))))
@@ -355,6 +363,7 @@ async def test_a_storage_that_is_away_for_a_while_is_waited_for(
     assert not (await cluster.client.get(name)).HasField("wait_reason")
 
 
+@pytest.mark.slow
 async def test_a_storage_that_hangs_keeps_neither_clients_nor_the_end_waiting(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -377,6 +386,7 @@ async def test_a_storage_that_hangs_keeps_neither_clients_nor_the_end_waiting(
         assert len(await cluster.client.results(name)) == 10
 
 
+@pytest.mark.slow
 async def test_a_storage_that_hangs_for_good_fails_the_job(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -388,6 +398,7 @@ async def test_a_storage_that_hangs_for_good_fails_the_job(
     assert uri in job.error.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [NotFoundError("gone"), UnavailableError("away"), ValueError("a fault")])
 async def test_a_manifest_that_cannot_be_read_on_fails_the_job(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
@@ -404,6 +415,7 @@ async def test_a_manifest_that_cannot_be_read_on_fails_the_job(
     await check_nothing_is_left(cluster, name)
 
 
+@pytest.mark.slow
 async def test_a_redis_that_was_emptied_ends_what_it_has_lost(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path)
     await cluster.start_worker("a")
@@ -419,6 +431,7 @@ async def test_a_redis_that_was_emptied_ends_what_it_has_lost(cluster: Cluster, 
     await check_nothing_is_left(cluster, name)
 
 
+@pytest.mark.slow
 async def test_a_redis_that_has_lost_the_latest_gets_it_again(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path)
     await cluster.start_worker("a", "--batches")
@@ -449,6 +462,7 @@ async def ids_of(cluster: Cluster, name: str) -> Counter[str]:
         return Counter(result.item_id for result in await collect(client.read_results(name)))
 
 
+@pytest.mark.slow
 async def test_the_command_line_and_the_client_send_a_manifest(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, tmp_path)
     await cluster.start_worker("a", "--batches")

@@ -308,6 +308,7 @@ def test_files_that_are_not_in_their_format(shelf: Shelf, name: str, data: bytes
     assert said in str(raised.value)
 
 
+@pytest.mark.slow
 def test_what_came_before_a_failure_is_kept(shelf: Shelf) -> None:
     data = gzip.compress("\n".join(str(number) for number in range(400_000)).encode())
     (shelf.folder / "m.gz").write_bytes(data[: len(data) // 2])

@@ -82,6 +82,7 @@ def jpeg() -> bytes:
     return file.getvalue()
 
 
+@pytest.mark.slow
 async def test_all_schedulers_show_the_same_and_run_no_clients_scripts(
     cluster: Cluster, http: aiohttp.ClientSession
 ) -> None:
@@ -178,6 +179,7 @@ def test_the_time_left_follows_the_recent_rate():
     assert progress(5030, 100_000, jobs_pb2.Job.STATE_SUCCEEDED) == ""
 
 
+@pytest.mark.slow
 async def test_a_stream_tells_what_has_changed(cluster: Cluster, http: aiohttp.ClientSession) -> None:
     url = await start(cluster)
     async with http.get(url + "events") as answer:
@@ -292,6 +294,7 @@ class _Endless(Views):
         return {"jobs": secrets.token_hex(500_000)}
 
 
+@pytest.mark.slow
 async def test_idle_and_many_visitors_are_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "_IDLE_SECONDS", 0.3)
     monkeypatch.setattr(server, "_CONNECTIONS", 10)
@@ -337,6 +340,7 @@ def _end(connection: socket.socket) -> int:
         return 0
 
 
+@pytest.mark.slow
 async def test_many_viewers_cost_as_much_as_one(
     cluster: Cluster, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:

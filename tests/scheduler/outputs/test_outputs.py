@@ -146,6 +146,7 @@ async def command(cluster: Cluster, *arguments: str | Path) -> tuple[int | None,
     return process.returncode, printed.decode()
 
 
+@pytest.mark.slow
 async def test_the_command_line_names_an_output(cluster: Cluster, tmp_path: Path, media: Path) -> None:
     await cluster.start(output_prefixes=(f"{tmp_path.as_uri()}/in",))
     await cluster.start_worker("a")
@@ -174,6 +175,7 @@ async def test_parts_come_while_the_job_runs(cluster: Cluster, tmp_path: Path) -
     assert not (tmp_path / "out" / "manifest.json").exists()
 
 
+@pytest.mark.slow
 async def test_what_a_cancelled_job_lacks_stands_in_its_output_as_errors(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(output_prefixes=(tmp_path.as_uri(),), output_part_bytes=1000)
     await cluster.start_worker("a", "--parallel", "1", "--max-inflight", "16")
@@ -191,6 +193,7 @@ async def test_what_a_cancelled_job_lacks_stands_in_its_output_as_errors(cluster
     assert failed == ["CancelledError"] * job.error_count
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_scheduler_killed_at_any_moment_leaves_each_result_once(cluster: Cluster, tmp_path: Path) -> None:
     choice = random.Random(7)
@@ -233,6 +236,7 @@ async def reachable(client: Client) -> bool:
     return True
 
 
+@pytest.mark.slow
 async def test_two_schedulers_write_each_part_once(cluster: Cluster, tmp_path: Path) -> None:
     changes = {"output_prefixes": (tmp_path.as_uri(),), "output_part_bytes": 1000}
     first = await cluster.start(**changes)
@@ -271,6 +275,7 @@ def remount(path: Path, options: str) -> None:
     subprocess.run(["mount", "-o", f"remount,{options}", str(path)], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("broken", "mended"), [("ro", "rw"), ("size=4k", "size=1m")])
 async def test_a_disk_that_takes_nothing_for_a_while_loses_nothing(
     cluster: Cluster, tmp_path: Path, broken: str, mended: str
@@ -293,6 +298,7 @@ async def test_a_disk_that_takes_nothing_for_a_while_loses_nothing(
         await check(cluster.client, name, folder)
 
 
+@pytest.mark.slow
 async def test_an_output_that_cannot_be_written_is_given_up(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(output_prefixes=(tmp_path.as_uri(),), output_timeout=1.0)
     name = await cluster.client.create([b"x"], output=Output(uri=f"{tmp_path.as_uri()}/out"))
@@ -327,6 +333,7 @@ async def test_folders_are_refused_before_anything_is_sent(cluster: Cluster, tmp
     assert [path.name for path in allowed.rglob("*")] == ["b", "part-00000.parquet"]
 
 
+@pytest.mark.slow
 async def test_a_bucket_is_written_and_a_missing_one_is_refused(cluster: Cluster, s3: Storage) -> None:
     await cluster.start(output_prefixes=("s3://bucket/in", "s3://missing/in"))
     await cluster.start_worker("a")
@@ -344,6 +351,7 @@ async def test_nothing_is_allowed_by_default(cluster: Cluster, tmp_path: Path) -
     assert isinstance(await failure(cluster.client, Output(uri=tmp_path.as_uri())), errors.PermissionDeniedError)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_parts_that_redis_has_lost_do_not_stay(cluster: Cluster, tmp_path: Path) -> None:
     scheduler = await cluster.start(output_prefixes=(tmp_path.as_uri(),))
@@ -371,6 +379,7 @@ async def test_a_folder_has_the_output_of_one_job(cluster: Cluster, tmp_path: Pa
     assert await client.create([b"x"], output=output, request_id=request_id) == name  # the same, sent again
 
 
+@pytest.mark.slow
 async def test_a_job_is_not_deleted_before_its_output_is_written(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(output_prefixes=(tmp_path.as_uri(),))
     client = cluster.client

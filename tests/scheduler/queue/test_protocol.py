@@ -51,6 +51,7 @@ def play(
     return steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [Protocol, BulkProtocol])
 def test_the_protocol_holds_in_any_order(redis_server: RedisServer, model: type[Protocol]) -> None:
     assert play(redis_server, 30, model=model, derandomize=True) > 1000
@@ -119,6 +120,7 @@ async def fill(store: Store, queue: Queue) -> str:
     return job_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "command"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from tests.support.scheduler.queue_steps import (
     MODEL,
     OTHER_MODEL,
@@ -114,6 +115,7 @@ async def test_a_tenant_that_nobody_could_serve_takes_over_nobody(store: Store) 
     assert sum(lease is not None and lease.tenant == "busy" for lease in leases) >= 3
 
 
+@pytest.mark.slow
 async def test_a_claim_costs_the_same_beside_many_tenants(store: Store) -> None:
     queue = Queue(store, SchedulerConfig())
     await put(queue, 40, MODEL, tenant="few")

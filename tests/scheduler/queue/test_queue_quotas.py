@@ -50,6 +50,7 @@ async def test_a_tenant_has_no_more_items_leased_than_it_may(store: Store) -> No
     assert len((await claim(queue)).items) == 4
 
 
+@pytest.mark.slow
 async def test_all_of_it_runs_under_a_limit_and_nothing_is_left(store: Store, clock: TimedStore) -> None:
     queue = Queue(store, SchedulerConfig(max_tenant_running=3, retry_backoff=0.01))
     jobs = [await put(queue, 10, MODEL, OTHER_MODEL, max_item_retries=1, ttl=2) for _ in range(2)]

@@ -264,6 +264,7 @@ async def test_what_waits_for_its_retry_stays_where_the_job_is_paused_and_goes_w
     assert await left_over(store) == EMPTY
 
 
+@pytest.mark.slow
 async def test_items_that_wait_come_back_a_thousand_at_a_time(queue: Queue, store: Store, clock: TimedStore) -> None:
     job_id = await put(queue, 2400, max_item_retries=1)
     while (lease := await try_claim(queue, 256)) is not None:

@@ -17,6 +17,8 @@ from tests.support.waiting import until
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.store import keys
 
+pytestmark = pytest.mark.slow
+
 LARGE = b"sleep 0.01 " + bytes(10_000)
 """An item that is read by a command of its own after its claim, which must find the slot too."""
 
@@ -90,7 +92,6 @@ async def committed(cluster: Cluster, name: str, count: int) -> bool:
     return (await cluster.client.get(name)).committed_count >= count
 
 
-@pytest.mark.slow
 async def test_the_slots_node_dies_under_a_running_job(cluster: Cluster, servers: ClusterNodes) -> None:
     _, _, owner, replica = servers.nodes
     await cluster.start(min_replicas=1, replicas_timeout=0.4)

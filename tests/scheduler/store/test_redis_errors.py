@@ -130,6 +130,7 @@ async def test_a_full_redis_can_be_read_and_says_so(server: Node) -> None:
         await recovers(store)
 
 
+@pytest.mark.slow
 async def test_a_redis_that_loads_its_data_is_waited_for(server: Node) -> None:
     await set_config(server, rdbcompression="no")
     for place in range(3000):  # it looks up from loading at each 2 MB
@@ -189,6 +190,7 @@ async def test_a_fault_in_a_script_is_ours_and_tells_clients_nothing(
         assert store.trouble is None
 
 
+@pytest.mark.slow
 async def test_a_node_of_a_cluster_says_how_it_is_addressed(redis_installed: None, tmp_path: Path) -> None:
     async with node(tmp_path, cluster_enabled="yes") as server:
         cluster_url = server.url.replace("redis", "redis+cluster")
@@ -222,6 +224,7 @@ async def health(cluster: Cluster) -> int:
     return int(answer.status)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begin", "end", "code", "serving"),
     [

@@ -18,6 +18,8 @@ from tests.support.waiting import until
 
 from zoofleet.v1 import jobs_pb2
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def servers(redis_installed: None, tmp_path: Path) -> AsyncIterator[Replicated]:

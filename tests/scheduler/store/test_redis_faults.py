@@ -18,6 +18,7 @@ from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2
 
 
+@pytest.mark.slow
 async def test_a_redis_that_was_emptied_mixes_no_jobs(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--parallel", "4")
@@ -46,6 +47,7 @@ async def test_a_redis_that_was_emptied_mixes_no_jobs(cluster: Cluster) -> None:
             await cluster.client.get(lost)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_failing_command_now_and_then_switches_nothing_off(cluster: Cluster) -> None:
     scheduler = await cluster.start()
@@ -78,6 +80,7 @@ async def test_a_failing_command_now_and_then_switches_nothing_off(cluster: Clus
     failing.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_redis_that_is_full_says_so_and_nothing_is_lost(cluster: Cluster) -> None:
     await cluster.start()
@@ -94,6 +97,7 @@ async def test_a_redis_that_is_full_says_so_and_nothing_is_lost(cluster: Cluster
     assert_right(sent, await cluster.client.results(name))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_script_that_fails_is_not_tried_for_ever(cluster: Cluster) -> None:
     await cluster.start()

@@ -520,6 +520,7 @@ async def ask_by(channel: grpc.aio.Channel) -> grpc.StatusCode:
     return OK
 
 
+@pytest.mark.slow
 async def test_a_server_shows_its_certificate_of_the_moment(authority: Authority) -> None:
     ca = authority.path
     async with serving(**authority.issue("server")) as address:
@@ -621,6 +622,7 @@ async def test_jwts_say_who_calls(authority: Authority, tmp_path: Path, caplog: 
         assert await ask(address, token=jwt.encode(reader, key, "ES256", {"kid": "two"})) is OK
 
 
+@pytest.mark.slow
 async def test_keys_for_jwts_are_fetched_from_their_url(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     public = jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True)

@@ -51,6 +51,7 @@ def test_a_replaced_object_is_not_read_as_one_with_the_old(s3: Storage) -> None:
             file.read()
 
 
+@pytest.mark.slow
 def test_long_lists_come_in_pages(s3: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
     names = sorted([f"{number:03}" for number in range(40)] + ["010/a", "010/b/c", "0100", "010-", "é/1", "x/é"])
     for name in names:
@@ -90,6 +91,7 @@ def test_other_places_are_denied_or_missing(s3: Storage) -> None:
             Storage([uri]).read(f"{uri}x", 9)
 
 
+@pytest.mark.slow
 def test_a_store_that_is_away_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(Site()) as closed:
         point_at(closed.url, monkeypatch)

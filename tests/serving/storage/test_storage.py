@@ -268,6 +268,7 @@ def test_writing_does_not_leave_the_prefixes(inside: Path, storage: Storage) -> 
             storage.write(f"file://{inside}/{path}", b"mine")
 
 
+@pytest.mark.slow
 def test_a_writer_that_is_killed_leaves_the_old_file_or_the_new_one(inside: Path, storage: Storage) -> None:
     uri = f"file://{inside}/file"
     storage.write(uri, b"0" * 5_000_000)

@@ -30,9 +30,3 @@ def marked(names: Iterable[str], sample: Iterable[str]) -> list[Any]:
 def in_sample(name: str) -> bool:
     """Whether the tests of a builder have no mark."""
     return name in SAMPLE or not is_large(name)
-
-
-def builders(names: Iterable[str]) -> list[Any]:
-    """Builders as parameters of a test, with the mark on the large ones that are not in the sample."""
-    given = list(names)
-    return marked(given, filter(in_sample, given))

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.cluster
 def test_nothing_is_lost_doubled_wrong_stuck_or_left_over(redis_installed: None) -> None:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from tests.system.rolling.run import restart
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.cluster
 @pytest.mark.timeout(1200)

@@ -38,6 +38,7 @@ def results(responses: Sequence[vision_pb2.ClassifyResponse]) -> dict[str, Resul
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accepts", [False, True])
 async def test_results_come_in_batches_where_the_client_says_so(worker: Worker, accepts: bool) -> None:
     image = png(8, 8, [bytes(8)] * 8)

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 import grpc.aio
+import pytest
 import torch
 from tests.support.waiting import until
 from tests.support.worker import cancel_streams
@@ -151,10 +152,12 @@ def test_a_stream_of_items_cancelled_at_any_step_loses_nothing() -> None:
     assert cancel_after_each_step("Classify", ITEMS, 4, nothing) > 20
 
 
+@pytest.mark.slow
 def test_a_stream_cancelled_at_any_step_of_loading_loses_nothing() -> None:
     assert cancel_after_each_step("Classify", ITEMS[:2], 1, unload) > 20
 
 
+@pytest.mark.slow
 def test_a_video_cancelled_at_any_step_loses_nothing(clip: bytes) -> None:
     header = vision_pb2.VideoHeader(tasks=[TASK, CLIP], max_frames=2)  # the clip has one frame too few to run
     requests: list[Any] = [vision_pb2.AnalyzeVideoRequest(header=header), vision_pb2.AnalyzeVideoRequest(data=clip)]
@@ -174,6 +177,7 @@ async def test_an_unloading_that_nobody_waits_for_any_more_goes_on() -> None:
         pass
 
 
+@pytest.mark.slow
 async def test_hundreds_of_streams_hung_up_at_random_moments_cost_no_slot() -> None:
     worker = Worker(WorkerConfig(schedulers=(), device="cpu", threads=1, max_inflight_items=3))
     await worker.start()
@@ -185,6 +189,7 @@ async def test_hundreds_of_streams_hung_up_at_random_moments_cost_no_slot() -> N
     await worker.stop()
 
 
+@pytest.mark.slow
 async def test_all_slots_of_a_process_can_be_filled_after_cancelled_streams() -> None:
     filled, slots = await cancel_streams.check(300)
     assert filled == slots == WorkerConfig().resolved_inflight_items()

@@ -15,6 +15,7 @@ from zoofleet._values import results
 from zoofleet.worker import Worker
 
 
+@pytest.mark.slow
 async def test_a_flow_is_as_exact_as_its_encoding(worker: Worker, media: Path) -> None:
     pair = [Image.open(media / name).convert("RGB").resize((128, 128)) for name in ("chelsea.png", "coffee.png")]
     flows = {}
@@ -35,6 +36,7 @@ async def test_a_flow_is_as_exact_as_its_encoding(worker: Worker, media: Path) -
     np.testing.assert_allclose(steps, exact * 64, atol=0.51)
 
 
+@pytest.mark.slow
 async def test_masks_travel_as_run_lengths_or_pngs(
     worker: Worker, media: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

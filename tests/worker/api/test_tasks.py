@@ -114,6 +114,7 @@ def strip(path: Path) -> bytes:
     return buffer.getvalue()
 
 
+@pytest.mark.slow
 async def test_detect_masks(worker: Worker, media: Path) -> None:
     picture = strip(media / "coffee.png")
     task = vision_pb2.Task(model="maskrcnn_resnet50_fpn@random")
@@ -138,6 +139,7 @@ async def test_detect_masks(worker: Worker, media: Path) -> None:
     np.testing.assert_array_equal(as_png.masks, masks)
 
 
+@pytest.mark.slow
 async def test_detect_keypoints(worker: Worker, media: Path) -> None:
     picture = strip(media / "astronaut.png")
     task = vision_pb2.Task(model="keypointrcnn_resnet50_fpn@random")

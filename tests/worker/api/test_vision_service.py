@@ -104,6 +104,7 @@ async def test_each_bad_item_is_its_own_error_and_the_rest_goes_on(worker: Worke
     assert (status.item_count, status.inflight_items) == (7, 0)  # what never reached the pipeline does not count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", ["avi", "mp4", "matroska"])
 async def test_clips_whose_tags_are_no_utf8_are_classified(worker: Worker, container: str) -> None:
     task = vision_pb2.Task(model="r3d_18@random")
@@ -112,6 +113,7 @@ async def test_clips_whose_tags_are_no_utf8_are_classified(worker: Worker, conta
     assert isinstance(results["0"].outcome, Classification)
 
 
+@pytest.mark.slow
 async def test_bad_clips_and_pairs_are_their_own_errors(worker: Worker, clip: bytes) -> None:
     task = vision_pb2.Task(model="r3d_18@random")
     task.classify_clip.num_frames = 2
@@ -241,6 +243,7 @@ async def test_items_of_several_streams_share_batches(worker: Worker, media: Pat
     assert len(batches) < 32
 
 
+@pytest.mark.slow
 async def test_reading_stops_while_the_worker_is_full(media: Path) -> None:
     config = WorkerConfig(schedulers=(), device="cpu", max_inflight_items=4, max_stream_items=3)
     worker = Worker(config)

@@ -26,6 +26,7 @@ def test_a_batch_counts_by_its_items_and_old_ones_fade() -> None:
     assert costs.seconds() == {"a": pytest.approx(0.05, rel=0.01), "b": pytest.approx(1.0)}
 
 
+@pytest.mark.slow
 async def test_heartbeats_say_what_an_item_costs(worker: Worker) -> None:
     models = {name: vision_pb2.Task(model=f"{name}@random") for name in ("mobilenet_v3_small", "resnet50")}
     image = png(8, 8, [bytes(8)] * 8)

@@ -104,6 +104,7 @@ def _run(runner: Runner[Any], module: nn.Module) -> Sequence[Raw]:
     return [raw for batch in batches for raw in runner.forward(batch, plan)]
 
 
+@pytest.mark.slow
 def test_rounding_alone_is_accepted(runner: Runner[Any], dtype: torch.dtype) -> None:
     deviation = _compare(runner, _plan(runner, dtype), dtype)
     assert deviation.is_accepted, str(deviation)
@@ -169,6 +170,7 @@ FAULTS: Final = (_lost_filter, _swapped_channels, _other_sign, _dropped_layer)
 FOLDS: Final = (_fold_without_mean, _fold_of_variance_for_deviation)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
 def test_faults_are_refused(runner: Runner[Any], dtype: torch.dtype, fault: Callable[[nn.Module], None]) -> None:
     is_slow = kind_of(runner.name) is TaskKind.ESTIMATE_FLOW or runner.name.weights == _catalog.RANDOM
@@ -178,6 +180,7 @@ def test_faults_are_refused(runner: Runner[Any], dtype: torch.dtype, fault: Call
     assert not deviation.is_accepted, str(deviation)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FOLDS, ids=lambda fault: fault.__name__)
 def test_wrong_folds_are_refused(runner: Runner[Any], dtype: torch.dtype, fault: Callable[[nn.Module], None]) -> None:
     if runner.name.weights != SHAPES or not _norms(runner.module):
@@ -207,6 +210,7 @@ def test_what_is_not_a_number_is_refused(output: int) -> None:
     assert deviation.error == float("inf")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0.0, -8.0])
 @pytest.mark.parametrize(("noise", "is_accepted"), [(0.03, True), (0.3, False)])
 @torch.no_grad()

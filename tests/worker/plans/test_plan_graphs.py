@@ -66,6 +66,7 @@ def builder_of(name: str, folder: Path) -> _Builder:
     return _Builder(runner, Request(name, (), "cpu", 1, str(folder)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "graphs"), [("mobilenet_v3_small@SHAPES_V1", 5), ("ssdlite320_mobilenet_v3_large@SHAPES_V1", 2 * 5)]
 )

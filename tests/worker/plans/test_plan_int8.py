@@ -20,6 +20,8 @@ from zoofleet.worker.plans.trial import Request, Trial
 from zoofleet.worker.runtime.loading import make_runner
 from zoofleet.worker.runtime.runner import Prepared
 
+pytestmark = pytest.mark.slow
+
 INT8 = Rung("INT8", "int8", ("int8",))
 
 

@@ -24,6 +24,8 @@ from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
 from zoofleet.worker.runtime.loading import make_runner
 
+pytestmark = pytest.mark.slow
+
 CATALOG = _catalog.builders()
 PARTED = [name for name, info in CATALOG.items() if info.task in ("detection", "optical_flow")]
 
@@ -73,7 +75,6 @@ def test_a_region_takes_lists_and_any_length_of_what_varies() -> None:
 
 
 @pytest.mark.skipif(compiler() is None, reason="there is no C++ compiler")
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # it compiles for minutes
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method:DeprecationWarning")  # of inductor's own
 def test_a_compiled_detector_equals_exact(tmp_path: Path) -> None:

@@ -126,6 +126,7 @@ def test_the_plain_plan_serves_until_a_faster_one_is_found_and_kept(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["strays", "slow"])
 def test_a_plan_that_strays_or_is_slower_is_not_taken(
     runner: Runner[Any], search: Callable[..., PlanStatus], monkeypatch: pytest.MonkeyPatch, fault: str
@@ -136,6 +137,7 @@ def test_a_plan_that_strays_or_is_slower_is_not_taken(
     assert ("float32: outside the tolerance" in status.message) == (fault == "strays")
 
 
+@pytest.mark.slow
 def test_what_was_found_before_the_process_crashed_serves(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +149,7 @@ def test_what_was_found_before_the_process_crashed_serves(
     assert (status.plan.name == "folded float32") == (content["chosen"] is not None)
 
 
+@pytest.mark.slow
 def test_a_compiler_that_hangs_is_ended_and_the_failure_is_remembered(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +164,7 @@ def test_a_compiler_that_hangs_is_ended_and_the_failure_is_remembered(
     assert "timed out after 5 s" in search(again).message
 
 
+@pytest.mark.slow
 def test_time_in_which_a_search_waits_for_the_cpu_does_not_count() -> None:
     def computing(seconds: float, niceness: int) -> subprocess.Popen[bytes]:
         program = (
@@ -179,6 +183,7 @@ def test_time_in_which_a_search_waits_for_the_cpu_does_not_count() -> None:
             serving.kill()
 
 
+@pytest.mark.slow
 def test_a_search_ends_with_its_worker(tmp_path: Path) -> None:
     """Also with one that is killed: the compiler that it started is gone too."""
     program = f"""
@@ -216,6 +221,7 @@ def gone(pid: int) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_a_damaged_or_foreign_entry_is_built_again(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,6 +251,7 @@ def test_a_damaged_or_foreign_entry_is_built_again(
     assert cache.read(key) is not None
 
 
+@pytest.mark.slow
 def test_old_failures_are_tried_again(tmp_path: Path) -> None:
     cache = PlanCache(str(tmp_path / "cache"))
     for age, is_kept in ((0.0, True), (25 * 3600.0, False)):
@@ -253,6 +260,7 @@ def test_old_failures_are_tried_again(tmp_path: Path) -> None:
         assert (cache.read({"a": 1}) is not None) is is_kept
 
 
+@pytest.mark.slow
 def test_the_cache_drops_its_least_recently_used_entries(tmp_path, monkeypatch):
     cache = PlanCache(str(tmp_path / "cache"))
     for number in range(3):
@@ -266,6 +274,7 @@ def test_the_cache_drops_its_least_recently_used_entries(tmp_path, monkeypatch):
     assert [cache.read({"a": number}) is not None for number in range(3)] == [True, False, True]
 
 
+@pytest.mark.slow
 def test_a_cache_that_others_may_write_to_is_refused(
     runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path
 ) -> None:
@@ -277,6 +286,7 @@ def test_a_cache_that_others_may_write_to_is_refused(
     assert status.state is PlanState.FAILED and "0700" in status.message and status.plan is EXACT
 
 
+@pytest.mark.slow
 def test_two_workers_build_a_plan_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     faulty(monkeypatch, "eager")
     runners = [make_runner(ModelName.parse(NAME), torch.device("cpu"), WorkerConfig()) for _ in range(2)]
@@ -300,6 +310,7 @@ def test_two_workers_build_a_plan_once(tmp_path: Path, monkeypatch: pytest.Monke
     assert (one.state, one.plan.name, one.milliseconds) == (other.state, other.plan.name, other.milliseconds)
 
 
+@pytest.mark.slow
 def test_a_model_that_leaves_meanwhile_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import gc
     import weakref
@@ -319,6 +330,7 @@ def test_a_model_that_leaves_meanwhile_leaves(tmp_path: Path, monkeypatch: pytes
         worker.close()
 
 
+@pytest.mark.slow
 def test_a_compiled_model_is_loaded_without_the_compiler(
     search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -375,6 +387,7 @@ def fast(precision: vision_pb2.Precision.ValueType = vision_pb2.PRECISION_FAST) 
     return vision_pb2.Task(model=NAME, precision=precision)
 
 
+@pytest.mark.slow
 async def test_results_say_what_they_ran_at_and_the_worker_says_what_serves(worker: Worker) -> None:
     async def precision_of(task: vision_pb2.Task) -> str:
         results = await run(worker.address, TaskKind.CLASSIFY, task, [item(png(64, 48, [bytes(64)] * 48))])
@@ -397,6 +410,7 @@ async def test_results_say_what_they_ran_at_and_the_worker_says_what_serves(work
     assert (plan.milliseconds, plan.exact_milliseconds, plan.deviation) == (1.0, 4.0, 1e-6)
 
 
+@pytest.mark.slow
 async def test_the_operator_chooses_for_tasks_that_ask_for_no_precision(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -415,6 +429,7 @@ async def test_the_operator_chooses_for_tasks_that_ask_for_no_precision(
         await worker.stop()
 
 
+@pytest.mark.slow
 def test_exact_serves_in_place_of_a_plan_that_fails_in_a_forward_pass(
     runner: Runner[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -448,6 +463,7 @@ def settled(runner: Runner[Any]) -> PlanStatus:
     return runner.exact_plans[()]
 
 
+@pytest.mark.slow
 def test_exact_gets_a_plan_once_it_pays_and_after_a_restart_from_the_cache(runner, tmp_path, monkeypatch):
     faulty(monkeypatch, "pretends")
     (item,) = prepared(runner, 1)
@@ -479,6 +495,7 @@ def test_exact_gets_a_plan_once_it_pays_and_after_a_restart_from_the_cache(runne
         planner.close()
 
 
+@pytest.mark.slow
 def test_the_operator_can_keep_exact_eager(runner, tmp_path):
     planner = Planner(config(tmp_path, exact_engine="eager"))
     planner.consider(runner, (), 10**6, 1.0)
@@ -486,6 +503,7 @@ def test_the_operator_can_keep_exact_eager(runner, tmp_path):
     assert not runner.exact_plans and not (tmp_path / "cache").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "state", "message"),
     [

@@ -66,6 +66,7 @@ def test_a_failed_pass_tells_nothing() -> None:
     assert measuring.most(TINY) == 0
 
 
+@pytest.mark.slow
 def test_the_number_of_shapes_is_bounded() -> None:
     measuring = Activations(CPU)
     for side in range(1100):

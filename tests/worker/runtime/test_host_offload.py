@@ -35,6 +35,7 @@ async def touch(models: Residency, name: ModelName) -> Runner[Any]:
     return runner
 
 
+@pytest.mark.slow
 async def test_a_model_that_made_room_is_not_built_again(monkeypatch: pytest.MonkeyPatch) -> None:
     built = []
     make = loading.make_runner
@@ -54,6 +55,7 @@ async def test_a_model_that_made_room_is_not_built_again(monkeypatch: pytest.Mon
     assert [value.stride() for value in before.values()] == [value.stride() for value in after.values()]
 
 
+@pytest.mark.slow
 async def test_the_host_keeps_those_that_left_last(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses = iter([0.3])
 

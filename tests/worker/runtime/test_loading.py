@@ -38,6 +38,7 @@ print("ran")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["zip", "legacy"])
 def test_a_file_that_is_cut_after_loading_does_no_harm(layout: str, tmp_path: Path) -> None:
     # In a process of its own: what this guards against is SIGBUS.

@@ -92,6 +92,7 @@ async def test_a_model_over_the_budget_is_refused() -> None:
     assert names(models) == [TINY]  # nothing was unloaded for it
 
 
+@pytest.mark.slow
 async def test_unloading_gives_memory_back() -> None:
     models = residency(10**9)
     large = ModelName.parse("r3d_18@random")  # 133 MB

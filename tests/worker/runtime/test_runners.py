@@ -48,6 +48,7 @@ def sizes_of_calls(module: nn.Module) -> list[int]:
 SMALL = {"weights_backbone": None, "min_size": 96, "max_size": 128, "rpn_post_nms_top_n_test": 50}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builder", "head", "extra"),
     [("maskrcnn_resnet50_fpn", "mask_head", "rles"), ("keypointrcnn_resnet50_fpn", "keypoint_head", "keypoints")],
@@ -96,6 +97,7 @@ def alone_and_together(runner: Runner[Any], items: Sequence[Prepared]) -> None:
             assert all(torch.equal(found[name], expected[name]) for name in found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("builder", ["fasterrcnn_mobilenet_v3_large_320_fpn", "fcos_resnet50_fpn"])
 def test_detections_of_a_batch_of_one_padded_size_equal_those_of_an_image_alone(builder: str) -> None:
     small = SMALL | {"min_size": 64, "max_size": 160} if builder.startswith("fcos") else {"weights_backbone": None}
@@ -129,6 +131,7 @@ def test_detectors_of_a_fixed_size_batch_images_of_all_sizes() -> None:
     assert len({runner.prepare([picture(*size)], options).key for size in SIZES}) == 1
 
 
+@pytest.mark.slow
 def test_segmenters_run_without_an_auxiliary_head() -> None:
     expected = runner_of("fcn_resnet50", weights_backbone=None, aux_loss=False)
     torch.manual_seed(0)

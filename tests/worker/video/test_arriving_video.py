@@ -66,6 +66,7 @@ def scaled(stream: av.VideoStream, frames: list[av.VideoFrame]) -> list[npt.NDAr
     return pictures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_frames_are_those_of_a_plain_loop(kind: str) -> None:
     data = KINDS[kind]()
@@ -92,6 +93,7 @@ def test_colours_are_those_of_ffmpegs_own_filters(colorspace: int, color_range: 
         np.testing.assert_array_equal(np.asarray(Frame(0, 0.0, 0, True, source).image()), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("container", "codec"), [("mpegts", "libx264"), ("matroska", "libx264"), ("avi", "mpeg4")])
 async def test_the_first_result_comes_before_a_tenth_of_the_video_was_sent(
     worker: Worker, container: str, codec: str
@@ -162,6 +164,7 @@ def test_what_others_add_to_matroska_is_no_damage() -> None:
     assert reader.decoded_count == 40
 
 
+@pytest.mark.slow
 async def test_what_the_sender_does_wrong_comes_after_the_frames(worker: Worker) -> None:
     data = KINDS["ts"]()
 
@@ -176,6 +179,7 @@ async def test_what_the_sender_does_wrong_comes_after_the_frames(worker: Worker)
     assert "sets 'header'" in str(from_status(responses[-1].summary.error))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [
@@ -199,6 +203,7 @@ async def test_each_task_takes_frames_of_its_own(
     assert [index for index, model in found if model == other.model] == [0, 20]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stride", "expected"), [(0, [3, 7, 11, 15, 19]), (2, [*range(3, 20, 2)]), (6, [3, 9, 15])])
 async def test_clips_begin_a_stride_apart(worker: Worker, stride: int, expected: list[int]) -> None:
     task = vision_pb2.Task(model="r3d_18@random", classify_clip=vision_pb2.ClassifyClipOptions(num_frames=4))
@@ -209,6 +214,7 @@ async def test_clips_begin_a_stride_apart(worker: Worker, stride: int, expected:
     assert [r.frame.frame_index for r in responses if r.frame.results] == expected
 
 
+@pytest.mark.slow
 async def test_an_analysis_goes_on_after_the_last_frame_that_came(worker: Worker) -> None:
     flow = vision_pb2.Task(model="raft_small@random", estimate_flow=vision_pb2.EstimateFlowOptions(num_flow_updates=1))
     header = vision_pb2.VideoHeader(tasks=[TASK, flow], frame_step=5)
@@ -245,6 +251,7 @@ async def test_options_that_cannot_be_are_refused(
         await analyze(worker.address, vision_pb2.VideoHeader(tasks=[TASK], task_options=options), b"never read")
 
 
+@pytest.mark.slow
 async def test_a_worker_that_drains_has_the_client_go_elsewhere() -> None:
     worker = Worker(WorkerConfig(schedulers=(), device="cpu"))
     await worker.start()
@@ -289,6 +296,7 @@ def test_whatever_the_first_bytes_are_an_answer_comes(data: bytes) -> None:
     assert recognise(data, complete=True) is not None
 
 
+@pytest.mark.slow
 async def test_a_video_is_read_from_its_uri_where_the_operator_allows_it(tmp_path: Path) -> None:
     (tmp_path / "public").mkdir()
     for name in ("public/a.mp4", "secret.mp4"):

@@ -97,6 +97,7 @@ def end_of(items: list[vision_pb2.Item]) -> tuple[int, ZoofleetError | None]:
     return position, from_status(last.error) if last.HasField("error") else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "expected", "message"),
     [
@@ -130,6 +131,7 @@ async def test_a_process_that_dies_ends_its_own_video(
     await until(lambda: not decoders())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "value", "expected", "message"),
     [
@@ -158,6 +160,7 @@ async def test_a_video_that_takes_too_much_has_an_error(
     assert end_of(await segments(channel, path.as_uri())) == (6, None)
 
 
+@pytest.mark.slow
 async def test_a_process_asks_for_the_bytes_of_a_distant_file(
     channel: grpc.aio.Channel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +181,7 @@ async def test_a_process_asks_for_the_bytes_of_a_distant_file(
     assert count == 0 and type(error) is PermissionDeniedError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["file", "memory"])
 async def test_nothing_stays_of_a_caller_that_vanishes(channel: grpc.aio.Channel, tmp_path: Path, scheme: str) -> None:
     path = tmp_path / "a.avi"

@@ -91,6 +91,7 @@ async def test_a_decoder_that_does_not_come_to_the_next_frame_is_ended(monkeypat
     assert "next frame" in str(error)
 
 
+@pytest.mark.slow
 def test_decoders_end_with_a_worker_that_is_killed() -> None:
     program = """if True:
         import functools, time

@@ -58,6 +58,7 @@ def check_line(frames: list[FrameResults]) -> None:
         index, pts = frame.frame_index, frame.pts
 
 
+@pytest.mark.slow
 async def test_a_camera_that_restarts_is_found_again(worker: Worker, camera: Camera) -> None:
     frames: list[FrameResults] = []
     async with AsyncClient(worker.address) as client:
@@ -79,6 +80,7 @@ async def test_a_camera_that_restarts_is_found_again(worker: Worker, camera: Cam
     assert frames[found].pts > frames[found - 1].pts + 0.5  # time went by
 
 
+@pytest.mark.slow
 async def test_key_frames_of_a_camera_are_where_they_are_among_all(worker: Worker, camera: Camera) -> None:
     frames: list[FrameResults] = []
     async with AsyncClient(worker.address) as client:
@@ -94,6 +96,7 @@ async def test_key_frames_of_a_camera_are_where_they_are_among_all(worker: Worke
     assert all(frame.key_frame and not frame.dropped_frame_count for frame in frames)
 
 
+@pytest.mark.slow
 async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -122,6 +125,7 @@ async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) 
     assert after.min() > max(ids.max() for ids in before) > 0
 
 
+@pytest.mark.slow
 async def test_what_a_slow_model_cannot_follow_is_dropped_and_counted(worker: Worker) -> None:
     with slow_live.slow_models(0.1):
         frames, summary = await slow_live.watch(worker.address, 75, max_delay=0.4)
@@ -210,5 +214,6 @@ def test_time_goes_on_however_a_source_sets_its_clock() -> None:
     assert place(7.2, 109.0, is_first=True) == pytest.approx((9.0, 109.0), abs=0.01)
 
 
+@pytest.mark.slow
 async def test_streams_that_are_cancelled_at_any_moment_leave_nothing(worker: Worker, camera: Camera) -> None:
     await soak(psutil.Process(), worker.address, camera.uri, 36, random.Random(13))

@@ -103,6 +103,7 @@ def overlap(box: npt.NDArray[np.float32], other: tuple[int, int, int, int]) -> f
     return float(common / (sum(areas) - common))
 
 
+@pytest.mark.slow
 async def test_each_shape_of_a_video_has_a_track_of_its_own(worker: Worker) -> None:
     options = vision_pb2.VideoTaskOptions(track=True)
     for seed in range(3):

@@ -73,6 +73,7 @@ ALL_KINDS: dict[str, Callable[[], bytes]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", ALL_KINDS.values(), ids=ALL_KINDS)
 def test_segments_have_the_frames_of_the_whole(make: Callable[[], bytes]) -> None:
     file = io.BytesIO(make())
@@ -115,6 +116,7 @@ class Frames:
         self.taken.append((frame.index, frame.ticks, frame.is_key, np.asarray(frame.image()).tobytes()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", ALL_KINDS.values(), ids=ALL_KINDS)
 @pytest.mark.parametrize("sampling", [{"key_frames": True}, {"frame_step": 17}], ids=["key frames", "few frames"])
 def test_what_few_frames_do_not_need_is_not_decoded(make: Callable[[], bytes], sampling: dict[str, Any]) -> None:
@@ -193,10 +195,17 @@ async def run_segments(
     "task",
     [
         VideoTask(Classify("mobilenet_v3_large@random"), frames_per_second=10),
-        VideoTask(Segment("lraspp_mobilenet_v3_large@random"), frame_step=11),
-        VideoTask(Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1"), frame_step=2, track=True),
-        VideoTask(EstimateFlow("raft_small@random", num_flow_updates=1), key_frames=True),
-        VideoTask(ClassifyClip("r3d_18@random", num_frames=3), frame_step=4, clip_stride=2),
+        pytest.param(VideoTask(Segment("lraspp_mobilenet_v3_large@random"), frame_step=11), marks=pytest.mark.slow),
+        pytest.param(
+            VideoTask(Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1"), frame_step=2, track=True),
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            VideoTask(EstimateFlow("raft_small@random", num_flow_updates=1), key_frames=True), marks=pytest.mark.slow
+        ),
+        pytest.param(
+            VideoTask(ClassifyClip("r3d_18@random", num_frames=3), frame_step=4, clip_stride=2), marks=pytest.mark.slow
+        ),
     ],
     ids=["classify", "segment", "detect and track", "flow of key frames", "clips that overlap"],
 )

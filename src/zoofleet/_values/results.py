@@ -6,8 +6,8 @@ Shapes: N objects, K keypoints of an object, H x W pixels of the original image.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 
 import numpy as np
@@ -17,6 +17,7 @@ from PIL import Image
 from zoofleet._media import flows, rle
 from zoofleet._media.drawing.palette import voc_palette
 from zoofleet._media.image.png import decode_png, encode_png
+from zoofleet._values.columns import values_of
 from zoofleet._values.counts import Counts
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, FailedPreconditionError, InvalidMediaError, ZoofleetError
@@ -192,7 +193,7 @@ class Detections(_Viewable):
         if positions.ndim != 1:
             raise IndexError(f"the index selects the shape {positions.shape}; accepted: one dimension")
         changes: dict[str, Any] = {}
-        for name in {field.name for field in fields(self)} - {"image_size", "keypoint_names"}:
+        for name in {each.name for each in fields(self)} - {"image_size", "keypoint_names"}:
             values = getattr(self, name)
             if isinstance(values, np.ndarray):
                 changes[name] = values[positions]
@@ -354,6 +355,7 @@ class Result(_Viewable):
             frame's results have it.
         source_version: changes with the content at `source`. Empty if unknown.
         task_digest: a hash of the task's weights and options. With the source, it lets `skip_done` recognize a result.
+        columns: the item's values of the job's pass-through columns, by name.
     """
 
     item_id: str
@@ -364,6 +366,7 @@ class Result(_Viewable):
     source: str = ""
     source_version: str = ""
     task_digest: str = ""
+    columns: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def error(self) -> ZoofleetError | None:
@@ -391,8 +394,9 @@ class Result(_Viewable):
         duration = proto.duration.ToNanoseconds() / 1e9
         precision = vision_pb2.Precision.Name(proto.precision)
         source = (proto.source.name or proto.item_id) if proto.HasField("source") else ""
+        version, columns = proto.source.version, values_of(proto.source)
         return cls(
-            proto.item_id, proto.model, outcome, duration, precision, source, proto.source.version, proto.task_digest
+            proto.item_id, proto.model, outcome, duration, precision, source, version, proto.task_digest, columns
         )
 
 

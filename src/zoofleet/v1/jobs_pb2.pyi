@@ -113,6 +113,10 @@ class Job(message.Message):
     SKIP_DONE_FIELD_NUMBER: builtins.int
     DAMAGED_SHARDS_FIELD_NUMBER: builtins.int
     POOL_FIELD_NUMBER: builtins.int
+    COLUMNS_FIELD_NUMBER: builtins.int
+    IMAGE_COLUMN_FIELD_NUMBER: builtins.int
+    MEMBER_SUFFIX_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
@@ -145,6 +149,10 @@ class Job(message.Message):
     """Only workers of this pool run the job: 1 to 63 of a-z, 0-9 and '-'. Any worker does if it is empty. See
     `JobSpec.strict_job`.
     """
+    image_column: builtins.str
+    """The Parquet column that has the images, or their URIs. Required if several columns could be meant."""
+    member_suffix: builtins.str
+    """Selects the members of tar shards whose names have this suffix after the first dot, such as `jpg` or `left.png`."""
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Task]:
         """1 to 8 tasks, each run on every item."""
@@ -213,6 +221,14 @@ class Job(message.Message):
         Every such part also has an error result.
         """
 
+    @builtins.property
+    def columns(self) -> containers.RepeatedCompositeFieldContainer[Column]:
+        """Up to 64 pass-through columns of the manifest or its shards. Each result has the item's values in `Source.columns`."""
+
+    @builtins.property
+    def warnings(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Output only. Up to 10 notes on parts of the manifest that were not used, such as a second column of images."""
+
     def __init__(
         self,
         *,
@@ -244,10 +260,14 @@ class Job(message.Message):
         skip_done: abc.Iterable[builtins.str] | None = ...,
         damaged_shards: abc.Iterable[builtins.str] | None = ...,
         pool: builtins.str = ...,
+        columns: abc.Iterable[Column] | None = ...,
+        image_column: builtins.str = ...,
+        member_suffix: builtins.str = ...,
+        warnings: abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015
@@ -257,6 +277,89 @@ class Job(message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_error_share) -> _WhichOneofReturnType__max_error_share | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_item_retries) -> _WhichOneofReturnType__max_item_retries | None: ...
+
+@typing.final
+class Column(message.Message):
+    """A pass-through column: a column of a manifest or Parquet shard, or the members of a tar shard that have a suffix."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    class _Type:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _TypeEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[Column._Type.ValueType], builtins.type):
+        DESCRIPTOR: descriptor.EnumDescriptor
+        TYPE_UNSPECIFIED: Column._Type.ValueType  # 0
+        """Taken from the manifest."""
+        TYPE_STRING: Column._Type.ValueType  # 1
+        """Text."""
+        TYPE_INT: Column._Type.ValueType  # 2
+        """A signed 64-bit integer."""
+        TYPE_FLOAT: Column._Type.ValueType  # 3
+        """A 64-bit floating-point number."""
+        TYPE_BOOL: Column._Type.ValueType  # 4
+        """True or false."""
+        TYPE_BYTES: Column._Type.ValueType  # 5
+        """Binary data."""
+        TYPE_TIMESTAMP: Column._Type.ValueType  # 6
+        """A point in time, with microsecond precision."""
+        TYPE_DATE: Column._Type.ValueType  # 7
+        """A calendar date."""
+        TYPE_JSON: Column._Type.ValueType  # 8
+        """Any JSON value."""
+        TYPE_STRING_LIST: Column._Type.ValueType  # 9
+        """A list of `TYPE_STRING`."""
+        TYPE_INT_LIST: Column._Type.ValueType  # 10
+        """A list of `TYPE_INT`."""
+        TYPE_FLOAT_LIST: Column._Type.ValueType  # 11
+        """A list of `TYPE_FLOAT`."""
+
+    class Type(_Type, metaclass=_TypeEnumTypeWrapper):
+        """The type of a column's values. Any value may be null."""
+
+    TYPE_UNSPECIFIED: Column.Type.ValueType  # 0
+    """Taken from the manifest."""
+    TYPE_STRING: Column.Type.ValueType  # 1
+    """Text."""
+    TYPE_INT: Column.Type.ValueType  # 2
+    """A signed 64-bit integer."""
+    TYPE_FLOAT: Column.Type.ValueType  # 3
+    """A 64-bit floating-point number."""
+    TYPE_BOOL: Column.Type.ValueType  # 4
+    """True or false."""
+    TYPE_BYTES: Column.Type.ValueType  # 5
+    """Binary data."""
+    TYPE_TIMESTAMP: Column.Type.ValueType  # 6
+    """A point in time, with microsecond precision."""
+    TYPE_DATE: Column.Type.ValueType  # 7
+    """A calendar date."""
+    TYPE_JSON: Column.Type.ValueType  # 8
+    """Any JSON value."""
+    TYPE_STRING_LIST: Column.Type.ValueType  # 9
+    """A list of `TYPE_STRING`."""
+    TYPE_INT_LIST: Column.Type.ValueType  # 10
+    """A list of `TYPE_INT`."""
+    TYPE_FLOAT_LIST: Column.Type.ValueType  # 11
+    """A list of `TYPE_FLOAT`."""
+
+    NAME_FIELD_NUMBER: builtins.int
+    TYPE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The column's name, or the members' suffix, such as `cls`."""
+    type: Column.Type.ValueType
+    """If unspecified, the scheduler sets it before the job's first result. It never changes after that."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        type: Column.Type.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class Output(message.Message):

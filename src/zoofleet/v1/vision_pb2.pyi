@@ -431,24 +431,86 @@ class Source(message.Message):
     NAME_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     PARTIAL_FIELD_NUMBER: builtins.int
+    COLUMNS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The item's location, such as the URI of its file. Its `item_id` if empty. At most 16 KiB."""
     version: builtins.str
     """Changes when the content does, such as a size and modification time, or an ETag. Empty if unknown. At most 256 bytes."""
     partial: builtins.bool
     """Set on every segment of a video except the one with the last frame that a task takes."""
+    @builtins.property
+    def columns(self) -> containers.RepeatedCompositeFieldContainer[ColumnValue]:
+        """The item's values of `Job.columns`, in that order. At most 64 KiB in total."""
+
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         version: builtins.str = ...,
         partial: builtins.bool = ...,
+        columns: abc.Iterable[ColumnValue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["columns", b"columns", "name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ColumnValue(message.Message):
+    """An item's value in a pass-through column."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    STRING_VALUE_FIELD_NUMBER: builtins.int
+    INT_VALUE_FIELD_NUMBER: builtins.int
+    FLOAT_VALUE_FIELD_NUMBER: builtins.int
+    BOOL_VALUE_FIELD_NUMBER: builtins.int
+    BYTES_VALUE_FIELD_NUMBER: builtins.int
+    TIMESTAMP_VALUE_FIELD_NUMBER: builtins.int
+    DATE_VALUE_FIELD_NUMBER: builtins.int
+    JSON_VALUE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The column's name."""
+    string_value: builtins.str
+    """For `TYPE_STRING`."""
+    int_value: builtins.int
+    """For `TYPE_INT`."""
+    float_value: builtins.float
+    """For `TYPE_FLOAT`."""
+    bool_value: builtins.bool
+    """For `TYPE_BOOL`."""
+    bytes_value: builtins.bytes
+    """For `TYPE_BYTES`."""
+    date_value: builtins.str
+    """For `TYPE_DATE`, as `2026-12-31`."""
+    json_value: builtins.str
+    """For `TYPE_JSON` and the list types, as JSON text."""
+    @builtins.property
+    def timestamp_value(self) -> timestamp_pb2.Timestamp:
+        """For `TYPE_TIMESTAMP`."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        string_value: builtins.str = ...,
+        int_value: builtins.int = ...,
+        float_value: builtins.float = ...,
+        bool_value: builtins.bool = ...,
+        bytes_value: builtins.bytes = ...,
+        timestamp_value: timestamp_pb2.Timestamp | None = ...,
+        date_value: builtins.str = ...,
+        json_value: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["bool_value", b"bool_value", "bytes_value", b"bytes_value", "date_value", b"date_value", "float_value", b"float_value", "int_value", b"int_value", "json_value", b"json_value", "string_value", b"string_value", "timestamp_value", b"timestamp_value", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["bool_value", b"bool_value", "bytes_value", b"bytes_value", "date_value", b"date_value", "float_value", b"float_value", "int_value", b"int_value", "json_value", b"json_value", "name", b"name", "string_value", b"string_value", "timestamp_value", b"timestamp_value", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_value: _TypeAlias = typing.Literal["string_value", "int_value", "float_value", "bool_value", "bytes_value", "timestamp_value", "date_value", "json_value"]  # noqa: Y015
+    _WhichOneofArgType_value: _TypeAlias = typing.Literal["value", b"value"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_value) -> _WhichOneofReturnType_value | None: ...
 
 @typing.final
 class Media(message.Message):

@@ -1,0 +1,105 @@
+"""Pass-through columns: values of a manifest or shard that travel with an item and come back in its results."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from typing import Any, Final
+
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+TYPES: Final = tuple(name.removeprefix("TYPE_").lower() for name in jobs_pb2.Column.Type.keys()[1:])
+"""The names of the types: `string`, `int`, `int_list` and so on."""
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A pass-through column of a job.
+
+    Attributes:
+        name: the column's name, or the suffix of a tar shard's members.
+        type: `string`, `int`, `float`, `bool`, `bytes`, `timestamp`, `date`, `json`, `string_list`, `int_list` or
+            `float_list`. Empty until the scheduler has taken it from the manifest.
+    """
+
+    name: str
+    type: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> Column:
+        """Make one from `NAME` or `NAME:TYPE`. A colon that no type follows is part of the name."""
+        name, _, kind = text.rpartition(":")
+        return cls(name, kind) if name and kind in TYPES else cls(text)
+
+    @classmethod
+    def from_proto(cls, proto: jobs_pb2.Column) -> Column:
+        """Make one from the message of the same name.
+
+        Raises:
+            InvalidArgumentError: this version does not know the type.
+        """
+        if not 0 <= proto.type <= len(TYPES):
+            raise InvalidArgumentError(f"column {proto.name!r} has type {proto.type}; accepted: 0 to {len(TYPES)}")
+        return cls(proto.name, TYPES[proto.type - 1] if proto.type else "")
+
+    def to_proto(self) -> jobs_pb2.Column:
+        """Return the message of the same name."""
+        return jobs_pb2.Column(name=self.name, type=f"TYPE_{self.type.upper() or 'UNSPECIFIED'}")
+
+    def arrow_type(self) -> Any:
+        """Return the `pyarrow.DataType` that holds the values. JSON is stored as text."""
+        import pyarrow as pa
+
+        scalars = {
+            "int": pa.int64(),
+            "float": pa.float64(),
+            "bool": pa.bool_(),
+            "bytes": pa.binary(),
+            "timestamp": pa.timestamp("us", "UTC"),
+            "date": pa.date32(),
+        }
+        scalar = scalars.get(self.type.removesuffix("_list"), pa.string())
+        return pa.list_(scalar) if self.type.endswith("_list") else scalar
+
+    def arrow_value(self, value: Any) -> Any:
+        """Return a value of `values_of` as an array of `arrow_type` takes it."""
+        return json.dumps(json_value(value), ensure_ascii=False) if self.type == "json" and value is not None else value
+
+
+def values_of(source: vision_pb2.Source) -> dict[str, Any]:
+    """Return an item's values by column: None, str, int, float, bool, bytes, datetime in UTC, date, list or dict."""
+    return {column.name: _value_of(column) for column in source.columns}
+
+
+def _value_of(column: vision_pb2.ColumnValue) -> Any:
+    match field := column.WhichOneof("value"):
+        case None:
+            return None
+        case "timestamp_value":
+            return column.timestamp_value.ToDatetime(UTC)
+        case "date_value":
+            return date.fromisoformat(column.date_value)
+        case "json_value":
+            return json.loads(column.json_value)
+        case _:
+            return getattr(column, field)
+
+
+def json_value(value: Any) -> Any:
+    """Return a value as strict JSON holds it: bytes in Base64, times in ISO 8601, and null for NaN and infinities."""
+    if value is None or isinstance(value, str | int):
+        return value
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, Mapping):
+        return {str(key): json_value(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [json_value(each) for each in value]
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    return value.isoformat() if isinstance(value, date | datetime) else str(value)

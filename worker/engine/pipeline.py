@@ -194,7 +194,7 @@ class Pipeline:
         if device.type == "cuda":
             serving = Serving(residency.evict_idle, self.batcher.between_batches)
             residency.warm_up = self._warm_up
-        self._planner = Planner(config, residency.activations.on_growth, serving)
+        self._planner = Planner(config, residency.activations.on_growth, serving, residency.plan_capacity)
         residency.check_device = self.check_device
         self._residency = residency
         residency.on_custom_unload = self._forget

@@ -30,7 +30,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.errors import InternalError, InvalidWeightsError, UnavailableError, ZoofleetError
+from zoofleet.errors import InternalError, InvalidWeightsError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans import calibrated, pauses, regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
@@ -38,7 +38,7 @@ from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
 from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.trial import START, Request, Trial, best_of
-from zoofleet.worker.runtime import loading
+from zoofleet.worker.runtime import child_memory, loading
 from zoofleet.worker.runtime.devices import free_memory
 from zoofleet.worker.runtime.memory import release_memory
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
@@ -64,13 +64,15 @@ _SEARCH_ITEMS: Final = 50
 """Device time and items of a model after which a search for EXACT starts. That is about what the search costs."""
 
 _RETRY_SECONDS: Final = 60.0
-"""Wait before a search that ran out of memory and found no plan is repeated. It doubles each time."""
+"""Wait before a search is repeated that was interrupted or lacked memory, and found no plan. It doubles each time."""
 
 _CONTEXT_BYTES: Final = 1 << 30
 _MODEL_COPIES: Final = 3
-"""GPU memory that a search needs: its CUDA context and activations, and copies of the model."""
+"""Memory that a search needs: on a GPU its CUDA context and activations, and anywhere copies of the model."""
 
 _COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.search_process")
+
+_INTERRUPTS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 _LAST_WORDS: Final = 300
 """Characters of what a process that failed wrote at last, which its error quotes."""
@@ -108,12 +110,18 @@ class Planner:
         config: the worker's settings, for threads, the cache and the time limit.
         on_ready: called, in the planner's thread, once a plan takes memory.
         serving: on a GPU, makes room for searches and pauses while they measure.
+        capacity: returns the bytes that the memory budget leaves for another plan of a model.
     """
 
     def __init__(
-        self, config: WorkerConfig, on_ready: Callable[[], object] = lambda: None, serving: Serving | None = None
+        self,
+        config: WorkerConfig,
+        on_ready: Callable[[], object] = lambda: None,
+        serving: Serving | None = None,
+        capacity: Callable[[ModelName], int] = lambda _: sys.maxsize,
     ) -> None:
         self._serving = serving
+        self._capacity = capacity
         self._config = config
         self._int8 = config.quantized_plans == "yes"
         self._on_ready = on_ready
@@ -166,7 +174,8 @@ class Planner:
 
         Raises:
             InvalidWeightsError: the plan cannot be built. That is not cached.
-            UnavailableError: the worker is shutting down.
+            ResourceExhaustedError: the worker has too little memory to build it.
+            UnavailableError: the worker is shutting down, or the build was interrupted.
         """
         key, cache = calibrated.cache_key(runner.name), self._cache_of(runner.name)
         with cache.lock(key, lambda: self._is_stopped) as locked:
@@ -174,7 +183,7 @@ class Planner:
             if trial is None:
                 _log.info("building the INT8 engine of %s", runner.name)
                 with cache.staged() as folder:
-                    trials, failure = self._build(key, folder) if locked else ([], "")
+                    trials, failure = self._build(key, folder, is_optional=False) if locked else ([], "")
                     if self._is_stopped:
                         raise UnavailableError("the worker is shutting down")
                     if any(trial.is_out_of_memory for trial in trials):
@@ -221,7 +230,7 @@ class Planner:
 
     def _serve(self, wish: _Wish) -> None:
         """Search, and let the runner know what came of it."""
-        entry = None
+        is_transient = False
         runner = wish.runner()
         if runner is None:
             return
@@ -236,15 +245,17 @@ class Planner:
             runner = wish.runner()
             if entry is None or runner is None:
                 return
+            is_transient = entry.is_out_of_memory and entry.trial is None
             status = self._status(entry, runner, wish, cache.path(key), key["threads"])
         except Exception as error:  # noqa: BLE001 - whatever it is, EXACT serves, and so do other models' plans
+            is_transient = isinstance(error, ResourceExhaustedError | UnavailableError)
             known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
             status = PlanStatus(PlanState.FAILED, EXACT, wish.shape_class, message=str(known))
             runner = wish.runner()
         if runner is None:
             return
         runner.plans_for(wish.precision)[wish.shape_class] = status
-        if entry is not None and entry.is_out_of_memory and entry.trial is None:
+        if is_transient:
             again = replace(wish, retries=wish.retries + 1)
             timer = threading.Timer(_RETRY_SECONDS * 2**wish.retries, self._wishes.put, [again])
             timer.daemon = True
@@ -300,7 +311,7 @@ class Planner:
             if entry is not None:
                 return entry
             with cache.staged() as folder:
-                trials, failure = self._build(key, folder)
+                trials, failure = self._build(key, folder, is_optional=True)
                 if self._is_stopped:
                     return None
                 best = best_of(trials)
@@ -308,8 +319,13 @@ class Planner:
                 cache.write(key, entry, folder)
         return entry
 
-    def _build(self, key: dict[str, Any], folder: Path) -> tuple[list[Trial], str]:
-        """Climb the ladder in a process. Return the rungs that it came to, and why it ended early, if it did."""
+    def _build(self, key: dict[str, Any], folder: Path, *, is_optional: bool) -> tuple[list[Trial], str]:
+        """Climb the ladder in a process. Return the rungs that it came to, and why it ended early, if it did.
+
+        Raises:
+            ResourceExhaustedError: too little memory is free to start it.
+            UnavailableError: it was terminated, which says nothing about the model.
+        """
         request = Request(
             key["model"],
             tuple(key["shape_class"]),
@@ -321,11 +337,13 @@ class Planner:
             key.get("batch_size"),
         )
         with (folder / "log").open("w+b") as log, contextlib.ExitStack() as stack:
+            reservation = stack.enter_context(self._reserve(ModelName.parse(request.model), is_optional=is_optional))
             if self._serving is not None:
                 between_batches = functools.partial(self._serving.between_batches, ModelName.parse(request.model))
                 request = replace(request, pauses=stack.enter_context(pauses.granting(between_batches)))
             with self._child_of(request, folder, log) as child:
                 try:
+                    reservation.watch(child.pid)
                     written = _output_of(child, self._config.plan_timeout)
                     failure = "" if child.returncode == 0 else f"the process exited with code {child.returncode}"
                 except subprocess.TimeoutExpired:
@@ -334,6 +352,8 @@ class Planner:
                     failure = f"timed out after {self._config.plan_timeout:g} s (plan_timeout)"
             log.seek(0)
             said = log.read().decode(errors="replace")[-_LAST_WORDS:].strip()
+        if -child.returncode in _INTERRUPTS:
+            raise UnavailableError(f"the plan search for {request.model} was interrupted")
         trials, rung = [], START
         for line in written.splitlines():
             with contextlib.suppress(ValueError):  # cut off
@@ -342,7 +362,18 @@ class Planner:
                     rung = fields["begins"]
                 else:
                     trials.append(Trial.from_json(fields))
+        if child.returncode and reservation.was_killed:
+            return [*trials, Trial(rung, message="the worker ran out of memory", is_out_of_memory=True)], ""
         return trials, f"at {rung}, {failure}" + (f": {said}" if child.returncode > 0 else "") if failure else ""
+
+    def _reserve(self, model: ModelName, *, is_optional: bool) -> child_memory.Reservation:
+        """Wait until the host has memory for a model's search."""
+        size, action = _MODEL_COPIES * 4 * model.info.num_params, f"the plan search for {model}"
+        while (reservation := child_memory.reserve(size, action, is_optional=is_optional)) is None:
+            if self._is_stopped:
+                raise UnavailableError("the worker is shutting down")
+            time.sleep(child_memory.RETRY_SECONDS)
+        return reservation
 
     @contextlib.contextmanager
     def _child_of(self, request: Request, folder: Path, log: Any) -> Iterator[subprocess.Popen[bytes]]:
@@ -391,10 +422,14 @@ class Planner:
         if form is None:
             rung = next(rung for rung in ladder(runner.device, int8=True, is_clip=True) if rung.name == trial.name)
             try:
-                form = self._forms[folder] = assemble(runner.module, rung, trial.parts, folder, threads)
+                form = assemble(runner.module, rung, trial.parts, folder, threads)
             except Exception as error:  # engines raise types of their own
                 raise InternalError(f"{trial.plan_name} cannot be loaded: {error}"[:500]) from error
             size = trial.graph_bytes + memory_bytes(form, runner.module, [folder / name for name in trial.packages])
+            if size > (capacity := self._capacity(runner.name)):
+                notes.append(f"{trial.plan_name} needs {size} bytes; memory_budget_bytes leaves {max(capacity, 0)}")
+                return PlanStatus(PlanState.FAILED, EXACT, shape_class, message="; ".join(notes))
+            self._forms[folder] = form
         plan = Plan(trial.plan_name, wish.precision, shape_class)
         runner.forms[plan] = form
         times = (trial.milliseconds, trial.exact_milliseconds)

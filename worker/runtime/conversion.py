@@ -28,6 +28,7 @@ from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, Unavailab
 from zoofleet.models._checkpoint_files import read_checkpoint
 from zoofleet.models._custom import fit
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime import child_memory
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.labels import with_labels
 from zoofleet.worker.runtime.loading import runner_of
@@ -92,7 +93,18 @@ class Child:
     timeout: int
 
     async def run(self, folder: Path, request: dict[str, Any], memory: int, threads: int) -> Any:
-        """Return the child's report, or raise its error. It may use `memory` bytes beyond a base amount."""
+        """Return the child's report, or raise its error. It may use `memory` bytes beyond a base amount.
+
+        It waits while other children hold the memory, and raises ResourceExhaustedError if the worker has too little.
+        """
+        while (reservation := child_memory.reserve(memory, self.action)) is None:  # noqa: ASYNC110 - threads free it
+            await asyncio.sleep(child_memory.RETRY_SECONDS)
+        with reservation:
+            return await self._run(folder, request, memory, threads, reservation)
+
+    async def _run(
+        self, folder: Path, request: dict[str, Any], memory: int, threads: int, reservation: child_memory.Reservation
+    ) -> Any:
         memory += _BASE_BYTES
         (folder / _REQUEST).write_text(json.dumps(request))
         child = await asyncio.create_subprocess_exec(
@@ -104,12 +116,15 @@ class Child:
         )
         assert child.stdout is not None  # noqa: S101 - it is a pipe
         try:
+            reservation.watch(child.pid)
             output = await child.stdout.read()
             await child.wait()
         finally:
             if child.returncode is None:
                 child.kill()
                 await child.wait()
+        if child.returncode and reservation.was_killed:
+            raise child_memory.shortage(f"{self.action} ran out of memory")
         if child.returncode in (-signal.SIGTERM, -signal.SIGINT):
             raise UnavailableError(f"{self.action} was interrupted; try again")
         if child.returncode:

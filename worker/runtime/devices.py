@@ -22,11 +22,12 @@ _BUDGET_SHARE: Final = 0.6
 """Share of the free memory that models may take by default; the rest is for inputs, activations and outputs."""
 
 _CGROUP: Final = Path("/sys/fs/cgroup")
+_OWN_CGROUPS: Final = Path("/proc/self/cgroup")
 _CGROUP_MEMORY: Final = (
-    ("memory.max", "memory.current", "memory.stat", "inactive_file"),
-    ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_inactive_file"),
+    ("", "memory.max", "memory.current", ""),
+    ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
 )
-"""For cgroups v2 and v1: the files with the limit, usage and statistics, and the name of reclaimable file cache."""
+"""For cgroups v2 and v1: the controller, the files with the limit and the usage, and the prefix of statistics."""
 
 
 def find_device(name: str) -> torch.device:
@@ -115,18 +116,41 @@ def device_memory(device: torch.device) -> DeviceMemory:
     return DeviceMemory(*_host_memory(), psutil.Process().memory_info().rss)
 
 
-def _host_memory() -> tuple[int, int]:
-    """Return the used and total bytes of the process's cgroup if it has a limit below the machine's, else of that."""
+def available_host_memory() -> int:
+    """Return the bytes that can be allocated before the kernel kills a process, after it has dropped all file cache."""
+    used, total = _host_memory(("inactive_file", "active_file"))
+    return min(psutil.virtual_memory().available, total - used)
+
+
+def _host_memory(reclaimable: tuple[str, ...] = ("inactive_file",)) -> tuple[int, int]:
+    """Return the used and total bytes of the process's tightest cgroup if its limit is below the machine's memory.
+
+    Otherwise return the machine's. The cgroup statistics named in `reclaimable` do not count as used.
+    """
     machine = psutil.virtual_memory()
-    for limit_file, usage_file, stat_file, cache in _CGROUP_MEMORY:
-        with suppress(OSError, ValueError):  # no such file, or "max"
-            limit, used = (int((_CGROUP / name).read_text()) for name in (limit_file, usage_file))
-            if limit < machine.total:
-                with suppress(OSError):  # some sandboxes have no statistics
-                    stats = dict(line.split() for line in (_CGROUP / stat_file).read_text().splitlines())
-                    used -= int(stats.get(cache, 0))
-                return max(used, 0), limit
-    return machine.total - machine.available, machine.total
+    found = []
+    for controller, limit_file, usage_file, prefix in _CGROUP_MEMORY:
+        for folder in _cgroup_folders(controller):
+            with suppress(OSError, ValueError):  # no such file, or "max"
+                limit = int((folder / limit_file).read_text())
+                if limit < machine.total:
+                    used = int((folder / usage_file).read_text())
+                    with suppress(OSError):  # some sandboxes have no statistics
+                        stats = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
+                        used -= sum(int(stats.get(prefix + name, 0)) for name in reclaimable)
+                    found.append((max(used, 0), limit))
+    return min(found, key=lambda each: each[1] - each[0], default=(machine.total - machine.available, machine.total))
+
+
+def _cgroup_folders(controller: str) -> list[Path]:
+    """Return the process's cgroup and its ancestors. A container's limit is at the root, a systemd unit's below it."""
+    own = Path()
+    with suppress(OSError, ValueError):
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controller in controllers.split(","):
+                own = Path(path.lstrip("/"))
+    return [_CGROUP / controller / each for each in (own, *own.parents)]
 
 
 def use_threads(count: int) -> None:

@@ -243,6 +243,10 @@ class Residency:
             await self._release_memory()
         return freed
 
+    def plan_capacity(self, name: ModelName) -> int:
+        """Return the bytes that the budget leaves after a model and the pinned ones. Any thread may call it."""
+        return self.budget - sum(each.memory_bytes for each in self.residents if each.pinned or each.name == name)
+
     def evict_idle(self, keep: ModelName) -> bool:
         """Evict the least recently used model that is idle, not pinned and not `keep`. Return whether there was one.
 

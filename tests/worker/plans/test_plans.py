@@ -126,6 +126,33 @@ def test_the_plain_plan_serves_until_a_faster_one_is_found_and_kept(
     )
 
 
+def test_a_terminated_search_is_not_cached(runner, search, tmp_path, monkeypatch):
+    monkeypatch.setattr(planner_module, "_COMMAND", ("sh", "-c", "kill -TERM $$"))
+    assert "interrupted" in search(runner).message
+    assert not list((tmp_path / "cache").glob("*/entry.json"))
+    faulty(monkeypatch, "pretends")
+    runner.plans.clear()
+    assert search(runner).state is PlanState.READY
+
+
+async def test_a_search_is_postponed_until_it_fits_into_memory(runner, search, monkeypatch):
+    faulty(monkeypatch, "pretends")
+    monkeypatch.setattr(planner_module, "_RETRY_SECONDS", 0.1)
+    with monkeypatch.context() as short:
+        short.setattr(planner_module.child_memory, "available_host_memory", lambda: 500 << 20)
+        assert "MiB are free" in search(runner).message
+    await until(lambda: runner.plans[()].state is PlanState.READY)
+
+
+def test_a_plan_beyond_the_memory_budget_is_not_used(runner, tmp_path, monkeypatch):
+    faulty(monkeypatch, "pretends")
+    planner = Planner(config(tmp_path), capacity=lambda _: -1)
+    planner.ask(runner, ())
+    status = status_of(runner)
+    planner.close()
+    assert status.plan is EXACT and "memory_budget_bytes leaves 0" in status.message and not runner.forms
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["strays", "slow"])
 def test_a_plan_that_strays_or_is_slower_is_not_taken(

@@ -268,7 +268,7 @@ class WorkerConfig(LimitSettings):
         "Folder for the custom weights that this worker has fetched, and their compiled plans. Workers may share it.",
         metavar="FOLDER",
         accepts="a folder",
-        unset="zoofleet-weights beside torch.hub's weight files",
+        unset="zoofleet-weights next to torch.hub's weight files",
         panel=_DEVICE,
     )
     weights_cache_bytes: int = setting(
@@ -284,7 +284,7 @@ class WorkerConfig(LimitSettings):
         "have write access. Workers may share it.",
         metavar="FOLDER",
         accepts="a folder",
-        unset="zoofleet-plans beside torch.hub's weight files",
+        unset="zoofleet-plans next to torch.hub's weight files",
         panel=_DEVICE,
     )
     plan_timeout: float = setting(

@@ -70,7 +70,7 @@ def to_torchvision(found: Detections, *, tensors: bool = True) -> dict[str, Any]
         tensors: whether the values are torch's tensors; else they are numpy arrays, which need no torch.
 
     Returns:
-        `boxes` float32 (N, 4) as x0, y0, x1, y1 in pixels, `labels` int64 (N,), `scores` float32 (N,). Where the model
+        `boxes` float32 (N, 4) as x0, y0, x1, y1 in pixels, `labels` int64 (N,), `scores` float32 (N,). If the model
         has them also `masks` float32 (N, 1, H, W), which are 0 or 1, or `keypoints` float32 (N, K, 3) and
         `keypoints_scores` float32 (N, K).
 

@@ -108,11 +108,11 @@ def bench(
     next request when it has the answer to its last one. That finds the highest
     throughput, and hides stalls: nothing is sent meanwhile.
 
-    With --rate the loop is open: requests have their turns by the clock, and
-    their latencies count from there (no coordinated omission). That finds the
-    latencies at a load, as users feel them who do not wait for each other.
+    With --rate the loop is open: requests are sent on a fixed schedule, and
+    latency counts from the scheduled time (no coordinated omission). That
+    finds the latency that independent users see at a given load.
 
-    The exit code is 1 where no request was answered, and 130 after Ctrl-C,
+    The exit code is 1 if no request was answered, and 130 after Ctrl-C,
     which prints what there is.
     """
     from zoofleet._bench.load import Load

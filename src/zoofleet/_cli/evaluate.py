@@ -57,7 +57,7 @@ def evaluate(
     as durable jobs, which are deleted once their results are read. Shares and
     average precision are 0 to 1, end-point errors are pixels.
 
-    The exit code is 1 where some items failed and the metrics are those of the
+    The exit code is 1 if some items failed and the metrics are those of the
     others, and 130 after Ctrl-C.
     """
     from zoofleet import Precision

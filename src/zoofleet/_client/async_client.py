@@ -16,7 +16,7 @@ __all__ = ["AsyncClient"]
 class AsyncClient(VisionCalls, JobsCalls, StreamsCalls, DeadLettersCalls, FleetCalls, WeightsCalls):
     """A connection to a Zoofleet scheduler, or to a single worker, which serves `Vision` and `Models` alone.
 
-    Calls that fail because the server cannot be reached are repeated, with growing pauses. Use the client as an
+    Calls that fail because the server cannot be reached are retried with backoff. Use the client as an
     asynchronous context manager, within one event loop:
 
         async with AsyncClient() as client:
@@ -25,7 +25,7 @@ class AsyncClient(VisionCalls, JobsCalls, StreamsCalls, DeadLettersCalls, FleetC
     Args:
         address: the server as `host:port`. None for the value of the environment variable ZOOFLEET_ADDRESS, or
             127.0.0.1:50051 without one.
-        credentials: TLS, and who the client is. None for what the environment says, such as ZOOFLEET_TLS_CA and
+        credentials: TLS settings and access token. None to read environment variables such as ZOOFLEET_TLS_CA and
             ZOOFLEET_TOKEN.
         retry_timeout: seconds without progress after which a call that the server does not answer fails. With 0, no
             call is repeated.

@@ -168,7 +168,7 @@ def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
 class Client:
     """A connection to a Zoofleet scheduler, or to a single worker, which serves `Vision` and `Models` alone.
 
-    Calls that fail because the server cannot be reached are repeated, with growing pauses. All methods may be called
+    Calls that fail because the server cannot be reached are retried with backoff. All methods may be called
     from several threads at once. Iterators fetch results as they are read; closing an iterator, or leaving its loop,
     ends its call. Iterables of items are read in a thread of the client.
 
@@ -180,7 +180,7 @@ class Client:
     Args:
         address: the server as `host:port`. None for the value of the environment variable ZOOFLEET_ADDRESS, or
             127.0.0.1:50051 without one.
-        credentials: TLS, and who the client is. None for what the environment says, such as ZOOFLEET_TLS_CA and
+        credentials: TLS settings and access token. None to read environment variables such as ZOOFLEET_TLS_CA and
             ZOOFLEET_TOKEN.
         retry_timeout: seconds without progress after which a call that the server does not answer fails. With 0, no
             call is repeated.
@@ -289,7 +289,7 @@ class VideoAnalysis:
     def summary(self) -> VideoSummary | None:
         """How the analysis ended. None before it has ended.
 
-        Where the video turned unreadable on the way, the iteration raises `summary.error` after the results of all
+        If the video turned unreadable on the way, the iteration raises `summary.error` after the results of all
         frames before.
         """
         return self._analysis.summary

@@ -1,4 +1,4 @@
-"""The calls of the service `DeadLetters`: items that were given up because every worker that ran them died."""
+"""The calls of the service `DeadLetters`: items abandoned because every worker that ran them died."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class DeadLettersCalls(Connection):
         self._letters: dead_letters_pb2_grpc.DeadLettersAsyncStub = dead_letters_pb2_grpc.DeadLettersStub(self._channel)
 
     async def list_dead_letters(self, *, tenant: str = "") -> AsyncGenerator[DeadLetter]:
-        """Yield all dead letters, the newest first: items that were given up because every worker that ran them died.
+        """Yield all dead letters, the newest first: items abandoned because every worker that ran them died.
 
         Args:
             tenant: yield the dead letters of this tenant only. Empty for those of all tenants.
@@ -79,12 +79,12 @@ class DeadLettersCalls(Connection):
     async def requeue_dead_letters(
         self, names: Iterable[str] = (), *, tenant: str = "", all_tenants: bool = False, request_id: str | None = None
     ) -> list[Job]:
-        """Run items again that were given up: make jobs of dead letters, which takes the dead letters away.
+        """Requeue dead-lettered items as new jobs, and delete their dead letters.
 
         An item whose id another one in the same job has gets `~2`, `~3` and so on after its id.
 
         Args:
-            names: `deadLetters/{dead_letter}` of each. None where `tenant` or `all_tenants` says which.
+            names: `deadLetters/{dead_letter}` of each. None if `tenant` or `all_tenants` says which.
             tenant: take all dead letters of this tenant.
             all_tenants: take all dead letters there are.
             request_id: a UUID. A second call with the same one makes the jobs that the first one left to be made, and
@@ -111,7 +111,7 @@ class DeadLettersCalls(Connection):
         """Delete dead letters. One that is not there is no error.
 
         Args:
-            names: `deadLetters/{dead_letter}` of each. None where `tenant` or `all_tenants` says which.
+            names: `deadLetters/{dead_letter}` of each. None if `tenant` or `all_tenants` says which.
             tenant: delete all dead letters of this tenant.
             all_tenants: delete all dead letters there are.
 

@@ -52,7 +52,7 @@ class FleetCalls(Connection):
         Args:
             model: the model's name, such as `resnet50@IMAGENET1K_V2`.
             worker: the worker's name, `workers/{worker}`. Empty for the worker with the most free memory.
-            pin: do not unload the model to make room for others.
+            pin: do not unload the model to free memory for others.
 
         Raises:
             UnknownModelError, UnknownWeightsError, WorkerNotFoundError: there is no such model, weight set or worker.
@@ -82,7 +82,7 @@ class FleetCalls(Connection):
         return (await self._call(self._models.UnloadModel, request)).freed_bytes
 
     async def pin_model(self, model: str, *, worker: str, pinned: bool = True) -> LoadedModel:
-        """Pin a loaded model, so that the worker does not unload it to make room for others, or unpin it.
+        """Pin a loaded model, so that the worker does not unload it to free memory for others, or unpin it.
 
         Args:
             model: the model's name, such as `resnet50@IMAGENET1K_V2`.

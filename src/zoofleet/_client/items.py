@@ -39,7 +39,7 @@ _AT_HAND: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Uri:
-    """Media that the worker reads by itself. The worker's operator must have allowed a prefix of the URI.
+    """Media that the worker reads by itself. The URI must be under one of the worker's allowed prefixes.
 
     Attributes:
         uri: the URI, such as `https://example.org/cat.jpg`.
@@ -55,7 +55,7 @@ class Manifest:
     Attributes:
         uri: the URI of the file, or of a folder or pattern of items, such as `s3://bucket/list.jsonl`, or of a single
             video. Tar shards and Parquet files with embedded images are manifests too, as are folders and patterns of
-            them. The scheduler's operator must have allowed a prefix of it.
+            them. It must be under one of the scheduler's allowed prefixes.
         result_folders: the URIs of up to 16 folders that you write results to. A folder or pattern skips their files,
             as it does those of the job's `Output`.
     """

@@ -38,7 +38,7 @@ class AsyncVideoAnalysis:
 
     Attributes:
         info: what the container says of the video. None before the first frame has come.
-        summary: how the analysis ended. None before it has ended. Where the video turned unreadable on the way, the
+        summary: how the analysis ended. None before it has ended. If the video turned unreadable on the way, the
             iteration raises `summary.error` after the results of all frames before.
         frames: the generator behind the iterator.
     """

@@ -27,12 +27,12 @@ __all__ = ["SegmentItems", "Videos", "video_tasks"]
 class Videos:
     """Long videos as the items of a job, which several workers analyse at once.
 
-    Each is cut into segments as it is sent: at key frames where there are enough of them. Requires PyAV: run
+    Each is cut into segments as it is sent: at key frames if there are enough of them. Requires PyAV: run
     `pip install '.[video]'` in a clone.
 
     Attributes:
         paths: the files. A path is its video's name in the results; of one that is too long for that, its end.
-        segment_frames: most frames of a segment, 1 or more. A worker that dies loses what it has done of its segment.
+        segment_frames: maximum frames per segment, 1 or more. A worker that dies loses what it has done of its segment.
         seconds: the time of each video's last frame, by the video's name. Known once the job is created.
         last_frames: the last frame that a task takes of each, likewise.
     """

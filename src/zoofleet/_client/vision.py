@@ -65,7 +65,7 @@ class VisionCalls(Connection):
             image: a path, encoded bytes, a PIL image, a uint8 array (H, W, 3) or (H, W), or a `Uri`.
             model: the model's name, such as `resnet50` or `resnet50@IMAGENET1K_V2`.
             top_k: number of categories to return, 1 to 1000. None for 5.
-            precision: how closely the result must follow the reference. None for the operator's choice.
+            precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
@@ -73,7 +73,7 @@ class VisionCalls(Connection):
 
         Raises:
             MediaNotFoundError: the path names no file. This is a FileNotFoundError, too.
-            PermissionDeniedError: the file may not be read, or the server's operator has not allowed the URI.
+            PermissionDeniedError: the file may not be read, or the server does not allow the URI.
             InvalidMediaError: the bytes are no image.
             ItemTooLargeError: the image has more bytes or pixels than the server accepts.
             InvalidArgumentError: the model does not classify images, or an option is out of range.
@@ -102,7 +102,7 @@ class VisionCalls(Connection):
             model: an image or clip classifier, such as `resnet50` or `r3d_18`.
             normalize: whether to scale the vector to a Euclidean length of 1.
             num_frames: for a clip, the number of frames that are sampled, 1 to 64. None for 16.
-            precision: how closely the result must follow the reference. None for the operator's choice.
+            precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
@@ -135,7 +135,7 @@ class VisionCalls(Connection):
         Args:
             image: a path, encoded bytes, a PIL image, a uint8 array (H, W, 3) or (H, W), or a `Uri`.
             model: the model's name, such as `deeplabv3_resnet50`.
-            precision: how closely the result must follow the reference. None for the operator's choice.
+            precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
@@ -143,7 +143,7 @@ class VisionCalls(Connection):
 
         Raises:
             MediaNotFoundError: the path names no file. This is a FileNotFoundError, too.
-            PermissionDeniedError: the file may not be read, or the server's operator has not allowed the URI.
+            PermissionDeniedError: the file may not be read, or the server does not allow the URI.
             InvalidMediaError: the bytes are no image.
             ItemTooLargeError: the image has more bytes or pixels than the server accepts.
             InvalidArgumentError: the model does not segment images.
@@ -169,7 +169,7 @@ class VisionCalls(Connection):
         precision: Precision | None = None,
         timeout: float | None = None,
     ) -> Detections:
-        """Find objects in an image, with masks and keypoints where the model has them.
+        """Find objects in an image, with masks and keypoints if the model has them.
 
         Args:
             image: a path, encoded bytes, a PIL image, a uint8 array (H, W, 3) or (H, W), or a `Uri`.
@@ -177,13 +177,13 @@ class VisionCalls(Connection):
             score_threshold: lowest score of a detection that is returned, 0 to 1. None for 0.5.
             max_detections: number of detections to return at most, best first, 1 to 1000. None for 100. With tiles it
                 is 1000 by default, and up to 10000 unless there is a `crop_task`.
-            mask_encoding: how masks travel; the result is the same. None for COCO's run lengths.
+            mask_encoding: the wire encoding of masks; the result is the same. None for COCO's run lengths.
             categories: the names of the categories to return, filtered before `max_detections`. None for all.
             tile_size: also detect in square tiles of this many pixels, 64 to 4096, to find small objects.
             tile_overlap: the fraction by which tiles overlap at least, 0 to 0.75. None for 0.2.
             crop_task: a `Classify` task to run on each detected box, which gives `Detections.crops`.
             crop_margin: the fraction of a box's width and height to add on every side of its crop, 0 to 2.
-            precision: how closely the result must follow the reference. None for the operator's choice.
+            precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
@@ -191,7 +191,7 @@ class VisionCalls(Connection):
 
         Raises:
             MediaNotFoundError: the path names no file. This is a FileNotFoundError, too.
-            PermissionDeniedError: the file may not be read, or the server's operator has not allowed the URI.
+            PermissionDeniedError: the file may not be read, or the server does not allow the URI.
             InvalidMediaError: the bytes are no image.
             ItemTooLargeError: the image has more bytes or pixels than the server accepts.
             InvalidArgumentError: the model does not detect objects, or an option is out of range.
@@ -230,7 +230,7 @@ class VisionCalls(Connection):
             model: the model's name, such as `r3d_18`.
             top_k: number of categories to return, 1 to 1000. None for 5.
             num_frames: number of frames that are sampled, spread evenly over the clip, 1 to 64. None for 16.
-            precision: how closely the result must follow the reference. None for the operator's choice.
+            precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
@@ -238,7 +238,7 @@ class VisionCalls(Connection):
 
         Raises:
             MediaNotFoundError: the path names no file. This is a FileNotFoundError, too.
-            PermissionDeniedError: the file may not be read, or the server's operator has not allowed the URI.
+            PermissionDeniedError: the file may not be read, or the server does not allow the URI.
             InvalidMediaError: the bytes are no video.
             ItemTooLargeError: the clip has more bytes, or its frames more pixels, than the server accepts.
             InvalidArgumentError: the model does not classify clips, or an option is out of range.
@@ -268,8 +268,8 @@ class VisionCalls(Connection):
             second: the second image, in any of the same forms.
             model: the model's name, such as `raft_small`.
             num_flow_updates: number of times that the model refines the flow, 1 to 32. None for 12.
-            flow_encoding: how the flow travels, which decides how exact it is. None for 16-bit floating point.
-            precision: how closely the result must follow the reference. None for the operator's choice.
+            flow_encoding: the flow's wire encoding, which sets its precision. None for 16-bit floating point.
+            precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
@@ -277,7 +277,7 @@ class VisionCalls(Connection):
 
         Raises:
             MediaNotFoundError: a path names no file. This is a FileNotFoundError, too.
-            PermissionDeniedError: a file may not be read, or the server's operator has not allowed the URI.
+            PermissionDeniedError: a file may not be read, or the server does not allow the URI.
             InvalidMediaError: the bytes are no image.
             ItemTooLargeError: an image has more bytes or pixels than the server accepts.
             InvalidArgumentError: the model does not estimate flow, the images differ in size, or an option is out of
@@ -323,7 +323,7 @@ class VisionCalls(Connection):
 
         Returns:
             An iterator over the results: for `async for` with `AsyncClient`, for `for` with `Client`. It raises a
-            `ZoofleetError` where the stream as a whole fails, and `InvalidArgumentError` where two items have one id.
+            `ZoofleetError` if the stream as a whole fails, and `InvalidArgumentError` if two items have one id.
 
         Raises:
             InvalidArgumentError: `task` is a plain `Task`, whose method is not known.
@@ -343,10 +343,10 @@ class VisionCalls(Connection):
     ) -> AsyncVideoAnalysis:
         """Decode a video once, while it is sent, and run tasks over its frames.
 
-        No frame of a file is lost: the sender waits for the models. Where the connection breaks, the video is sent
-        again, and the analysis goes on after the last frame that came, unless `video` is an open file.
+        No frame of a file is lost: the sender waits for the models. If the connection breaks, the video is sent
+        again, and the analysis resumes after the last frame that came, unless `video` is an open file.
 
-        A live source is not waited for: where the models cannot follow, the oldest frames are dropped, and the results
+        A live source is not waited for: if the models cannot keep up, the oldest frames are dropped, and the results
         say how many.
 
         Args:
@@ -363,8 +363,8 @@ class VisionCalls(Connection):
 
         Returns:
             An iterator over the frames' results: for `async for` with `AsyncClient`, for `for` with `Client`. It raises
-            `MediaNotFoundError`, `PermissionDeniedError` or `InvalidMediaError` where the video cannot be read, and
-            another `ZoofleetError` where the analysis fails.
+            `MediaNotFoundError`, `PermissionDeniedError` or `InvalidMediaError` if the video cannot be read, and
+            another `ZoofleetError` if the analysis fails.
 
         Raises:
             InvalidArgumentError: a number is negative or too large for its field.

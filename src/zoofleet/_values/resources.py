@@ -100,12 +100,12 @@ class Output:
     """Files of a job's results, which the scheduler writes.
 
     Attributes:
-        uri: the folder, under one of the prefixes that the scheduler's operator allows.
+        uri: the folder, under one of the scheduler's allowed prefixes.
         format: what the parts are.
         part_count: number of parts that are written. Set by the server, as is what follows.
         written_count: number of results in those parts.
-        end_time: when all was written, or writing was given up, UTC. None before.
-        error: what keeps the results from being written, or has kept them for good where `end_time` is set.
+        end_time: when writing finished or was abandoned, UTC. None before.
+        error: why results cannot be written. The failure is permanent if `end_time` is set.
     """
 
     uri: str
@@ -155,16 +155,16 @@ class Job:
         start_time: when a worker got the first items. None before that.
         end_time: when the job finished. None before that.
         expire_time: when the job will be deleted. None before it has finished and its output has ended.
-        error: why the job failed. None where it did not fail.
-        wait_reason: what an unfinished job waits for where some of it cannot run at present. None where it waits only
-            for its turn.
-        deadline: when what has not run is given up, UTC. None for never.
+        error: why the job failed. None if it did not fail.
+        wait_reason: what an unfinished job waits for if some of it cannot run at present. None if the job is
+            only queued.
+        deadline: when items that have not run are abandoned, UTC. None for never.
         max_error_share: the share of its results, 0 to 1, that may be errors before the job fails. None for all.
-        max_item_retries: how often an item runs again whose error may pass. None for the server's default.
+        max_item_retries: maximum retries per item after a transient error. None for the server's default.
         paused: whether no further items are started until `resume_job`.
-        manifest_uri: where the items come from. Empty where they were sent.
+        manifest_uri: where the items come from. Empty if they were sent.
         expanding: whether the manifest has not been read to its end, so that `item_count` and `result_count` grow.
-        output: the files that its results are written to. None where there are none.
+        output: the files that its results are written to. None if there are none.
         of_videos: whether its items are segments of videos, whose results `read_video_results` gives frame by frame.
         skipped: for a folder or pattern `Manifest`, the number of files so far that are not items, by reason, such as
             `{"sidecar": 3}`. With `skip_done`, any job also has `done`, and `done_by_name` for items whose changes
@@ -264,18 +264,18 @@ class UploadLimits:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """An item that was given up because every worker that ran it died.
+    """An item that was dead-lettered because every worker that ran it died.
 
     Attributes:
         name: `deadLetters/{dead_letter}`.
         job: the job that the item belonged to, `jobs/{job}`, which may have expired.
         tenant: the name that the job counted under.
         item_id: the item's id in that job.
-        task: the task that the item was given up for.
+        task: the task for which the item was dead-lettered.
         error: the result that the item got.
         attempt_count: number of attempts that the item had.
         item_bytes: size of the item.
-        create_time: when the item was given up, UTC.
+        create_time: when the item was dead-lettered, UTC.
         expire_time: when the dead letter will be deleted.
         pool: the job's worker pool, in which a requeued item runs too. Empty for any worker.
     """
@@ -330,10 +330,10 @@ class Plan:
     """What serves `Precision.FAST` of a loaded model.
 
     Attributes:
-        name: what it does, such as `compiled bfloat16`; `eager float32` where nothing faster was found.
+        name: what it does, such as `compiled bfloat16`; `eager float32` if nothing faster was found.
         precision: what its results say that they ran at.
         state: how far the search for the fastest plan is.
-        shape_class: the inputs that it serves: the number of frames of clips. Empty where it serves all.
+        shape_class: the inputs that it serves: the number of frames of clips. Empty if it serves all.
         milliseconds: time of an item, measured when the plan was built.
         exact_milliseconds: time of an item at `Precision.EXACT`, measured in the same run.
         deviation: 1 minus the cosine of its raw outputs and those of `Precision.EXACT`.
@@ -467,7 +467,7 @@ class Worker:
         name: `workers/{worker}`.
         address: the `host:port` at which schedulers reach the worker.
         state: whether the worker takes work.
-        device: the device, such as `cpu` or `cuda:0`, with the product's name in brackets where known.
+        device: the device, such as `cpu` or `cuda:0`, with the product's name in brackets if known.
         version: the version of Zoofleet that the worker runs.
         builders: names of the builders that the worker can load.
         max_inflight_items: number of items that the worker takes at once.
@@ -485,7 +485,7 @@ class Worker:
         register_time: when the worker registered.
         heartbeat_time: when the scheduler last heard from the worker.
         kernels: where the operators' kernels come from, in words, or why a GPU has none and copies to the CPU. Empty
-            where the worker does not say.
+            if the worker does not say.
         pool: the worker's pool.
     """
 

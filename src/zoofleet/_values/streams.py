@@ -39,7 +39,7 @@ class StreamOutput:
     """Files of a stream's records, which the scheduler writes to `{uri}/{stream}/{UTC date}/`.
 
     Attributes:
-        uri: the folder, under one of the prefixes that the scheduler's operator allows. Streams may share it.
+        uri: the folder, under one of the scheduler's allowed prefixes. Streams may share it.
         format: JSONL or PARQUET.
         roll_interval: the time that a file covers at most, 1 second to 24 hours. None for 5 minutes.
         file_count: number of files written. Set by the server, as is what follows.

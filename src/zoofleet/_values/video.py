@@ -30,8 +30,8 @@ class VideoTask:
         key_frames: take the frames instead that can be decoded without others.
         clip_stride: for `ClassifyClip`, the frames taken from the start of one clip to that of the next. 0 has clips
             follow each other without an overlap.
-        track: for `Detect`, follow objects from frame to frame, and give them `Detections.track_ids`. Detections below
-            the task's `score_threshold` come along where they continue a track.
+        track: for `Detect`, track objects across frames, and give them `Detections.track_ids`. Detections below
+            the task's `score_threshold` come along if they continue a track.
         lines: for `Detect`, count the objects that cross these lines, in `Detections.counts`. Implies `track`.
         zones: for `Detect`, count the objects in these zones and time their stay. Implies `track`.
 
@@ -95,8 +95,8 @@ class VideoInfo:
     Attributes:
         width: the frames' width in pixels.
         height: the frames' height in pixels.
-        frame_rate: the average number of frames a second. 0 where unknown.
-        frame_count: the number of frames. 0 where unknown.
+        frame_rate: the average number of frames a second. 0 if unknown.
+        frame_count: the number of frames. 0 if unknown.
         time_base: the seconds of a tick of `FrameResults.ticks`. None from servers that do not say.
     """
 
@@ -122,11 +122,11 @@ class FrameResults:
         frame_index: the frame's position in the video, from 0, in display order, among all frames.
         pts: the presentation time in seconds from the start of the video.
         results: one result for each task that had all the frames it needs, in the order of the tasks.
-        ticks: the presentation time as the container has it, in units of `VideoInfo.time_base`. None where it has none.
+        ticks: the presentation time as the container has it, in units of `VideoInfo.time_base`. None if it has none.
         key_frame: whether the frame can be decoded without others.
         latency: the seconds from the arrival of a live source's frame at the worker to its results. None for a file.
         dropped_frame_count: number of a live source's frames that were dropped right before this one.
-        reconnection_count: how often a live source had been lost and found again before this frame.
+        reconnection_count: the number of reconnections to a live source before this frame.
         video: the video's name in a job of videos. Empty in an analysis of a single one.
         time: when a live source's frame arrived at the worker, UTC. None for a file.
     """
@@ -144,7 +144,7 @@ class FrameResults:
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.FrameResults, video: str = "") -> FrameResults:
-        """Make one from the message of the same name, and the video's name where there are several.
+        """Make one from the message of the same name, and the video's name if there are several.
 
         Raises:
             DataLossError: a result carries no outcome, or a broken one.
@@ -173,7 +173,7 @@ class VideoSummary:
         decoded_frame_count: number of frames that the analysis has come by, also those that no task takes, which
             need not have been decoded.
         analyzed_frame_count: number of frames that were analysed.
-        error: why the analysis ended before the video did. None where it reached the end.
+        error: why the analysis ended before the video did. None if it reached the end.
         dropped_frame_count: number of a live source's frames that were dropped: those that a task would have taken,
             and all that could not be decoded in time.
     """

@@ -24,7 +24,7 @@ DESCRIPTOR: descriptor.FileDescriptor
 
 @typing.final
 class DeadLetter(message.Message):
-    """An item that was given up because every worker that ran it died."""
+    """An item that was dead-lettered because every worker that ran it died."""
 
     DESCRIPTOR: descriptor.Descriptor
 
@@ -55,7 +55,7 @@ class DeadLetter(message.Message):
     """The job's pool, in which a requeued item runs too. Empty for any worker."""
     @builtins.property
     def task(self) -> vision_pb2.Task:
-        """The task that it was given up for."""
+        """The task for which it was dead-lettered."""
 
     @builtins.property
     def error(self) -> status_pb2.Status:
@@ -63,7 +63,7 @@ class DeadLetter(message.Message):
 
     @builtins.property
     def create_time(self) -> timestamp_pb2.Timestamp:
-        """When it was given up."""
+        """When it was dead-lettered."""
 
     @builtins.property
     def expire_time(self) -> timestamp_pb2.Timestamp:
@@ -100,11 +100,11 @@ class ListDeadLettersRequest(message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
     page_size: builtins.int
-    """Most dead letters to return. At most 1000; 50 where 0."""
+    """Maximum dead letters to return. At most 1000; 50 if 0."""
     page_token: builtins.str
     """From the response before; empty for the first page."""
     tenant: builtins.str
-    """Only this tenant's, all where empty."""
+    """Only this tenant's, all if empty."""
     def __init__(
         self,
         *,
@@ -184,7 +184,7 @@ class RequeueDeadLettersRequest(message.Message):
     """
     @builtins.property
     def names(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
-        """`deadLetters/{dead_letter}` of each. Where empty, `tenant` or `all` says which."""
+        """`deadLetters/{dead_letter}` of each. If empty, `tenant` or `all` says which."""
 
     def __init__(
         self,
@@ -287,7 +287,7 @@ class DeleteDeadLettersRequest(message.Message):
     """All there are."""
     @builtins.property
     def names(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
-        """`deadLetters/{dead_letter}` of each; one that is not there is no error. Where empty, `tenant` or `all` says which."""
+        """`deadLetters/{dead_letter}` of each; one that is not there is no error. If empty, `tenant` or `all` says which."""
 
     def __init__(
         self,

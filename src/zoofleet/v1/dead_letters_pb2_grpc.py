@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class DeadLettersStub(object):
-    """Hands out and takes back items that were given up. Served by the scheduler.
+    """Lists, requeues and purges dead-lettered items. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -66,14 +66,14 @@ class DeadLettersStub(object):
 
 
 class DeadLettersServicer(object):
-    """Hands out and takes back items that were given up. Served by the scheduler.
+    """Lists, requeues and purges dead-lettered items. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
     def ListDeadLetters(self, request, context):
-        """Lists dead letters, the newest first: items that were given up because every worker that ran them died.
+        """Lists dead letters, the newest first: items abandoned because every worker that ran them died.
 
         Status codes:
         INVALID_ARGUMENT     a negative page_size or a page_token of another list
@@ -96,14 +96,14 @@ class DeadLettersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RequeueDeadLetters(self, request, context):
-        """Makes jobs of dead letters, one for each tenant and task among them, and takes the letters away. The jobs that gave
-        the items up keep their results.
+        """Creates one job for each tenant and task among the dead letters, and deletes the dead letters. The original jobs
+        keep their results.
 
         Status codes:
         INVALID_ARGUMENT     a malformed name, or neither names nor a filter
         NOT_FOUND            one of the names is not there; nothing has changed
         RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; nothing is lost
-        ABORTED              another call has taken some of them away meanwhile; nothing is lost, call again
+        ABORTED              another call has removed some of them meanwhile; nothing is lost, call again
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -167,9 +167,9 @@ def add_DeadLettersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DeadLetters(object):
-    """Hands out and takes back items that were given up. Served by the scheduler.
+    """Lists, requeues and purges dead-lettered items. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 

@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DeadLettersStub:
-    """Hands out and takes back items that were given up. Served by the scheduler.
+    """Lists, requeues and purges dead-lettered items. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -38,7 +38,7 @@ class DeadLettersStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DeadLettersAsyncStub: ...
     ListDeadLetters: _grpc.UnaryUnaryMultiCallable[_dead_letters_pb2.ListDeadLettersRequest, _dead_letters_pb2.ListDeadLettersResponse]
-    """Lists dead letters, the newest first: items that were given up because every worker that ran them died.
+    """Lists dead letters, the newest first: items abandoned because every worker that ran them died.
 
     Status codes:
       INVALID_ARGUMENT     a negative page_size or a page_token of another list
@@ -53,14 +53,14 @@ class DeadLettersStub:
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     RequeueDeadLetters: _grpc.UnaryUnaryMultiCallable[_dead_letters_pb2.RequeueDeadLettersRequest, _dead_letters_pb2.RequeueDeadLettersResponse]
-    """Makes jobs of dead letters, one for each tenant and task among them, and takes the letters away. The jobs that gave
-    the items up keep their results.
+    """Creates one job for each tenant and task among the dead letters, and deletes the dead letters. The original jobs
+    keep their results.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name, or neither names nor a filter
       NOT_FOUND            one of the names is not there; nothing has changed
       RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; nothing is lost
-      ABORTED              another call has taken some of them away meanwhile; nothing is lost, call again
+      ABORTED              another call has removed some of them meanwhile; nothing is lost, call again
     """
     ReadDeadLetterItem: _grpc.UnaryStreamMultiCallable[_dead_letters_pb2.ReadDeadLetterItemRequest, _dead_letters_pb2.ReadDeadLetterItemResponse]
     """Streams the item of a dead letter, as it was sent.
@@ -78,15 +78,15 @@ class DeadLettersStub:
 
 @_typing.type_check_only
 class DeadLettersAsyncStub(DeadLettersStub):
-    """Hands out and takes back items that were given up. Served by the scheduler.
+    """Lists, requeues and purges dead-lettered items. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListDeadLetters: _aio.UnaryUnaryMultiCallable[_dead_letters_pb2.ListDeadLettersRequest, _dead_letters_pb2.ListDeadLettersResponse]  # type: ignore[assignment]
-    """Lists dead letters, the newest first: items that were given up because every worker that ran them died.
+    """Lists dead letters, the newest first: items abandoned because every worker that ran them died.
 
     Status codes:
       INVALID_ARGUMENT     a negative page_size or a page_token of another list
@@ -101,14 +101,14 @@ class DeadLettersAsyncStub(DeadLettersStub):
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     RequeueDeadLetters: _aio.UnaryUnaryMultiCallable[_dead_letters_pb2.RequeueDeadLettersRequest, _dead_letters_pb2.RequeueDeadLettersResponse]  # type: ignore[assignment]
-    """Makes jobs of dead letters, one for each tenant and task among them, and takes the letters away. The jobs that gave
-    the items up keep their results.
+    """Creates one job for each tenant and task among the dead letters, and deletes the dead letters. The original jobs
+    keep their results.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name, or neither names nor a filter
       NOT_FOUND            one of the names is not there; nothing has changed
       RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; nothing is lost
-      ABORTED              another call has taken some of them away meanwhile; nothing is lost, call again
+      ABORTED              another call has removed some of them meanwhile; nothing is lost, call again
     """
     ReadDeadLetterItem: _aio.UnaryStreamMultiCallable[_dead_letters_pb2.ReadDeadLetterItemRequest, _dead_letters_pb2.ReadDeadLetterItemResponse]  # type: ignore[assignment]
     """Streams the item of a dead letter, as it was sent.
@@ -125,9 +125,9 @@ class DeadLettersAsyncStub(DeadLettersStub):
     """
 
 class DeadLettersServicer(metaclass=_abc_1.ABCMeta):
-    """Hands out and takes back items that were given up. Served by the scheduler.
+    """Lists, requeues and purges dead-lettered items. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -137,7 +137,7 @@ class DeadLettersServicer(metaclass=_abc_1.ABCMeta):
         request: _dead_letters_pb2.ListDeadLettersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dead_letters_pb2.ListDeadLettersResponse, _abc.Awaitable[_dead_letters_pb2.ListDeadLettersResponse]]:
-        """Lists dead letters, the newest first: items that were given up because every worker that ran them died.
+        """Lists dead letters, the newest first: items abandoned because every worker that ran them died.
 
         Status codes:
           INVALID_ARGUMENT     a negative page_size or a page_token of another list
@@ -164,14 +164,14 @@ class DeadLettersServicer(metaclass=_abc_1.ABCMeta):
         request: _dead_letters_pb2.RequeueDeadLettersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dead_letters_pb2.RequeueDeadLettersResponse, _abc.Awaitable[_dead_letters_pb2.RequeueDeadLettersResponse]]:
-        """Makes jobs of dead letters, one for each tenant and task among them, and takes the letters away. The jobs that gave
-        the items up keep their results.
+        """Creates one job for each tenant and task among the dead letters, and deletes the dead letters. The original jobs
+        keep their results.
 
         Status codes:
           INVALID_ARGUMENT     a malformed name, or neither names nor a filter
           NOT_FOUND            one of the names is not there; nothing has changed
           RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; nothing is lost
-          ABORTED              another call has taken some of them away meanwhile; nothing is lost, call again
+          ABORTED              another call has removed some of them meanwhile; nothing is lost, call again
         """
 
     @_abc_1.abstractmethod

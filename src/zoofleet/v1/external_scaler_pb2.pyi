@@ -78,7 +78,7 @@ class IsActiveResponse(message.Message):
 
     RESULT_FIELD_NUMBER: builtins.int
     result: builtins.bool
-    """False where no worker is needed."""
+    """False if no worker is needed."""
     def __init__(
         self,
         *,
@@ -124,7 +124,7 @@ class MetricSpec(message.Message):
     metricName: builtins.str
     """Its name."""
     targetSize: builtins.int
-    """How much of it one worker is for, as a whole number; 0 where `targetSizeFloat` says it."""
+    """How much of it one worker is for, as a whole number; 0 if `targetSizeFloat` says it."""
     targetSizeFloat: builtins.float
     """The same, in versions of KEDA that take fractions."""
     def __init__(

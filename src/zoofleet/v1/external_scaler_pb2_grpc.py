@@ -29,10 +29,10 @@ class ExternalScalerStub(object):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
     Keys of `scalerMetadata`, besides KEDA's own:
-    pool              the pool of the workers that are scaled; `default` where it is left out
+    pool              the pool of the workers that are scaled; `default` if it is left out
     countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
-    secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
-    device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
+    secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 if it is left out
+    device            cpu or cuda: the device of the workers that are scaled. If it is left out, work costs what it
     costs the fastest device that has run it
 
     Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
@@ -71,10 +71,10 @@ class ExternalScalerServicer(object):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
     Keys of `scalerMetadata`, besides KEDA's own:
-    pool              the pool of the workers that are scaled; `default` where it is left out
+    pool              the pool of the workers that are scaled; `default` if it is left out
     countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
-    secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
-    device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
+    secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 if it is left out
+    device            cpu or cuda: the device of the workers that are scaled. If it is left out, work costs what it
     costs the fastest device that has run it
 
     Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state
@@ -144,10 +144,10 @@ class ExternalScaler(object):
     """How many workers the queue needs. Served by the scheduler, in the protocol of KEDA (https://keda.sh).
 
     Keys of `scalerMetadata`, besides KEDA's own:
-    pool              the pool of the workers that are scaled; `default` where it is left out
+    pool              the pool of the workers that are scaled; `default` if it is left out
     countUnpooled     true or false: whether work that names no pool counts. By default it does for `default` only
-    secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 where it is left out
-    device            cpu or cuda: the device of the workers that are scaled. Where it is left out, work costs what it
+    secondsPerWorker  device seconds of work for which one worker is wanted, more than 0; 60 if it is left out
+    device            cpu or cuda: the device of the workers that are scaled. If it is left out, work costs what it
     costs the fastest device that has run it
 
     Status codes of every method: INVALID_ARGUMENT, an unknown key or an invalid value; UNAVAILABLE, the queue's state

@@ -73,7 +73,7 @@ class Worker(message.Message):
     state: Worker.State.ValueType
     """Output only."""
     device: builtins.str
-    """Such as `cpu` or `cuda:0`, with the product's name in brackets where known."""
+    """Such as `cpu` or `cuda:0`, with the product's name in brackets if known."""
     version: builtins.str
     """Zoofleet's version."""
     max_inflight_items: builtins.int
@@ -82,7 +82,7 @@ class Worker(message.Message):
     """Memory that models may take."""
     instance_id: builtins.str
     """Chosen at random when the process starts, so that one that was restarted under the same name can be told from it.
-    At most 64 letters, digits and dashes; empty where a worker does not say.
+    At most 64 letters, digits and dashes; empty if a worker does not say.
     """
     kernels: builtins.str
     """Where the operators' kernels come from, in words: `CPU`, `nvcc (zoofleet_ops.fatbin)`, `NVRTC 13.0 (sm_90)`, or why a
@@ -162,10 +162,10 @@ class WorkerStatus(message.Message):
     """Whether it is draining, asked to or on its way out."""
     device_bytes_used: builtins.int
     """Memory of the device that is in use, by whatever process: on a CPU that of the machine, or of a container with a
-    memory limit. 0 where a worker does not say.
+    memory limit. 0 if a worker does not say.
     """
     device_bytes_total: builtins.int
-    """All memory of the device, on a CPU of the machine or the container. 0 where a worker does not say."""
+    """All memory of the device, on a CPU of the machine or the container. 0 if a worker does not say."""
     device_bytes_reserved: builtins.int
     """Memory of the device that this worker has taken: on a CUDA device what torch's allocator holds, used or kept for
     use; on a CPU the process's resident memory.
@@ -235,11 +235,11 @@ class RegisterWorkerResponse(message.Message):
     HEARTBEAT_TIMEOUT_FIELD_NUMBER: builtins.int
     @builtins.property
     def heartbeat_interval(self) -> duration_pb2.Duration:
-        """How often to beat."""
+        """The heartbeat interval."""
 
     @builtins.property
     def heartbeat_timeout(self) -> duration_pb2.Duration:
-        """A worker silent for so long is given up and its work moved."""
+        """After this long without a heartbeat, a worker is removed and its work is requeued."""
 
     def __init__(
         self,
@@ -375,7 +375,7 @@ class ListWorkersRequest(message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     page_size: builtins.int
-    """Most workers to return. At most 1000; 200 where 0."""
+    """Maximum workers to return. At most 1000; 200 if 0."""
     page_token: builtins.str
     """From the response before; empty for the first page."""
     def __init__(

@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class FleetStub(object):
-    """Where workers register and operators look. Served by the scheduler.
+    """Registers and lists workers. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -71,9 +71,9 @@ class FleetStub(object):
 
 
 class FleetServicer(object):
-    """Where workers register and operators look. Served by the scheduler.
+    """Registers and lists workers. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -92,7 +92,7 @@ class FleetServicer(object):
 
         Status codes:
         INVALID_ARGUMENT     a malformed name
-        NOT_FOUND            not registered, given up, or replaced by another process of the same name: register again
+        NOT_FOUND            not registered, timed out, or replaced by another process of the same name: register again
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -186,9 +186,9 @@ def add_FleetServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Fleet(object):
-    """Where workers register and operators look. Served by the scheduler.
+    """Registers and lists workers. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 

@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class FleetStub:
-    """Where workers register and operators look. Served by the scheduler.
+    """Registers and lists workers. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -48,7 +48,7 @@ class FleetStub:
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
-      NOT_FOUND            not registered, given up, or replaced by another process of the same name: register again
+      NOT_FOUND            not registered, timed out, or replaced by another process of the same name: register again
     """
     UnregisterWorker: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.UnregisterWorkerRequest, _fleet_pb2.UnregisterWorkerResponse]
     """Takes a worker out of the fleet once it has drained. One that is not registered is no error.
@@ -83,9 +83,9 @@ class FleetStub:
 
 @_typing.type_check_only
 class FleetAsyncStub(FleetStub):
-    """Where workers register and operators look. Served by the scheduler.
+    """Registers and lists workers. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -101,7 +101,7 @@ class FleetAsyncStub(FleetStub):
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
-      NOT_FOUND            not registered, given up, or replaced by another process of the same name: register again
+      NOT_FOUND            not registered, timed out, or replaced by another process of the same name: register again
     """
     UnregisterWorker: _aio.UnaryUnaryMultiCallable[_fleet_pb2.UnregisterWorkerRequest, _fleet_pb2.UnregisterWorkerResponse]  # type: ignore[assignment]
     """Takes a worker out of the fleet once it has drained. One that is not registered is no error.
@@ -135,9 +135,9 @@ class FleetAsyncStub(FleetStub):
     """
 
 class FleetServicer(metaclass=_abc_1.ABCMeta):
-    """Where workers register and operators look. Served by the scheduler.
+    """Registers and lists workers. Served by the scheduler.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -163,7 +163,7 @@ class FleetServicer(metaclass=_abc_1.ABCMeta):
 
         Status codes:
           INVALID_ARGUMENT     a malformed name
-          NOT_FOUND            not registered, given up, or replaced by another process of the same name: register again
+          NOT_FOUND            not registered, timed out, or replaced by another process of the same name: register again
         """
 
     @_abc_1.abstractmethod

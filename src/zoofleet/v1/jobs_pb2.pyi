@@ -50,7 +50,7 @@ class Job(message.Message):
         """Ended by `CancelJob`."""
 
     class State(_State, metaclass=_StateEnumTypeWrapper):
-        """Where a job stands."""
+        """The state of a job."""
 
     STATE_UNSPECIFIED: Job.State.ValueType  # 0
     """Never sent."""
@@ -120,7 +120,7 @@ class Job(message.Message):
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
-    """Whom quotas and fairness count it under: 1 to 63 of a-z, 0-9 and '-'. `default` where empty."""
+    """The tenant, for quotas and fair sharing: 1 to 63 of a-z, 0-9 and '-'. `default` if empty."""
     priority: builtins.int
     """Before all jobs of the same tenant with a lower priority. -100 to 100."""
     state: Job.State.ValueType
@@ -134,15 +134,15 @@ class Job(message.Message):
     error_count: builtins.int
     """Output only. Results that are errors."""
     max_error_share: builtins.float
-    """The share of its results, 0 to 1, that may be errors. With more the job ends as FAILED. All may where unset."""
+    """The share of its results, 0 to 1, that may be errors. With more the job ends as FAILED. No limit if unset."""
     max_item_retries: builtins.int
-    """Maximum retries per item after a transient error, such as an unavailable server. The server's default where
+    """Maximum retries per item after a transient error, such as an unavailable server. The server's default if
     unset.
     """
     paused: builtins.bool
     """Output only. Whether no further items are started until `ResumeJob`."""
     manifest_uri: builtins.str
-    """Output only. Where the items come from; empty where they were sent."""
+    """Output only. Where the items come from; empty if they were sent."""
     expanding: builtins.bool
     """Output only. Whether the manifest has not been read to its end: `item_count` and `result_count` grow until then."""
     pool: builtins.str
@@ -159,7 +159,7 @@ class Job(message.Message):
 
     @builtins.property
     def ttl(self) -> duration_pb2.Duration:
-        """How long the job and its results are kept after it has finished. The server's default (24 h) where unset."""
+        """How long the job and its results are kept after it has finished. The server's default (24 h) if unset."""
 
     @builtins.property
     def create_time(self) -> timestamp_pb2.Timestamp:
@@ -183,17 +183,17 @@ class Job(message.Message):
 
     @builtins.property
     def wait_reason(self) -> status_pb2.Status:
-        """Output only. What an unfinished job waits for where some of it cannot run at present: weights that cannot be fetched,
-        memory that no worker has, a worker that has the builder. Unset where nothing keeps it from running but its turn.
+        """Output only. What an unfinished job waits for if some of it cannot run at present: weights that cannot be fetched,
+        memory that no worker has, a worker that has the builder. Unset if the job is only queued.
         """
 
     @builtins.property
     def deadline(self) -> timestamp_pb2.Timestamp:
-        """What has not run by then does not run: the job ends as FAILED with DEADLINE_EXCEEDED. Never where unset."""
+        """What has not run by then does not run: the job ends as FAILED with DEADLINE_EXCEEDED. Never if unset."""
 
     @builtins.property
     def output(self) -> Output:
-        """Where the scheduler writes the results to, beside keeping them for `ReadResults`. Nowhere where unset."""
+        """Where the scheduler writes the results to, as well as keeping them for `ReadResults`. Nowhere if unset."""
 
     @builtins.property
     def skipped(self) -> containers.ScalarMap[builtins.str, builtins.int]:
@@ -409,20 +409,20 @@ class Output(message.Message):
     END_TIME_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
     uri: builtins.str
-    """The folder, under one of the prefixes that the scheduler's operator allows: `file:///data/out`, `s3://bucket/out`."""
+    """The folder, under one of the scheduler's allowed prefixes: `file:///data/out`, `s3://bucket/out`."""
     format: Output.Format.ValueType
-    """What the parts are. Label maps and flows are files of their own beside them."""
+    """What the parts are. Label maps and flows are separate files in the same folder."""
     part_count: builtins.int
     """Output only. Parts written."""
     written_count: builtins.int
     """Output only. Results in those parts."""
     @builtins.property
     def end_time(self) -> timestamp_pb2.Timestamp:
-        """Output only. When all was written, or writing was given up; unset before."""
+        """Output only. When writing finished or was abandoned; unset before."""
 
     @builtins.property
     def error(self) -> status_pb2.Status:
-        """Output only. What keeps the results from being written, or has kept them for good where `end_time` is set."""
+        """Output only. Why results cannot be written. The failure is permanent if `end_time` is set."""
 
     def __init__(
         self,
@@ -515,18 +515,18 @@ class CreateJobRequest(message.Message):
     SKIPPED_FIELD_NUMBER: builtins.int
     manifest_uri: builtins.str
     """In place of items: a file that lists them, or a folder or pattern of them. The scheduler reads it while the job
-    runs; its operator allows prefixes, none by default. Where the tasks have `video`, it lists videos, which workers cut
+    runs; needs an allowed prefix, none by default. If the tasks have `video`, it lists videos, which workers cut
     into segments; it may also be a single one. Tar shards and Parquet files with embedded images are manifests too, as
     are folders and patterns of them.
     """
     resume_after: builtins.int
-    """Second, where an upload that broke off goes on: after this many items, which the server has said that it has in its
+    """Second, to resume an interrupted upload: the number of items to skip, which the server has reported in its
     initial metadata with the key `zoofleet-staged`.
     """
     accepts_batches: builtins.bool
     """In the first message: asks the server to send its initial metadata at once, and says that the client sets `last`."""
     last: builtins.bool
-    """Whether the job is complete with this message, so that an upload that broke off does not look like a shorter one."""
+    """Whether the job is complete with this message, so that an interrupted upload does not look like a shorter one."""
     accepts_resume: builtins.bool
     """In the first message: asks the server to keep what it has of the upload for a while if the connection breaks."""
     is_short: builtins.bool
@@ -640,7 +640,7 @@ class RunJobsResponse(message.Message):
 
     @builtins.property
     def batch(self) -> vision_pb2.ResultBatch:
-        """Second: all of its results. None where they are many, large, or not there within a second: `ReadResults` has them."""
+        """Second: all of its results. None if they are many, large, or not there within a second: `ReadResults` has them."""
 
     def __init__(
         self,
@@ -729,11 +729,11 @@ class ListJobsRequest(message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
     page_size: builtins.int
-    """Most jobs to return. At most 1000; 50 where 0."""
+    """Maximum jobs to return. At most 1000; 50 if 0."""
     page_token: builtins.str
     """From the response before; empty for the first page."""
     tenant: builtins.str
-    """Only this tenant's, all where empty."""
+    """Only this tenant's, all if empty."""
     def __init__(
         self,
         *,
@@ -807,7 +807,7 @@ class UpdateJobRequest(message.Message):
 
     @builtins.property
     def update_mask(self) -> field_mask_pb2.FieldMask:
-        """Of `priority`, `deadline` and `ttl`. All of them that are set in `job` where empty."""
+        """Of `priority`, `deadline` and `ttl`. All of them that are set in `job` if empty."""
 
     def __init__(
         self,
@@ -843,7 +843,7 @@ class PauseJobRequest(message.Message):
 
 @typing.final
 class ResumeJobRequest(message.Message):
-    """Names the job to go on with."""
+    """Names the job to resume."""
 
     DESCRIPTOR: descriptor.Descriptor
 
@@ -936,7 +936,7 @@ class ReadResultsRequest(message.Message):
     name: builtins.str
     """`jobs/{job}`."""
     cursor: builtins.str
-    """Continues after the response that carried it; from the start where empty."""
+    """Continues after the response that carried it; from the start if empty."""
     follow: builtins.bool
     """Waits for further results until the job has finished; else ends with those there are."""
     accepts_batches: builtins.bool
@@ -977,7 +977,7 @@ class ReadResultsResponse(message.Message):
 
     @builtins.property
     def batch(self) -> vision_pb2.ResultBatch:
-        """One or more small results. Only where the request said `accepts_batches`."""
+        """One or more small results. Only if the request said `accepts_batches`."""
 
     def __init__(
         self,

@@ -32,7 +32,7 @@ class JobsStub(object):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -110,7 +110,7 @@ class JobsServicer(object):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -125,7 +125,7 @@ class JobsServicer(object):
         PERMISSION_DENIED    the manifest or the output's folder is not allowed, or cannot be read or written
         FAILED_PRECONDITION  the scheduler lacks a package for the output's format
         RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; a `google.rpc.RetryInfo` says when to try again
-        ABORTED              the upload paused for too long, another call goes on with it, or the store has lost some of it:
+        ABORTED              the upload paused for too long, another call resumed it, or the store has lost some of it:
         send it again
         An item over the size limit does not fail the job: its results carry the error.
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
@@ -213,7 +213,7 @@ class JobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResumeJob(self, request, context):
-        """Goes on with a paused job. One that is not paused stays as it is.
+        """Resumes a paused job. One that is not paused stays as it is.
 
         Status codes:
         INVALID_ARGUMENT     a malformed name
@@ -351,7 +351,7 @@ class Jobs(object):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 

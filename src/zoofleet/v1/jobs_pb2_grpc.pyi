@@ -33,7 +33,7 @@ class JobsStub:
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -52,7 +52,7 @@ class JobsStub:
       PERMISSION_DENIED    the manifest or the output's folder is not allowed, or cannot be read or written
       FAILED_PRECONDITION  the scheduler lacks a package for the output's format
       RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; a `google.rpc.RetryInfo` says when to try again
-      ABORTED              the upload paused for too long, another call goes on with it, or the store has lost some of it:
+      ABORTED              the upload paused for too long, another call resumed it, or the store has lost some of it:
                            send it again
     An item over the size limit does not fail the job: its results carry the error.
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
@@ -112,7 +112,7 @@ class JobsStub:
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ResumeJob: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.ResumeJobRequest, _jobs_pb2.Job]
-    """Goes on with a paused job. One that is not paused stays as it is.
+    """Resumes a paused job. One that is not paused stays as it is.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
@@ -161,7 +161,7 @@ class JobsAsyncStub(JobsStub):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -177,7 +177,7 @@ class JobsAsyncStub(JobsStub):
       PERMISSION_DENIED    the manifest or the output's folder is not allowed, or cannot be read or written
       FAILED_PRECONDITION  the scheduler lacks a package for the output's format
       RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; a `google.rpc.RetryInfo` says when to try again
-      ABORTED              the upload paused for too long, another call goes on with it, or the store has lost some of it:
+      ABORTED              the upload paused for too long, another call resumed it, or the store has lost some of it:
                            send it again
     An item over the size limit does not fail the job: its results carry the error.
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
@@ -237,7 +237,7 @@ class JobsAsyncStub(JobsStub):
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ResumeJob: _aio.UnaryUnaryMultiCallable[_jobs_pb2.ResumeJobRequest, _jobs_pb2.Job]  # type: ignore[assignment]
-    """Goes on with a paused job. One that is not paused stays as it is.
+    """Resumes a paused job. One that is not paused stays as it is.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
@@ -285,7 +285,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
     Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
     each item and task.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -305,7 +305,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
           PERMISSION_DENIED    the manifest or the output's folder is not allowed, or cannot be read or written
           FAILED_PRECONDITION  the scheduler lacks a package for the output's format
           RESOURCE_EXHAUSTED   over a quota in jobs, items or bytes; a `google.rpc.RetryInfo` says when to try again
-          ABORTED              the upload paused for too long, another call goes on with it, or the store has lost some of it:
+          ABORTED              the upload paused for too long, another call resumed it, or the store has lost some of it:
                                send it again
         An item over the size limit does not fail the job: its results carry the error.
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
@@ -407,7 +407,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         request: _jobs_pb2.ResumeJobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_jobs_pb2.Job, _abc.Awaitable[_jobs_pb2.Job]]:
-        """Goes on with a paused job. One that is not paused stays as it is.
+        """Resumes a paused job. One that is not paused stays as it is.
 
         Status codes:
           INVALID_ARGUMENT     a malformed name

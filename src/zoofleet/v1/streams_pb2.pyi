@@ -286,7 +286,7 @@ class Webhook(message.Message):
     EXPIRED_COUNT_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
     url: builtins.str
-    """An `http` or `https` URL that the scheduler's operator allows. Responses hide it as they hide `Stream.source`."""
+    """An `http` or `https` URL that the scheduler allows. Responses hide it as they hide `Stream.source`."""
     secret: builtins.str
     """Input only. The key that signs requests. In `UpdateStream`, empty keeps the stored key."""
     delivered_count: builtins.int

@@ -34,7 +34,7 @@ class StreamsStub(object):
 
     Names are unique within a tenant. In each request, `tenant` defaults to the caller's own; only operators may name another.
 
-    Status codes of every method, beside its own:
+    Status codes common to all methods:
     INVALID_ARGUMENT     a malformed name or tenant
     PERMISSION_DENIED    another tenant
     NOT_FOUND            no such stream
@@ -97,7 +97,7 @@ class StreamsServicer(object):
 
     Names are unique within a tenant. In each request, `tenant` defaults to the caller's own; only operators may name another.
 
-    Status codes of every method, beside its own:
+    Status codes common to all methods:
     INVALID_ARGUMENT     a malformed name or tenant
     PERMISSION_DENIED    another tenant
     NOT_FOUND            no such stream
@@ -253,7 +253,7 @@ class Streams(object):
 
     Names are unique within a tenant. In each request, `tenant` defaults to the caller's own; only operators may name another.
 
-    Status codes of every method, beside its own:
+    Status codes common to all methods:
     INVALID_ARGUMENT     a malformed name or tenant
     PERMISSION_DENIED    another tenant
     NOT_FOUND            no such stream

@@ -35,7 +35,7 @@ class StreamsStub:
 
     Names are unique within a tenant. In each request, `tenant` defaults to the caller's own; only operators may name another.
 
-    Status codes of every method, beside its own:
+    Status codes common to all methods:
       INVALID_ARGUMENT     a malformed name or tenant
       PERMISSION_DENIED    another tenant
       NOT_FOUND            no such stream
@@ -114,7 +114,7 @@ class StreamsAsyncStub(StreamsStub):
 
     Names are unique within a tenant. In each request, `tenant` defaults to the caller's own; only operators may name another.
 
-    Status codes of every method, beside its own:
+    Status codes common to all methods:
       INVALID_ARGUMENT     a malformed name or tenant
       PERMISSION_DENIED    another tenant
       NOT_FOUND            no such stream
@@ -189,7 +189,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
 
     Names are unique within a tenant. In each request, `tenant` defaults to the caller's own; only operators may name another.
 
-    Status codes of every method, beside its own:
+    Status codes common to all methods:
       INVALID_ARGUMENT     a malformed name or tenant
       PERMISSION_DENIED    another tenant
       NOT_FOUND            no such stream

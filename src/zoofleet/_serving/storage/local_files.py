@@ -89,7 +89,7 @@ class LocalFiles:
             if everything or not path.endswith(LINK_MARK):
                 yield folder + quote(os.fsencode(path))
 
-    def write(self, uri: str, data: bytes, root: str) -> None:
+    def write(self, uri: str, data: bytes, root: str, *, exclusive: bool = False) -> None:
         """Write a file whole, and make the folders that it needs, but not `root`, where that names one of them."""
         path = self._path(uri)
         if uri.endswith("/") or path.name in ("", ".."):
@@ -103,7 +103,11 @@ class LocalFiles:
                     file.write(data)
                     file.flush()
                     os.fsync(descriptor)
-                os.rename(part, path.name, src_dir_fd=folder, dst_dir_fd=folder)
+                if exclusive:  # unlike a rename, a link fails if the name exists
+                    os.link(part, path.name, src_dir_fd=folder, dst_dir_fd=folder)
+                    os.unlink(part, dir_fd=folder)
+                else:
+                    os.rename(part, path.name, src_dir_fd=folder, dst_dir_fd=folder)
             except BaseException:
                 with suppress(OSError):
                     os.unlink(part, dir_fd=folder)

@@ -97,12 +97,17 @@ class ObjectFiles:
             for path in list_objects(files, folder, pattern, after.removeprefix(folder), hidden=everything):
                 yield Listed(folder + path, path.version)
 
-    def write(self, uri: str, data: bytes, _: str) -> None:
+    def write(self, uri: str, data: bytes, _: str, *, exclusive: bool = False) -> None:
         """Write an object whole. There are no folders."""
         with self._files(uri) as files:
             if uri.endswith("/") or not split(uri).path:
                 raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: an object")
-            files.pipe_file(uri, data)
+            try:
+                files.pipe_file(uri, data, mode="create" if exclusive else "overwrite")
+            except Exception as error:
+                if exclusive and files.exists(uri):  # each store reports a failed precondition differently
+                    raise FileExistsError(uri) from error
+                raise
 
     def delete(self, uri: str) -> None:
         """Delete an object. That there is none is no error."""

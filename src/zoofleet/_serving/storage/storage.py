@@ -219,6 +219,15 @@ class Storage:
         with _errors(uri):
             self._folders(uri).write(uri, data, root)
 
+    def create(self, uri: str, data: bytes) -> bool:
+        """Write a file as `write` does unless it exists, and return whether it did. Of racing calls, one succeeds."""
+        with _errors(uri):
+            try:
+                self._folders(uri).write(uri, data, "", exclusive=True)
+            except FileExistsError:
+                return False
+        return True
+
     def delete(self, uri: str) -> None:
         """Delete a file. That there is none is no error."""
         with _errors(uri):

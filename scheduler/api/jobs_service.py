@@ -17,6 +17,7 @@ from zoofleet._wire import pages
 from zoofleet._wire.limits import BATCHES_KEY
 from zoofleet._wire.names import parse_job_name
 from zoofleet._wire.parts import completed, cut
+from zoofleet._wire.sources import clear_descriptions
 from zoofleet._wire.splice import splice, string_field
 from zoofleet._wire.uploads import STAGED_KEY
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
@@ -81,7 +82,10 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             check_first(jobs_pb2.CreateJobRequest() if first is grpc.aio.EOF else first, "spec")
             upload = self._upload(first.spec, may_resume=first.accepts_resume)
             if first.validate_only:
-                return await upload.resolved()
+                resolved = await upload.resolved()
+                for task in resolved.tasks:  # clients of 0.3 would include these in `task_digest`
+                    clear_descriptions(task)
+                return resolved
             try:
                 staged = await upload.begin(is_short=first.is_short)
                 if first.accepts_batches and not first.is_short:

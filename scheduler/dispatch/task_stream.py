@@ -79,6 +79,7 @@ class Chunk:
 
     lease: Lease
     model: str = field(init=False)
+    model_name: str = field(init=False)
     digest: str = field(init=False)
     tenant: bytes = field(init=False)
     weight: int = field(init=False)
@@ -95,6 +96,7 @@ class Chunk:
     def __post_init__(self) -> None:
         task = vision_pb2.Task.FromString(self.lease.task)
         self.model, self.digest, self.weight = task.model, task_digest(task), weight_of(task)
+        self.model_name = task.model_name
         self.tenant = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant)
         self.waiting = {item.index: item for item in self.lease.items}
         self.waiting_bytes = sum(item.size for item in self.lease.items)
@@ -111,7 +113,7 @@ class Chunk:
         """Note an item's result, and give it the item's own id and source."""
         del self.waiting[item.index]
         self.waiting_bytes -= item.size
-        result.item_id = item.item_id
+        result.item_id, result.model_name = item.item_id, self.model_name
         source = find_field(item.data, vision_pb2.Item.SOURCE_FIELD_NUMBER)
         if source is not None:
             result.source.SetInParent()

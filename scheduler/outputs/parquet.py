@@ -126,5 +126,6 @@ def _schema() -> Any:
             ("crop_categories", pa.list_(texts)),
             ("crop_scores", pa.list_(numbers)),
             ("crop_embeddings", pa.list_(numbers)),
+            ("model_name", text),
         ]
     )

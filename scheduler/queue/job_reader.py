@@ -175,7 +175,9 @@ class JobReader:
                 continue
             index, task = divmod(bit, len(tasks))
             name = ids[index - first // len(tasks)].decode()
-            missing.append(StoredResult(bit + 1, error_result(name, tasks[task], error).SerializeToString()))
+            result = error_result(name, tasks[task], error)
+            result.model_name = job.spec.tasks[task].model_name
+            missing.append(StoredResult(bit + 1, result.SerializeToString()))
         return missing, None if last == job.results else last
 
 
@@ -199,6 +201,7 @@ def _status_result(job: JobRecord, status: bytes, task: int, item_id: bytes) -> 
     result = vision_pb2.Result(
         item_id=item_id.decode(),
         model=job.spec.tasks[task].model,
+        model_name=job.spec.tasks[task].model_name,
         precision=job.spec.tasks[task].precision,
         error=status_pb2.Status.FromString(status),
     )

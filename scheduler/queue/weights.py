@@ -86,7 +86,8 @@ class WeightsRegistry:
             if (model := ModelName.parse(task.model)).is_custom:
                 weights = await self.get(model, tenant, any_tenant=any_tenant)
                 labels_of(task.detect.categories, weights.categories, task.model)
-                task.model = weights.pinned_model
+                task.model, task.model_name = weights.pinned_model, weights.model or task.model_name
+                task.category_ids[:] = weights.category_ids
 
     async def names(self, tenant: str) -> dict[str, str]:
         """Return a tenant's digests by name."""
@@ -101,6 +102,7 @@ class WeightsRegistry:
         weights = models_pb2.CustomWeights.FromString(info)
         weights.model = name
         weights.ClearField("categories")
+        weights.ClearField("category_ids")
         return weights
 
     def check_upload(self, size: int) -> None:

@@ -177,6 +177,7 @@ def _message(model: ModelName, size: int, notes: list[str], measured: Quantizati
         like=config.like,
         category_count=len(config.categories),
         categories=config.categories,
+        category_ids=config.category_ids,
         keypoint_names=config.keypoint_names,
         preprocessing=preprocessing_to_proto(config.preprocessing),
         notes=notes,

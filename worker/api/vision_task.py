@@ -103,7 +103,9 @@ class VisionTask:
 
     def failed(self, item_id: str, error: ZoofleetError) -> vision_pb2.Result:
         """Return the result of an item that has none but this error."""
-        return error_result(item_id, self.message.model, error)
+        result = error_result(item_id, self.message.model, error)
+        result.model_name = self.message.model_name
+        return result
 
     def _result(
         self, item_id: str, arrived: float, outcome: Outcome | ZoofleetError, precision: Precision
@@ -120,7 +122,7 @@ class VisionTask:
             result = self.failed(item_id, outcome)
         else:
             result = vision_pb2.Result(item_id=item_id, model=self.message.model, extended=self.message.extended)
-            result.precision = precision.value
+            result.precision, result.model_name = precision.value, self.message.model_name
             self._set_outcome(result, outcome)
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result

@@ -17,6 +17,8 @@ _BACKGROUND: Final = "__background__"
 _UNUSED: Final = "N/A"
 """The name of a label that no category has, as in the catalog's COCO list."""
 
+_NO_ID: Final = -1
+
 _MAX_SEGMENTATION_CLASSES: Final = 256
 """A label map has one byte per pixel."""
 
@@ -46,31 +48,40 @@ def with_labels(builder: str, config: CustomConfig, ids: Sequence[int]) -> tuple
             "keypoint_names",
         )
     points = (config.keypoint_names or tuple(f"keypoint_{index}" for index in range(keypoints)))[:keypoints]
-    categories, note = _categories(config.categories, ids, classes, task in ("detection", "segmentation"))
-    return dataclasses.replace(config, categories=categories, keypoint_names=points), [note] if note else []
+    has_background = task in ("detection", "segmentation")
+    rows = sorted(zip(ids or [_NO_ID] * len(config.categories), config.categories, strict=True), key=lambda row: row[0])
+    rows, note = _categories(rows, classes, has_background)
+    is_renumbered = has_background and any(id_ not in (label, _NO_ID) for label, (id_, _) in enumerate(rows))
+    config = dataclasses.replace(
+        config,
+        categories=tuple(name for _, name in rows),
+        category_ids=tuple(id_ for id_, _ in rows) if is_renumbered else (),
+        keypoint_names=points,
+    )
+    return config, [note] if note else []
 
 
-def _categories(
-    names: tuple[str, ...], ids: Sequence[int], classes: int, has_background: bool
-) -> tuple[tuple[str, ...], str]:
-    by_label = dict(zip(ids, names, strict=False))
-    if not names:
+def _categories(rows: list[tuple[int, str]], classes: int, has_background: bool) -> tuple[list[tuple[int, str]], str]:
+    """Return an id and a name for each label, given the user's in the order of their ids."""
+    if not rows:
         numbered = (_BACKGROUND if has_background and not label else f"class_{label}" for label in range(classes))
-        return tuple(numbered), "no categories were given, so the classes are numbered" if classes else ""
-    names = tuple(by_label[label] for label in sorted(by_label)) or names
-    lists_background = names[0].strip("_ ").casefold() in ("background", "bg")
-    if len(names) == classes:
+        note = "no categories were given, so the classes are numbered" if classes else ""
+        return [(_NO_ID, name) for name in numbered], note
+    first = rows[0][1]
+    lists_background = first.strip("_ ").casefold() in ("background", "bg")
+    if len(rows) == classes:
         is_doubtful = has_background and not lists_background
-        return names, f"label 0, usually the background, is named {names[0]!r}" if is_doubtful else ""
-    if has_background and max(ids, default=-1) == classes - 1:
-        by_id = (by_label.get(label, _UNUSED if label else _BACKGROUND) for label in range(classes))
-        return tuple(by_id), "the category ids are the labels"
-    if has_background and not lists_background and len(names) == classes - 1:
-        return (_BACKGROUND, *names), f"added {_BACKGROUND} as label 0"
-    if not has_background and lists_background and len(names) == classes + 1:
-        return names[1:], f"dropped {names[0]!r}, because the model has no background class"
+        return rows, f"label 0, usually the background, is named {first!r}" if is_doubtful else ""
+    if has_background and rows[-1][0] == classes - 1:
+        by_id = dict(rows)
+        labels = range(classes)
+        return [(i, by_id.get(i, _UNUSED if i else _BACKGROUND)) for i in labels], "the category ids are the labels"
+    if has_background and not lists_background and len(rows) == classes - 1:
+        return [(_NO_ID, _BACKGROUND), *rows], f"added {_BACKGROUND} as label 0"
+    if not has_background and lists_background and len(rows) == classes + 1:
+        return rows[1:], f"dropped {first!r}, because the model has no background class"
     accepted = f"{classes} names in label order" + (f", or {classes - 1} without the background" * has_background)
     raise InvalidArgumentError(
-        f"{len(names)} categories, but the checkpoint has {classes} classes; give {accepted if classes else 'none'}",
+        f"{len(rows)} categories, but the checkpoint has {classes} classes; give {accepted if classes else 'none'}",
         "categories",
     )

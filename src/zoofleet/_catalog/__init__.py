@@ -193,6 +193,11 @@ def is_pinned(model: str) -> bool:
     return f"@{_PINNED}" in model
 
 
+def shown_name(model: str, model_name: str) -> str:
+    """Return a model's name for people: custom weights as `resnet18@parts (sha256:1a2b3c4d)`, if they have a name."""
+    return f"{model_name} ({model.partition('@')[2][: len(_PINNED) + 8]})" if model_name else model
+
+
 def metric_label(model: str) -> str:
     """Return a model's name for metrics, where all custom weights of a builder share `builder@custom`."""
     return f"{model.partition('@')[0]}@custom" if is_pinned(model) else model

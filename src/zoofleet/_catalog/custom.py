@@ -26,7 +26,7 @@ __all__ = [
     "check_format",
 ]
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 """The newest stored format of custom weights. Increase it for any change that an older version would misread."""
 
 MIN_CALIBRATION_IMAGES: Final = 8
@@ -157,6 +157,7 @@ class CustomConfig:
         preprocessing: overrides for the preprocessing of `like`.
         arguments: the builder arguments that were inferred from the tensors.
         activation_ranges: the calibration of a quantized model, by region. Empty for a float model.
+        category_ids: the user's id for each label, or -1 if it has none. Empty if the ids are the labels.
     """
 
     tenant: str
@@ -166,17 +167,21 @@ class CustomConfig:
     preprocessing: Preprocessing = Preprocessing()
     arguments: Mapping[str, Any] = field(default_factory=dict)
     activation_ranges: Mapping[str, Ranges] = field(default_factory=dict)
+    category_ids: tuple[int, ...] = ()
 
     @property
     def format(self) -> int:
         """The oldest format that can store this config."""
+        if self.category_ids:
+            return 3
         return 2 if self.activation_ranges else 1
 
     def to_json(self) -> str:
         """Return the config with its format number. Equal configs give equal text."""
         fields = {**dataclasses.asdict(self), "preprocessing": self.preprocessing.given(), "format": self.format}
-        if not self.activation_ranges:
-            del fields["activation_ranges"]
+        for name in ("activation_ranges", "category_ids"):  # unknown to older formats
+            if not fields[name]:
+                del fields[name]
         return json.dumps(fields, sort_keys=True)
 
     @classmethod

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from zoofleet._catalog import is_pinned
 from zoofleet._client.connection import Connection, responses, taken
 from zoofleet._client.items import ItemReader, ItemSource, Manifest, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
@@ -201,6 +202,9 @@ class JobsCalls(Connection):
             if "the job has no items" in str(error) or (spec.strict_job.tasks and str(error).startswith("0 tasks")):
                 raise UnimplementedError(_NO_SKIP_DONE) from None
             raise
+        for task, asked in zip(job.tasks, spec.strict_job.tasks or spec.job.tasks, strict=True):
+            if is_pinned(task.model):
+                task.model_name = asked.model_name if is_pinned(asked.model) else asked.model
         return list(job.tasks)
 
     async def _send_manifest(self, spec: jobs_pb2.JobSpec, manifest: Manifest, metadata: Carried) -> jobs_pb2.Job:

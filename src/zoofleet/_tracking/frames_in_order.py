@@ -20,7 +20,7 @@ def _label_frames(name: str, result: vision_pb2.Result) -> None:
     """Give a segment's frames its task's digest. Only a video's last frame gets the source, to mark its end."""
     found = [each for frame in result.segment.frames for each in frame.results]
     for each in found:
-        each.task_digest = result.task_digest
+        each.task_digest, each.model_name = result.task_digest, result.model_name
     if found and result.HasField("source") and not result.source.partial:
         found[-1].source.name, found[-1].source.version = result.source.name or name, result.source.version
 

@@ -20,7 +20,7 @@ DONE_REASONS: Final = (FileKind.DONE, FileKind.DONE_BY_NAME)
 _EARLY_FIELDS: Final = frozenset(
     "model precision classify segment detect classify_clip estimate_flow video top_k score_threshold max_detections "  # noqa: SIM905
     "mask_encoding num_frames num_flow_updates flow_encoding frame_step frames_per_second key_frames clip_stride "
-    "track".split()
+    "track model_name".split()
 )
 """The fields of tasks in the releases that recorded no digest. Their results lack what any later option asks for."""
 

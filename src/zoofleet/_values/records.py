@@ -27,6 +27,8 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     With `arrays`, embeddings stay float32 arrays, which is much faster for columnar formats.
     """
     record: dict[str, Any] = {"item": result.item_id, "model": result.model}
+    if result.model_name:
+        record["model_name"] = result.model_name
     outcome = result.outcome
     if isinstance(outcome, ZoofleetError):
         record["error"] = {"type": type(outcome).__name__, "message": str(outcome)}

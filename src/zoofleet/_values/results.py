@@ -356,6 +356,7 @@ class Result(_Viewable):
         source_version: changes with the content at `source`. Empty if unknown.
         task_digest: a hash of the task's weights and options. With the source, it lets `skip_done` recognize a result.
         columns: the item's values of the job's pass-through columns, by name.
+        model_name: the name of custom weights, such as `resnet18@parts`; `model` is then their digest. Otherwise empty.
     """
 
     item_id: str
@@ -367,6 +368,7 @@ class Result(_Viewable):
     source_version: str = ""
     task_digest: str = ""
     columns: Mapping[str, Any] = field(default_factory=dict)
+    model_name: str = ""
 
     @property
     def error(self) -> ZoofleetError | None:
@@ -395,9 +397,8 @@ class Result(_Viewable):
         precision = vision_pb2.Precision.Name(proto.precision)
         source = (proto.source.name or proto.item_id) if proto.HasField("source") else ""
         version, columns = proto.source.version, values_of(proto.source)
-        return cls(
-            proto.item_id, proto.model, outcome, duration, precision, source, version, proto.task_digest, columns
-        )
+        identity = source, version, proto.task_digest, columns, proto.model_name
+        return cls(proto.item_id, proto.model, outcome, duration, precision, *identity)
 
 
 def categories_of(labels: Int64, names: Sequence[str]) -> tuple[str, ...]:

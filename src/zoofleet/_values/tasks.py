@@ -64,12 +64,15 @@ class Task:
         model: `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`.
         precision: how closely results must follow the reference. None for the operator's choice, which is
             `Precision.EXACT` unless they changed it. Every kind of task has it, as a keyword.
+        model_name: in the tasks of a job or stream, the name of custom weights, such as `resnet18@parts`. `model` is
+            then their digest. The scheduler sets it.
     """
 
     kind: ClassVar[TaskKind | None] = None
 
     model: str
     precision: Precision | None = field(default=None, kw_only=True)
+    model_name: str = field(default="", kw_only=True, compare=False, repr=False)
 
     def to_proto(self) -> vision_pb2.Task:
         """Return the message of the same name.
@@ -78,7 +81,7 @@ class Task:
             InvalidArgumentError: a value has the wrong type, or its field cannot hold it. The server checks the ranges.
         """
         try:
-            task = vision_pb2.Task(model=self.model)
+            task = vision_pb2.Task(model=self.model, model_name=self.model_name)
             if self.precision is not None:
                 task.precision = self.precision.value
             if self.kind is not None:
@@ -100,7 +103,7 @@ class Task:
         precision = member(Precision, proto.precision) if proto.precision else None
         cls = _BY_OPTIONS.get(proto.WhichOneof("options") or "")
         if cls is None or cls.kind is None:
-            return Task(proto.model, precision=precision)
+            return Task(proto.model, precision=precision, model_name=proto.model_name)
         given = {field.name: value for field, value in getattr(proto, cls.kind.field).ListFields()}
         for name, enum in _ENUMS.items():
             if name in given:
@@ -108,7 +111,7 @@ class Task:
         if "crop_task" in given:
             given["crop_task"] = Task.from_proto(given["crop_task"])
         options = {name: given[name] for name in option_names(cls) if name in given}
-        return cls(proto.model, precision=precision, **options)
+        return cls(proto.model, precision=precision, model_name=proto.model_name, **options)
 
 
 _ENUMS: Final[Mapping[str, type[Enum]]] = {"mask_encoding": MaskEncoding, "flow_encoding": FlowEncoding}
@@ -123,7 +126,7 @@ def _field_value(value: object) -> object:
 
 def option_names(cls: type[Task]) -> list[str]:
     """Return the names of the options of a class of tasks, such as `top_k`."""
-    return [field.name for field in fields(cls) if field.name not in ("model", "precision")]
+    return [field.name for field in fields(cls) if field.name not in ("model", "precision", "model_name")]
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -51,6 +51,8 @@ class CustomWeights:
         preprocessing: how the preprocessing differs from that of `like`.
         notes: what the conversion inferred, renamed or skipped. Only `add_weights` and `quantize_model` set it.
         quantization: the speed and agreement of an INT8 model. None for a float model.
+        category_ids: for each label of a detector or segmentation model, its id in the file of categories, or -1 if it
+            has none, like an added background. Empty if the ids are the labels or none were given, and in listings.
     """
 
     model: str
@@ -65,6 +67,7 @@ class CustomWeights:
     preprocessing: Preprocessing
     notes: tuple[str, ...] = ()
     quantization: Quantization | None = None
+    category_ids: tuple[int, ...] = ()
 
     @classmethod
     def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:
@@ -82,6 +85,7 @@ class CustomWeights:
             preprocessing=_preprocessing(proto.preprocessing),
             notes=tuple(proto.notes),
             quantization=_quantization(proto.quantization) if proto.HasField("quantization") else None,
+            category_ids=tuple(proto.category_ids),
         )
 
     @property
@@ -97,7 +101,7 @@ def described(weights: CustomWeights) -> ModelName:
     config = CustomConfig(
         weights.tenant, weights.like, weights.categories, weights.keypoint_names, weights.preprocessing
     )
-    return ModelName(name.builder, name.weights, config)
+    return ModelName(name.builder, name.weights, replace(config, category_ids=weights.category_ids))
 
 
 def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]:

@@ -13,7 +13,10 @@ from google.protobuf.message import Message
 from zoofleet.errors import UnimplementedError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["check_confirmed", "header_is_extended", "is_extended", "unsupported"]
+__all__ = ["DESCRIPTIVE_FIELDS", "check_confirmed", "header_is_extended", "is_extended", "unsupported"]
+
+DESCRIPTIVE_FIELDS: Final = ("model_name", "category_ids")
+"""The fields of a task that describe its custom weights. They change no outcome, so a worker may ignore them."""
 
 _BASIC_FIELDS: Final = {
     "Task": {"model", "precision", "classify", "segment", "detect", "classify_clip", "estimate_flow", "video"},
@@ -33,6 +36,7 @@ def is_extended(task: Message) -> bool:
     return any(
         field.name not in basic or (field.message_type is not None and is_extended(value))
         for field, value in task.ListFields()
+        if field.name not in DESCRIPTIVE_FIELDS
     )
 
 

@@ -228,6 +228,8 @@ def resolve(
     if task.HasField("video"):
         check_video(task.video, model, kind)
         resolved.video.CopyFrom(task.video)
+    if model.digest and task.model_name.startswith(f"{model.builder}@"):
+        resolved.model_name = str(ModelName.parse(task.model_name))
     resolved.extended = is_extended(resolved)
     return resolved, model, kind
 

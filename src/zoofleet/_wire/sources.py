@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
 
+from zoofleet._wire.extensions import DESCRIPTIVE_FIELDS
 from zoofleet.v1 import vision_pb2
 
 _DIGEST_CHARACTERS: Final = 16
@@ -20,8 +21,19 @@ Identity = tuple[str, str]
 
 
 def task_digest(task: vision_pb2.Task) -> str:
-    """Return a hash of a resolved task. It covers every field, so it differs for other weights or options."""
-    return hashlib.sha256(task.SerializeToString(deterministic=True)).hexdigest()[:_DIGEST_CHARACTERS]
+    """Return a hash of a resolved task. It differs for other weights or options, but not for another `model_name`."""
+    unnamed = vision_pb2.Task()
+    unnamed.CopyFrom(task)
+    clear_descriptions(unnamed)
+    return hashlib.sha256(unnamed.SerializeToString(deterministic=True)).hexdigest()[:_DIGEST_CHARACTERS]
+
+
+def clear_descriptions(task: vision_pb2.Task) -> None:
+    """Remove the `DESCRIPTIVE_FIELDS` from a task and its crop task, in place."""
+    for name in DESCRIPTIVE_FIELDS:
+        task.ClearField(name)
+    if task.detect.HasField("crop_task"):
+        clear_descriptions(task.detect.crop_task)
 
 
 def file_version(status: os.stat_result) -> str:

@@ -522,6 +522,9 @@ class Preprocessing(message.Message):
     INTERPOLATION_FIELD_NUMBER: builtins.int
     ANCHOR_SIZES_FIELD_NUMBER: builtins.int
     ASPECT_RATIOS_FIELD_NUMBER: builtins.int
+    RESIZE_MODE_FIELD_NUMBER: builtins.int
+    INPUT_WIDTH_FIELD_NUMBER: builtins.int
+    GRAYSCALE_FIELD_NUMBER: builtins.int
     input_size: builtins.int
     """In pixels: the side of a classifier's center crop, or the shorter side for a detector or segmentation model."""
     resize_size: builtins.int
@@ -530,6 +533,12 @@ class Preprocessing(message.Message):
     """In pixels: the maximum longer side after a detector has resized an image."""
     interpolation: builtins.str
     """`bilinear` or `bicubic`."""
+    resize_mode: builtins.str
+    """`shorter-side` keeps the aspect ratio. `squash` resizes to a fixed size, and crops only if `resize_size` is set."""
+    input_width: builtins.int
+    """In pixels: the width of a squashed input that is not square. `input_size` is then its height."""
+    grayscale: builtins.bool
+    """Converts images to grayscale first. Implied by a checkpoint whose first layer has one channel."""
     @builtins.property
     def mean(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
         """The mean of R, G and B, for pixel values from 0 to 1."""
@@ -559,19 +568,26 @@ class Preprocessing(message.Message):
         interpolation: builtins.str = ...,
         anchor_sizes: abc.Iterable[Preprocessing.AnchorSizes] | None = ...,
         aspect_ratios: abc.Iterable[builtins.float] | None = ...,
+        resize_mode: builtins.str = ...,
+        input_width: builtins.int | None = ...,
+        grayscale: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "input_size", b"input_size", "max_size", b"max_size", "resize_size", b"resize_size"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_input_width", b"_input_width", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "input_size", b"input_size", "input_width", b"input_width", "max_size", b"max_size", "resize_size", b"resize_size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "anchor_sizes", b"anchor_sizes", "aspect_ratios", b"aspect_ratios", "input_size", b"input_size", "interpolation", b"interpolation", "max_size", b"max_size", "mean", b"mean", "resize_size", b"resize_size", "std", b"std"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_input_width", b"_input_width", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "anchor_sizes", b"anchor_sizes", "aspect_ratios", b"aspect_ratios", "grayscale", b"grayscale", "input_size", b"input_size", "input_width", b"input_width", "interpolation", b"interpolation", "max_size", b"max_size", "mean", b"mean", "resize_mode", b"resize_mode", "resize_size", b"resize_size", "std", b"std"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__input_size: _TypeAlias = typing.Literal["input_size"]  # noqa: Y015
     _WhichOneofArgType__input_size: _TypeAlias = typing.Literal["_input_size", b"_input_size"]  # noqa: Y015
+    _WhichOneofReturnType__input_width: _TypeAlias = typing.Literal["input_width"]  # noqa: Y015
+    _WhichOneofArgType__input_width: _TypeAlias = typing.Literal["_input_width", b"_input_width"]  # noqa: Y015
     _WhichOneofReturnType__max_size: _TypeAlias = typing.Literal["max_size"]  # noqa: Y015
     _WhichOneofArgType__max_size: _TypeAlias = typing.Literal["_max_size", b"_max_size"]  # noqa: Y015
     _WhichOneofReturnType__resize_size: _TypeAlias = typing.Literal["resize_size"]  # noqa: Y015
     _WhichOneofArgType__resize_size: _TypeAlias = typing.Literal["_resize_size", b"_resize_size"]  # noqa: Y015
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__input_size) -> _WhichOneofReturnType__input_size | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__input_width) -> _WhichOneofReturnType__input_width | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_size) -> _WhichOneofReturnType__max_size | None: ...
     @typing.overload
@@ -592,14 +608,25 @@ class WeightsSpec(message.Message):
     KEYPOINT_NAMES_FIELD_NUMBER: builtins.int
     PREPROCESSING_FIELD_NUMBER: builtins.int
     CALIBRATION_FIELD_NUMBER: builtins.int
+    SELECT_FIELD_NUMBER: builtins.int
+    DROP_UNUSED_FIELD_NUMBER: builtins.int
+    ACTIVATION_FIELD_NUMBER: builtins.int
     model: builtins.str
     """A float builder and a name of up to 63 of a-z, 0-9, `.`, `_` and `-`, such as `resnet18@parts`."""
     tenant: builtins.str
     """The owner. Empty for the caller's own tenant, or `default`."""
     size_bytes: builtins.int
-    """The size of the checkpoint: a safetensors file, or a file of `torch.save`. With `calibration`, of all images."""
+    """The size of the checkpoint: a safetensors file, a file of `torch.save`, or an uncompressed tar archive of the shards
+    of one. With `calibration`, of all images.
+    """
     like: builtins.str
     """The weight set that training began with, or `random`. Empty for the builder's default set."""
+    select: builtins.str
+    """Chooses among several models in the file, by key or prefix, such as `model_ema` or `student`."""
+    drop_unused: builtins.bool
+    """Allows ignoring layers that the builder does not have. Auxiliary heads are always dropped."""
+    activation: builtins.str
+    """How a classifier's logits become scores: `softmax`, or `sigmoid` for a multi-label model. Empty to infer it."""
     @builtins.property
     def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """The class names in label order, with or without the background. Empty to number the classes."""
@@ -620,7 +647,7 @@ class WeightsSpec(message.Message):
 
     @builtins.property
     def calibration(self) -> Calibration:
-        """Set to quantize a model instead of adding a checkpoint. Fields 4 to 8 must then be unset."""
+        """Set to quantize a model instead of adding a checkpoint. All fields but 1 to 3 must then be unset."""
 
     def __init__(
         self,
@@ -634,10 +661,13 @@ class WeightsSpec(message.Message):
         keypoint_names: abc.Iterable[builtins.str] | None = ...,
         preprocessing: Preprocessing | None = ...,
         calibration: Calibration | None = ...,
+        select: builtins.str = ...,
+        drop_unused: builtins.bool = ...,
+        activation: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "preprocessing", b"preprocessing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "preprocessing", b"preprocessing", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "drop_unused", b"drop_unused", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "preprocessing", b"preprocessing", "select", b"select", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -754,6 +784,8 @@ class CustomWeights(message.Message):
     NOTES_FIELD_NUMBER: builtins.int
     FORMAT_FIELD_NUMBER: builtins.int
     QUANTIZATION_FIELD_NUMBER: builtins.int
+    CATEGORY_IDS_FIELD_NUMBER: builtins.int
+    ACTIVATION_FIELD_NUMBER: builtins.int
     model: builtins.str
     """Such as `resnet18@parts`. Empty if they were looked up by digest."""
     pinned_model: builtins.str
@@ -768,6 +800,8 @@ class CustomWeights(message.Message):
     """The number of classes, including the background."""
     format: builtins.int
     """The stored format. A server refuses formats newer than its own."""
+    activation: builtins.str
+    """How a classifier's logits become scores: `softmax` or `sigmoid`. Empty means `softmax`."""
     @builtins.property
     def create_time(self) -> timestamp_pb2.Timestamp:
         """When these weights were first added."""
@@ -792,6 +826,12 @@ class CustomWeights(message.Message):
     def quantization(self) -> Quantization:
         """Set for an INT8 model. All of its results come from INT8, at either precision."""
 
+    @builtins.property
+    def category_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """For each label of a detector or segmentation model, its id in `WeightsSpec.category_ids`, or -1 if it has none, like
+        an added background. Empty if the ids are the labels or none were given, and in listings.
+        """
+
     def __init__(
         self,
         *,
@@ -808,10 +848,12 @@ class CustomWeights(message.Message):
         notes: abc.Iterable[builtins.str] | None = ...,
         format: builtins.int = ...,
         quantization: Quantization | None = ...,
+        category_ids: abc.Iterable[builtins.int] | None = ...,
+        activation: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "preprocessing", b"preprocessing", "quantization", b"quantization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "category_count", b"category_count", "create_time", b"create_time", "format", b"format", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "notes", b"notes", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "categories", b"categories", "category_count", b"category_count", "category_ids", b"category_ids", "create_time", b"create_time", "format", b"format", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "notes", b"notes", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

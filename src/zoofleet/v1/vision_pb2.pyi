@@ -150,6 +150,8 @@ class Task(message.Message):
     ESTIMATE_FLOW_FIELD_NUMBER: builtins.int
     VIDEO_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
+    MODEL_NAME_FIELD_NUMBER: builtins.int
+    CATEGORY_IDS_FIELD_NUMBER: builtins.int
     model: builtins.str
     """`builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`."""
     precision: Precision.ValueType
@@ -158,6 +160,8 @@ class Task(message.Message):
     """Output only. Set if the task has options that need a worker with `serves_extended_tasks`. Send a job with
     such options as `JobSpec.strict_job`.
     """
+    model_name: builtins.str
+    """Output only. The name that custom weights were asked for by, such as `resnet18@parts`. `model` is then their digest."""
     @builtins.property
     def classify(self) -> ClassifyOptions:
         """For `Classify`."""
@@ -182,6 +186,10 @@ class Task(message.Message):
     def video(self) -> VideoTaskOptions:
         """In the tasks of a job of videos: what the task does in them. Its items are `VideoSegment`s."""
 
+    @builtins.property
+    def category_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Output only. The `CustomWeights.category_ids` of the model, which a job's output needs after their deletion too."""
+
     def __init__(
         self,
         *,
@@ -194,10 +202,12 @@ class Task(message.Message):
         estimate_flow: EstimateFlowOptions | None = ...,
         video: VideoTaskOptions | None = ...,
         extended: builtins.bool = ...,
+        model_name: builtins.str = ...,
+        category_ids: abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "options", b"options", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "model", b"model", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category_ids", b"category_ids", "classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "model", b"model", "model_name", b"model_name", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_options: _TypeAlias = typing.Literal["classify", "segment", "detect", "classify_clip", "estimate_flow"]  # noqa: Y015
     _WhichOneofArgType_options: _TypeAlias = typing.Literal["options", b"options"]  # noqa: Y015
@@ -853,6 +863,7 @@ class Result(message.Message):
     DURATION_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     TASK_DIGEST_FIELD_NUMBER: builtins.int
+    MODEL_NAME_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """The item's `item_id`."""
@@ -862,6 +873,8 @@ class Result(message.Message):
     """The precision it ran at."""
     task_digest: builtins.str
     """A hash of the task's model, weights and options. Set with `source`, and for all segments of a video."""
+    model_name: builtins.str
+    """The task's `model_name`: the name of custom weights, such as `resnet18@parts`. Empty for other models."""
     extended: builtins.bool
     """Set if the worker applied the options of an extended task. An older worker ignores them and never sets it."""
     @builtins.property
@@ -913,11 +926,12 @@ class Result(message.Message):
         duration: duration_pb2.Duration | None = ...,
         source: Source | None = ...,
         task_digest: builtins.str = ...,
+        model_name: builtins.str = ...,
         extended: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "flow", b"flow", "item_id", b"item_id", "model", b"model", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015

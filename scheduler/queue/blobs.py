@@ -351,6 +351,12 @@ class Blobs:
                 if other != home and is_ours and time.time() - int(when) > self._config.max_ttl:
                     _log.warning("deleting %s: its schedulers were not seen for %g s", other, self._config.max_ttl)
                     self._delete_folder(other)
+        # Users' weights may exist nowhere else, so only the operator deletes them.
+        for other in {part.rpartition(".weights/")[0] for part in self._storage.list(f"{self._root}/*.weights/*/0")}:
+            try:
+                self._storage.read(f"{other}/identity", 1024)
+            except NotFoundError:
+                _log.warning("%s.weights holds custom weights of a cluster that is gone; you can delete it", other)
 
     def _delete_folder(self, uri: str) -> None:
         if uri.startswith("file://"):  # elsewhere folders are but names

@@ -166,3 +166,21 @@ async def test_a_waiting_checkpoint_asks_the_autoscaler_for_a_worker(scheduler, 
         await until(lambda: stages == ["waiting"])
         adding.cancel()
         await asyncio.wait([adding])
+
+
+@pytest.mark.parametrize("scheduler", [{"min_replicas": 1, "replicas_timeout": 0.05}], indirect=True)
+async def test_names_change_only_with_enough_replicas(scheduler):
+    with pytest.raises(UnavailableError, match="replica"):
+        await add(scheduler, b"new")
+    with pytest.raises(UnavailableError, match="replica"):
+        await scheduler._queue.weights.remove(NAME, "default")
+
+
+async def test_the_weights_of_a_lost_cluster_are_reported(scheduler, tmp_path, caplog):
+    await add(scheduler, b"ours")
+    (lost := tmp_path / "blobs" / "0123.weights" / "digest-1").mkdir(parents=True)
+    (lost / "0").write_bytes(b"theirs")
+    await scheduler._queue.weights._blobs.tend()
+    warnings = {record.getMessage() for record in caplog.records if "is gone" in record.getMessage()}
+    assert len(warnings) == 1 and "/0123.weights holds" in warnings.pop()
+    assert (lost / "0").exists()

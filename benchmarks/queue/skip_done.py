@@ -24,10 +24,10 @@ from benchmarks.harness.noop_model import MODEL, SCHEDULER, free_port, process_s
 from benchmarks.queue.folder import peak_mib
 
 from zoofleet import Classify, Client
+from zoofleet._formats import parquet
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.sources import file_version, task_digest
-from zoofleet.scheduler.outputs import parquet
 
 _FOLDER_FILES = 1000
 _PART_RESULTS = 10_000

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
+from zoofleet._formats.done_items import DONE_REASONS, DoneItems
 from zoofleet._serving.storage.calls import in_thread
-from zoofleet._values.done_items import DONE_REASONS, DoneItems
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.sources import identity_of
 from zoofleet.errors import InvalidArgumentError

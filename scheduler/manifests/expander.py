@@ -16,9 +16,9 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
+from zoofleet._formats.done_items import done_count
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.done_items import done_count
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (

@@ -13,11 +13,11 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
+from zoofleet._formats.done_items import done_count
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.calls import Call, in_thread, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
-from zoofleet._values.done_items import done_count
 from zoofleet.errors import DataLossError, DeadlineExceededError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.formats import is_listing

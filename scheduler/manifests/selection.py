@@ -10,11 +10,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from zoofleet._formats.done_items import DONE_REASONS, DoneItems
+from zoofleet._formats.earlier_outputs import Entry, read_output
 from zoofleet._serving.storage.calls import in_thread, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
-from zoofleet._values.done_items import DONE_REASONS, DoneItems
-from zoofleet._values.earlier_outputs import Entry, read_output
 from zoofleet._wire.sources import joined
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from zoofleet._formats import parquet
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.names import job_name
@@ -20,8 +21,7 @@ from zoofleet.errors import (
     UnavailableError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.outputs import parquet
-from zoofleet.scheduler.outputs.formats import SUFFIXES, part_names
+from zoofleet.scheduler.outputs.parts import SUFFIXES, part_names
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT, too_new
 from zoofleet.v1 import jobs_pb2
 

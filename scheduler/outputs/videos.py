@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from zoofleet._formats.records import harmless_name, record_of
 from zoofleet._tracking.frames_in_order import FramesInOrder
-from zoofleet._values.records import harmless_name, record_of
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import DataLossError, ZoofleetError

@@ -15,8 +15,8 @@ from zoofleet._wire.names import job_name
 from zoofleet.errors import JobNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import MANIFEST, Folder
-from zoofleet.scheduler.outputs.formats import encode_manifest, encode_part
 from zoofleet.scheduler.outputs.log import Slice, read_slice
+from zoofleet.scheduler.outputs.parts import encode_manifest, encode_part
 from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue

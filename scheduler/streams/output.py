@@ -14,17 +14,17 @@ from datetime import UTC, datetime
 from itertools import chain
 from typing import Any, Final
 
+from zoofleet._formats import parquet
+from zoofleet._formats.records import attachment_of
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.records import attachment_of
 from zoofleet._values.stream_records import StreamRecord, json_line, rows_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.outputs import parquet
 from zoofleet.scheduler.outputs.folder import Folder
-from zoofleet.scheduler.outputs.formats import SUFFIXES, File, in_parallel
+from zoofleet.scheduler.outputs.parts import SUFFIXES, File, in_parallel
 from zoofleet.scheduler.outputs.videos import BREATH
 from zoofleet.scheduler.outputs.writer import PARALLEL
 from zoofleet.scheduler.queue.output_state import PART_RESULTS

@@ -19,7 +19,7 @@ import numpy as np
 from zoofleet._client.client import Client
 from zoofleet._client.items import Item
 from zoofleet._evaluate.coco import find_images, read_coco
-from zoofleet._values.records import record_of
+from zoofleet._formats.records import record_of
 from zoofleet._values.results import Detections, Flow, Segmentation
 from zoofleet._values.tasks import Task
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError

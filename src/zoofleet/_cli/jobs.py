@@ -93,7 +93,7 @@ def results(
     from zoofleet._cli.results.collect import collect, collect_videos
     from zoofleet._cli.results.output import ResultWriter, json_line
     from zoofleet._cli.results.video_jobs import video_record
-    from zoofleet._values.records import record_of
+    from zoofleet._formats.records import record_of
 
     with connect(address) as client:
         job = client.get_job(name)

@@ -203,7 +203,7 @@ def _seconds_to_come(info: VideoInfo, duration: float, task: VideoTask, max_fram
 
 def record_of_frame(frame: FrameResults) -> dict[str, Any]:
     """Return the results of a frame as JSON has them, label maps and flows in short."""
-    from zoofleet._values.records import record_of
+    from zoofleet._formats.records import record_of
     from zoofleet._values.stream_records import rfc3339
 
     results = [record_of(result) for result in frame.results]

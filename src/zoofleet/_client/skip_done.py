@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from zoofleet._values.done_items import DoneItems
-from zoofleet._values.earlier_outputs import read_output
+from zoofleet._formats.done_items import DoneItems
+from zoofleet._formats.earlier_outputs import read_output
 from zoofleet._wire.sources import Identity, LocalSources
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 from zoofleet.v1 import vision_pb2

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from enum import Enum
 from typing import Any
 
+from zoofleet._formats.records import record_of
 from zoofleet._values.enums import member
-from zoofleet._values.records import record_of
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.status import from_status
 from zoofleet.errors import ZoofleetError

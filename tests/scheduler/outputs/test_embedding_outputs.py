@@ -17,7 +17,7 @@ from tests.support.waiting import until
 from zoofleet import Classification, Classify
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import FailedPreconditionError
-from zoofleet.scheduler.outputs.formats import encode_part
+from zoofleet.scheduler.outputs.parts import encode_part
 from zoofleet.scheduler.outputs.writer import OutputWriter
 from zoofleet.scheduler.queue.output_state import limits_of
 from zoofleet.scheduler.queue.queue import Queue

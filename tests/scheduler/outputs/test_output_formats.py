@@ -30,7 +30,7 @@ from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
 from zoofleet._wire.status import error_result
 from zoofleet.errors import InvalidMediaError
-from zoofleet.scheduler.outputs.formats import Part, encode_part, image_id
+from zoofleet.scheduler.outputs.parts import Part, encode_part, image_id
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 DOCS = Path(__file__).parents[3] / "docs" / "outputs.md"

@@ -34,12 +34,12 @@ from zoofleet import (
     ZoneCount,
 )
 from zoofleet._client.video_segments import SegmentItems, video_tasks
+from zoofleet._formats.parquet import encode
+from zoofleet._formats.records import record_of
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.tracking import TrackedTask
-from zoofleet._values.records import record_of
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler.outputs.parquet import encode
 from zoofleet.v1 import vision_pb2
 
 DETECT = Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1")

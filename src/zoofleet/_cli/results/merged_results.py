@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from zoofleet._cli.results.output import ResultFile
+from zoofleet._formats.earlier_outputs import RESULTS_FILE, Entry, entries_of
 from zoofleet._media.discovery import RESULT_FOLDERS
-from zoofleet._values.earlier_outputs import RESULTS_FILE, Entry, entries_of
 from zoofleet.errors import NotFoundError
 
 

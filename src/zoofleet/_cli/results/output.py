@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
 from zoofleet._cli.console import escape, stderr
+from zoofleet._formats.earlier_outputs import RESULTS_FILE
+from zoofleet._formats.records import attachment_of, harmless_name, record_of
 from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._media.image.images import decode_image
-from zoofleet._values.earlier_outputs import RESULTS_FILE
 from zoofleet._values.pictures import annotate
-from zoofleet._values.records import attachment_of, harmless_name, record_of
 from zoofleet._values.results import Outcome, Result
 from zoofleet.errors import FailedPreconditionError, ZoofleetError
 

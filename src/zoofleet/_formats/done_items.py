@@ -10,8 +10,8 @@ from typing import Final
 import numpy as np
 from google.protobuf.message import Message
 
+from zoofleet._formats.earlier_outputs import Entry
 from zoofleet._media.discovery import FileKind
-from zoofleet._values.earlier_outputs import Entry
 from zoofleet._wire.sources import task_digest
 from zoofleet.v1 import vision_pb2
 

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from zoofleet._formats import parquet
+from zoofleet._formats.records import attachment_of, harmless_name, record_of
 from zoofleet._tracking.frames_in_order import FramesInOrder
-from zoofleet._values.records import attachment_of, harmless_name, record_of
 from zoofleet._values.results import Result
 from zoofleet.errors import DataLossError, ZoofleetError
-from zoofleet.scheduler.outputs import parquet
 from zoofleet.scheduler.outputs.videos import BREATH, coco_data_set, read_frames
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT
 from zoofleet.v1 import jobs_pb2, vision_pb2

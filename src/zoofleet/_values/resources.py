@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
@@ -93,6 +93,8 @@ class OutputFormat(Enum):
     COCO = jobs_pb2.Output.FORMAT_COCO
     """COCO's results format, for jobs with a single task, which detects: a list of detections. That of videos has data
     sets with tracks."""
+    DELTA = jobs_pb2.Output.FORMAT_DELTA
+    """A Delta Lake table with one row per item and model. Each job runs only what is new, changed or failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,13 @@ class Output:
         written_count: number of results in those parts.
         end_time: when writing finished or was abandoned, UTC. None before.
         error: why results cannot be written. The failure is permanent if `end_time` is set.
+        pruned_count: number of rows that `prune` removed.
+        prune_warning: why `prune` removed nothing although the job succeeded.
+        amends: whether the job's results, of requeued dead letters, replace their errors in an existing output.
+        prune: for `DELTA`, remove the rows of items that are gone from the manifest or `prune_scope`, once the job has
+            succeeded. Set by the caller, as is `prune_scope`.
+        prune_scope: URIs of folders, ending with `/`, or patterns, of which the job names every item. Required to prune
+            with uploaded items.
     """
 
     uri: str
@@ -114,6 +123,11 @@ class Output:
     written_count: int = 0
     end_time: datetime | None = None
     error: ZoofleetError | None = None
+    pruned_count: int = 0
+    prune_warning: str = ""
+    amends: bool = False
+    prune: bool = field(default=False, kw_only=True)
+    prune_scope: Sequence[str] = field(default=(), kw_only=True)
 
     @classmethod
     def from_proto(cls, proto: jobs_pb2.Output) -> Output:
@@ -129,11 +143,21 @@ class Output:
             written_count=proto.written_count,
             end_time=_time(proto, "end_time"),
             error=from_status(proto.error) if proto.HasField("error") else None,
+            pruned_count=proto.pruned_count,
+            prune_warning=proto.prune_warning,
+            amends=proto.amends,
+            prune=proto.prune,
+            prune_scope=tuple(proto.prune_scope),
         )
 
     def to_proto(self) -> jobs_pb2.Output:
         """Return the message with what a client may ask for."""
-        return jobs_pb2.Output(uri=self.uri, format=jobs_pb2.Output.Format.ValueType(self.format.value))
+        return jobs_pb2.Output(
+            uri=self.uri,
+            format=jobs_pb2.Output.Format.ValueType(self.format.value),
+            prune=self.prune,
+            prune_scope=self.prune_scope,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -387,6 +387,10 @@ class Output(message.Message):
         """COCO's results format, a list of detections, for jobs with a single task, which detects. Of a job of videos, COCO's
         data sets with videos and tracks.
         """
+        FORMAT_DELTA: Output._Format.ValueType  # 4
+        """A Delta Lake table with one row per item and model, which any number of jobs update in turn. A job skips the items
+        whose rows are current, as with `skip_done`. The table has no `manifest.json`.
+        """
 
     class Format(_Format, metaclass=_FormatEnumTypeWrapper):
         """What the parts are."""
@@ -401,6 +405,10 @@ class Output(message.Message):
     """COCO's results format, a list of detections, for jobs with a single task, which detects. Of a job of videos, COCO's
     data sets with videos and tracks.
     """
+    FORMAT_DELTA: Output.Format.ValueType  # 4
+    """A Delta Lake table with one row per item and model, which any number of jobs update in turn. A job skips the items
+    whose rows are current, as with `skip_done`. The table has no `manifest.json`.
+    """
 
     URI_FIELD_NUMBER: builtins.int
     FORMAT_FIELD_NUMBER: builtins.int
@@ -408,6 +416,11 @@ class Output(message.Message):
     WRITTEN_COUNT_FIELD_NUMBER: builtins.int
     END_TIME_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    PRUNE_FIELD_NUMBER: builtins.int
+    PRUNE_SCOPE_FIELD_NUMBER: builtins.int
+    PRUNED_COUNT_FIELD_NUMBER: builtins.int
+    AMENDS_FIELD_NUMBER: builtins.int
+    PRUNE_WARNING_FIELD_NUMBER: builtins.int
     uri: builtins.str
     """The folder, under one of the scheduler's allowed prefixes: `file:///data/out`, `s3://bucket/out`."""
     format: Output.Format.ValueType
@@ -416,6 +429,16 @@ class Output(message.Message):
     """Output only. Parts written."""
     written_count: builtins.int
     """Output only. Results in those parts."""
+    prune: builtins.bool
+    """For `FORMAT_DELTA`: once the job has succeeded, remove the rows of items that are gone from its manifest, or from
+    `prune_scope`. Nothing is removed unless the manifest can be read completely.
+    """
+    pruned_count: builtins.int
+    """Output only. Rows that `prune` removed."""
+    amends: builtins.bool
+    """Output only. Set on a job of requeued dead letters, whose results replace their errors in an existing output."""
+    prune_warning: builtins.str
+    """Output only. Why `prune` removed nothing although the job succeeded; empty otherwise."""
     @builtins.property
     def end_time(self) -> timestamp_pb2.Timestamp:
         """Output only. When writing finished or was abandoned; unset before."""
@@ -423,6 +446,12 @@ class Output(message.Message):
     @builtins.property
     def error(self) -> status_pb2.Status:
         """Output only. Why results cannot be written. The failure is permanent if `end_time` is set."""
+
+    @builtins.property
+    def prune_scope(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """With `prune`, up to 1000 URIs of folders, ending with `/`, or patterns. The client guarantees that the job names every
+        item in them. Required for uploaded items; for a manifest, it replaces the manifest as the scope.
+        """
 
     def __init__(
         self,
@@ -433,10 +462,15 @@ class Output(message.Message):
         written_count: builtins.int = ...,
         end_time: timestamp_pb2.Timestamp | None = ...,
         error: status_pb2.Status | None = ...,
+        prune: builtins.bool = ...,
+        prune_scope: abc.Iterable[builtins.str] | None = ...,
+        pruned_count: builtins.int = ...,
+        amends: builtins.bool = ...,
+        prune_warning: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "error", b"error", "format", b"format", "part_count", b"part_count", "uri", b"uri", "written_count", b"written_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["amends", b"amends", "end_time", b"end_time", "error", b"error", "format", b"format", "part_count", b"part_count", "prune", b"prune", "prune_scope", b"prune_scope", "prune_warning", b"prune_warning", "pruned_count", b"pruned_count", "uri", b"uri", "written_count", b"written_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,253 @@
+"""The transaction log of a Delta Lake table of results.
+
+`deltalake` does its own I/O, and follows links and the paths in a log. So it only ever sees a private copy of the log,
+and the caller's functions read and write the table, under their own rules and credentials.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, ZoofleetError
+
+LOG: Final = "_delta_log"
+LAST_CHECKPOINT: Final = f"{LOG}/_last_checkpoint"
+
+TABLE_FORMAT: Final = 1
+"""The value of the table property `zoofleet.formatVersion`."""
+
+_VERSION_PROPERTY: Final = "zoofleet.formatVersion"
+_CHECKPOINT_INTERVAL: Final = 20
+_PROTOCOL: Final = (1, 2)
+"""The highest reader and writer versions. Later ones have features, such as deletion vectors, that are not handled."""
+
+_FILE_NAME: Final = re.compile(r"[\w-][\w.-]*\.parquet", re.ASCII)
+_BATCH_BYTES: Final = 8 * 1024 * 1024
+
+Opener = Callable[[str], BinaryIO]
+"""Opens a file by its path in the table. It raises NotFoundError if there is none."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataFile:
+    """A Parquet file in the table's folder, with its size in bytes and its number of rows."""
+
+    name: str
+    size: int
+    rows: int
+
+
+def require_deltalake(where: str = "") -> None:
+    """Raise FailedPreconditionError if the packages of the extra `delta` are not installed."""
+    if find_spec("deltalake") is None or find_spec("pyarrow") is None:
+        raise FailedPreconditionError(
+            f"Delta tables require deltalake and pyarrow{where}: run pip install '.[delta]' in a clone of Zoofleet"
+        )
+
+
+def has_table(opener: Opener) -> bool:
+    """Return whether a folder has a Delta table, of any writer."""
+    for name in (_commit_name(0), LAST_CHECKPOINT):
+        try:
+            opener(name).close()
+        except NotFoundError:
+            continue
+        return True
+    return False
+
+
+@contextmanager
+def read_snapshot(opener: Opener) -> Iterator[Snapshot]:
+    """Yield the latest version of a table.
+
+    Raises:
+        NotFoundError: there is no table.
+        FailedPreconditionError: it is another writer's, has a newer format, or uses an unsupported Delta feature.
+        InvalidArgumentError: its log is damaged, or names a file outside its folder.
+    """
+    require_deltalake()
+    with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder:
+        _copy_log(opener, Path(folder))
+        yield Snapshot(opener, Path(folder))
+
+
+def first_commit(schema: Any) -> tuple[str, bytes]:
+    """Return the name and content of the commit that creates an empty table with a `pyarrow.Schema`."""
+    from deltalake import DeltaTable
+
+    properties = {_VERSION_PROPERTY: str(TABLE_FORMAT), "delta.checkpointInterval": str(_CHECKPOINT_INTERVAL)}
+    with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder:
+        DeltaTable.create(folder, schema, configuration=properties, raise_if_key_not_exists=False)
+        return _commit_name(0), Path(folder, _commit_name(0)).read_bytes()
+
+
+class Snapshot:
+    """One version of a table. `read_snapshot` makes it.
+
+    Attributes:
+        schema: the table's `pyarrow.Schema`.
+        files: its data files, oldest first.
+    """
+
+    def __init__(self, opener: Opener, copy: Path) -> None:
+        import pyarrow as pa
+        from deltalake import DeltaTable
+
+        self._opener = opener
+        self._copy = copy
+        with _damage("its log"):
+            self._table = DeltaTable(copy)
+            metadata, protocol = self._table.metadata(), self._table.protocol()
+            _check_format(metadata.configuration.get(_VERSION_PROPERTY))
+            reader, writer = protocol.min_reader_version, protocol.min_writer_version
+            if reader > _PROTOCOL[0] or writer > _PROTOCOL[1] or metadata.partition_columns:
+                raise FailedPreconditionError(
+                    f"it has reader version {reader}, writer version {writer} and {len(metadata.partition_columns)} "
+                    f"partition columns; accepted: at most {_PROTOCOL[0]}, {_PROTOCOL[1]} and 0"
+                )
+            self.schema = pa.schema(self._table.schema().to_arrow())
+            actions = pa.table(self._table.get_add_actions()).sort_by(
+                [("modification_time", "ascending"), ("path", "ascending")]
+            )
+            columns = (actions[name].to_pylist() for name in ("path", "size_bytes", "num_records"))
+            self.files = [DataFile(name, size, rows or 0) for name, size, rows in zip(*columns, strict=True)]
+        for file in self.files:
+            if not _FILE_NAME.fullmatch(file.name):
+                raise InvalidArgumentError(
+                    f"its log names {file.name[:200]!r}; accepted: Parquet files in the table's own folder"
+                )
+
+    def has_transaction(self, name: str) -> bool:
+        """Return whether a commit with this application ID is part of the table."""
+        with _damage("its log"):
+            return self._table.transaction_version(name) is not None
+
+    def batches(self, file: DataFile, columns: Sequence[str] | None = None) -> Iterator[Any]:
+        """Yield the rows of a data file as `pyarrow.RecordBatch`es with the table's types, a few MiB at a time.
+
+        Raises:
+            InvalidArgumentError: the file is missing or damaged.
+        """
+        import pyarrow as pa
+        from pyarrow import parquet
+
+        schema = self.schema if columns is None else pa.schema(map(self.schema.field, columns))
+        try:
+            opened = self._opener(file.name)
+        except NotFoundError:
+            raise InvalidArgumentError(f"its data file {file.name} is missing") from None
+        with opened, _damage(file.name):
+            reader = parquet.ParquetFile(opened, pre_buffer=False, buffer_size=1024 * 1024)
+            rows = 8192 if columns else min(max(reader.metadata.num_rows * _BATCH_BYTES // (file.size + 1), 1), 1024)
+            for batch in reader.iter_batches(rows, columns=schema.names, use_threads=False):
+                yield batch.select(schema.names).cast(schema)
+
+    def next_commit(
+        self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: str
+    ) -> list[tuple[str, bytes]]:
+        """Return the files of the next version, by name and content, without writing them to the table.
+
+        The first is the commit, which must not replace an existing file. A checkpoint may follow.
+        """
+        from deltalake import CommitProperties, PostCommitHookProperties, Transaction
+        from deltalake.transaction import AddAction, RemoveAction
+
+        now, version = round(time.time() * 1000), self._table.version() + 1
+        actions: list[AddAction | RemoveAction] = [
+            *(AddAction(file.name, file.size, {}, now, True, json.dumps({"numRecords": file.rows})) for file in added),
+            *(RemoveAction(file.name, True, now, file.size, {}) for file in removed),
+        ]
+        with _damage("its log"):
+            self._table.create_write_transaction(
+                actions,
+                "append",
+                self._table.schema(),
+                commit_properties=CommitProperties(app_transactions=[Transaction(transaction, 1, now)]),
+                post_commithook_properties=PostCommitHookProperties(cleanup_expired_logs=False),
+            )
+        names = [_commit_name(version)]
+        if (self._copy / _checkpoint_name(version)).exists():
+            names += [_checkpoint_name(version), LAST_CHECKPOINT]
+        return [(name, (self._copy / name).read_bytes()) for name in names]
+
+
+def _check_format(version: str | None) -> None:
+    if version is None:
+        raise FailedPreconditionError("it is a Delta table that Zoofleet did not create; choose an empty folder")
+    if version != str(TABLE_FORMAT):
+        raise FailedPreconditionError(
+            f"it has format version {version[:20]}; this version supports up to {TABLE_FORMAT}. Upgrade Zoofleet"
+        )
+
+
+def _copy_log(opener: Opener, target: Path) -> None:
+    """Copy the last checkpoint and the commits after it."""
+    (target / LOG).mkdir()
+
+    def copy(name: str) -> bool:
+        try:
+            source = opener(name)
+        except NotFoundError:
+            return False
+        with source, (target / name).open("wb") as file:
+            shutil.copyfileobj(source, file)
+        return True
+
+    version = 0
+    if copy(LAST_CHECKPOINT):
+        with _damage(LAST_CHECKPOINT):
+            version = int(json.loads((target / LAST_CHECKPOINT).read_bytes())["version"])
+        (target / LAST_CHECKPOINT).unlink()  # it can name further files
+        if not copy(_checkpoint_name(version)):
+            raise FailedPreconditionError(f"it lacks {_checkpoint_name(version)}; accepted: single-file checkpoints")
+        _refuse_sidecars(target / _checkpoint_name(version))
+        copy(_commit_name(version))
+    elif not copy(_commit_name(0)):
+        raise NotFoundError("it has no Delta table")
+    while True:
+        version += 1
+        if copy(_commit_name(version)):
+            continue
+        if not copy(_commit_name(version + 1)):
+            return
+        if not copy(_commit_name(version)):  # unless both were committed just now
+            raise InvalidArgumentError(f"its log lacks {_commit_name(version)}")
+
+
+def _refuse_sidecars(checkpoint: Path) -> None:
+    """Sidecars are the only files that `deltalake` opens while it loads a log, and they may be anywhere."""
+    from pyarrow import parquet
+
+    with _damage(checkpoint.name), parquet.ParquetFile(checkpoint) as file:
+        names = [name for name in file.schema_arrow.names if name.lower() == "sidecar"]
+        if any(column.null_count < len(column) for column in file.read(names).columns):
+            raise FailedPreconditionError("its checkpoint has sidecar files; accepted: single-file checkpoints")
+
+
+def _commit_name(version: int) -> str:
+    return f"{LOG}/{version:020d}.json"
+
+
+def _checkpoint_name(version: int) -> str:
+    return f"{LOG}/{version:020d}.checkpoint.parquet"
+
+
+@contextmanager
+def _damage(what: str) -> Iterator[None]:
+    try:
+        yield
+    except ZoofleetError:
+        raise
+    except Exception as error:  # noqa: BLE001 - deltalake also raises plain Exception
+        reason = str(error).partition("\n")[0][:200]
+        raise InvalidArgumentError(f"{what} cannot be used: {reason}") from None

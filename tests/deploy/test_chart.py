@@ -128,7 +128,7 @@ def test_the_chart_and_kustomize_install_the_same(name: str) -> None:
         ("scheduler: {settings: {ZOOFLEET_TLS_CLIENT_CA: ''}}", "the chart manages ZOOFLEET_TLS_CLIENT_CA"),
         ("pools: {a: {settings: {ZOOFLEET_INSECURE: 1}}}", "pools.a.settings: the chart manages ZOOFLEET_INSECURE"),
         ("worker: {settings: {ZOOFLEET_LEASE: 5}}", "ZOOFLEET_LEASE is not a setting of the worker"),
-        ("worker: {settings: {ZOOFLEET_GRACE: 30s}}", "ZOOFLEET_GRACE is 30s; accepted: a number of seconds"),
+        ("worker: {settings: {ZOOFLEET_GRACE: soon}}", "ZOOFLEET_GRACE is soon; accepted: a number of seconds"),
         ("redis: {embedded: false}", "needs redis.existingSecret"),
         ("pools: {default: null, a: {}, b: {}}", 'defaultPool is "default"; accepted: a, b'),
         ("pools: {GPU: {}}", "GPU"),
@@ -154,7 +154,7 @@ def test_pools_override_the_defaults_and_only_one_counts_jobs_without_a_pool() -
           autoscaling: {minReplicas: 1}
         pools:
           default: {replicas: 0, autoscaling: {enabled: false}}
-          gpu: {gpu: nvidia.com/gpu, autoscaling: {minReplicas: 0}}
+          gpu: {gpu: nvidia.com/gpu, autoscaling: {minReplicas: 0}, settings: {ZOOFLEET_GRACE: 1m30s}}
           "2": {settings: {ZOOFLEET_GRACE: 0, ZOOFLEET_THREADS: 3}}
     """
     documents = helm(values, namespace="vision")
@@ -170,6 +170,7 @@ def test_pools_override_the_defaults_and_only_one_counts_jobs_without_a_pool() -
     assert pods["zoofleet-worker-gpu"]["containers"][0]["image"].startswith("zoofleet-worker-cuda:")
     assert "nvidia.com/gpu" not in pods["zoofleet-worker"]["containers"][0]["resources"]["limits"]
     assert pods["zoofleet-worker-2"]["terminationGracePeriodSeconds"] == 15
+    assert pods["zoofleet-worker-gpu"]["terminationGracePeriodSeconds"] == 105
     expected = {
         "ZOOFLEET_WORKER_POOL": "2",
         "ZOOFLEET_THREADS": "3",

@@ -143,6 +143,21 @@ def test_an_option_takes_precedence_over_its_variable(given: list[Settings]) -> 
     assert [worker.batch_size(kind) for kind in ("classify", "detect", "segment")] == [16, 3, 5]
 
 
+@pytest.mark.parametrize("program", CONFIGS)
+def test_durations_and_sizes_take_units(program: str) -> None:
+    for each in settings_of(CONFIGS[program]):
+        if re.search("bytes|timeout|interval|ttl|seconds|grace|backoff", each.name):
+            assert each.unit in ("seconds", "bytes"), each.name
+        if written := {"seconds": ("1.5m", 90), "bytes": ("4GiB", 2**32)}.get(each.unit):
+            assert each.parsed(written[0], each.option) == written[1], each.name
+            assert each.default is None or each.parsed(each.default_text(), each.option) == each.default
+
+
+def test_units_reach_the_program(given: list[Settings]) -> None:
+    command("scheduler", "--default-ttl", "2h", ZOOFLEET_MAX_STORED_BYTES="8GiB")
+    assert (given[0].default_ttl, given[0].max_stored_bytes) == (7200, 2**33)
+
+
 def test_names_are_shared_by_nothing_but_the_same_setting() -> None:
     for config in CONFIGS.values():
         settings = settings_of(config)

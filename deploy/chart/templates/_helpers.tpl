@@ -121,3 +121,12 @@ resources:
 {{- define "zoofleet.redisSecret" -}}
 {{- .Values.redis.existingSecret | default (.Values.insecure | ternary "" "zoofleet-redis-password") }}
 {{- end }}
+
+{{/* The seconds in a duration such as 30 or 1m30s. */}}
+{{- define "zoofleet.seconds" }}
+{{- $total := 0 }}
+{{- range regexFindAll "[0-9.]+[smh]?" (toString .) -1 }}
+{{- $total = addf $total (mulf (trimAll "smh" .) (get (dict "m" 60 "h" 3600) (trunc -1 .) | default 1)) }}
+{{- end }}
+{{- $total }}
+{{- end }}

@@ -19,8 +19,8 @@
 {{- fail (printf "%s.settings: the chart manages %s; %s" $.path $name $advice) }}
 {{- end }}
 {{- end }}
-{{- if and (hasSuffix "_GRACE" $name) (not (regexMatch "^[0-9]+([.][0-9]+)?$" (toString $_))) }}
-{{- fail (printf "%s.settings: %s is %v; accepted: a number of seconds" $.path $name $_) }}
+{{- if and (hasSuffix "_GRACE" $name) (not (regexMatch "^([0-9]+([.][0-9]+)?|([0-9]+([.][0-9]+)?[smh])+)$" (toString $_))) }}
+{{- fail (printf "%s.settings: %s is %v; accepted: a number of seconds, or a value such as 2m or 1m30s" $.path $name $_) }}
 {{- end }}
 {{- end }}
 {{- end }}

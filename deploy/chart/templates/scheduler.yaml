@@ -69,7 +69,7 @@ spec:
       serviceAccountName: zoofleet-scheduler
       automountServiceAccountToken: false
       # The preStop pause, the grace period, and time to exit.
-      terminationGracePeriodSeconds: {{ $scheduler.settings.ZOOFLEET_SHUTDOWN_GRACE | default 10 | ceil | add 20 }}
+      terminationGracePeriodSeconds: {{ $scheduler.settings.ZOOFLEET_SHUTDOWN_GRACE | default 10 | include "zoofleet.seconds" | ceil | add 20 }}
       {{- include "zoofleet.pod" . | nindent 6 }}
       {{- include "zoofleet.placement" $scheduler | nindent 6 }}
       topologySpreadConstraints:

@@ -64,7 +64,7 @@ spec:
       serviceAccountName: zoofleet-worker
       automountServiceAccountToken: false
       # The grace period, and time to exit.
-      terminationGracePeriodSeconds: {{ dig "ZOOFLEET_GRACE" 30 .settings | ceil | add 15 }}
+      terminationGracePeriodSeconds: {{ dig "ZOOFLEET_GRACE" 30 .settings | include "zoofleet.seconds" | ceil | add 15 }}
       {{- include "zoofleet.pod" $ | nindent 6 }}
       {{- include "zoofleet.placement" . | nindent 6 }}
       topologySpreadConstraints:

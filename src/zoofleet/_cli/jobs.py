@@ -12,6 +12,7 @@ import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stderr, stdout
+from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import Address, JobName, deadline_at
 from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -147,9 +148,7 @@ def update(
     priority: Annotated[
         int | None, typer.Option(min=-100, max=100, help="Jobs with a higher priority run first within a tenant.")
     ] = None,
-    ttl: Annotated[
-        float | None, typer.Option(metavar="SECONDS", help="How long the job is kept after it has finished.")
-    ] = None,
+    ttl: Annotated[float | None, duration_option(help="How long the job is kept after it has finished.")] = None,
     deadline: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Fail the job if it has not finished by then: 2027-01-31T18:00, or never."),

@@ -40,17 +40,19 @@ def scheduler(
     *,
     context: typer.Context,
     max_queued_bytes: Annotated[
-        int | None, typer.Option(envvar="ZOOFLEET_MAX_QUEUED_BYTES", min=1, hidden=True)
+        str | None, typer.Option(envvar="ZOOFLEET_MAX_QUEUED_BYTES", metavar="SIZE", hidden=True)
     ] = None,
     **options: Any,
 ) -> None:
     """Run a scheduler, which queues jobs in Redis and dispatches them to workers."""
     if max_queued_bytes is not None:
         old, new = "--max-queued-bytes (ZOOFLEET_MAX_QUEUED_BYTES)", "--max-stored-bytes and --max-tenant-bytes"
+        limit = SchedulerConfig.describe("max_stored_bytes")
+        limit.check(limit.parsed(max_queued_bytes, old), old)
         warn(old, new)
         typer.echo(f"warning: {old} is deprecated; use {new}", err=True)  # Python hides DeprecationWarning by default
         for name in ("max_stored_bytes", "max_tenant_bytes"):
-            options[name] = options[name] or str(max_queued_bytes)
+            options[name] = options[name] or max_queued_bytes
     config = settings_from(SchedulerConfig, context, options)
     try:
         from zoofleet.scheduler import serve

@@ -13,10 +13,9 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final
 
-import typer
-
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import counted, escape, gib, job_state, printable, state, stderr, stdout, table
+from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError
@@ -55,7 +54,7 @@ class _Rates:
 
 
 def top(
-    interval: Annotated[float, typer.Option(min=0.2, help="Refresh interval, in seconds.")] = 2.0,
+    interval: Annotated[float, duration_option(minimum=0.2, maximum=86400, help="Refresh interval.")] = 2.0,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Show workers, queues and jobs live. Press q or Ctrl-C to quit.

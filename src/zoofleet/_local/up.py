@@ -40,6 +40,7 @@ from zoofleet._serving.settings import Setting, settings_of
 from zoofleet._values.resources import WorkerState
 from zoofleet._wire.address import ADDRESS_VARIABLE, DEFAULT_PORT, DEFAULT_STATUS_PORT
 from zoofleet._wire.credentials import Credentials
+from zoofleet._wire.units import parse_duration
 from zoofleet.errors import FailedPreconditionError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.worker.config import WorkerConfig
@@ -404,7 +405,7 @@ def _metrics(config: UpConfig, place: int) -> list[str]:
 def _patience(grace: Setting) -> float:
     """Return the seconds from SIGTERM to SIGKILL of a program whose own grace is this setting."""
     with suppress(ValueError):  # the program has said so, and ended
-        return float(os.environ.get(grace.variable) or grace.default) + _AFTER_GRACE
+        return parse_duration(os.environ.get(grace.variable) or str(grace.default)) + _AFTER_GRACE
     return _AFTER_GRACE
 
 

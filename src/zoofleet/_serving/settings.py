@@ -13,15 +13,19 @@ from inspect import get_annotations
 from types import NoneType
 from typing import Any, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
+from zoofleet._wire.units import DURATIONS, SIZES, parse_duration, parse_size
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["Setting", "Settings", "setting", "settings_of"]
 
 _KEY: Final = "setting"
 _LARGER_UNITS: Final = {
-    "seconds": ((86_400, "d"), (3_600, "h"), (60, "min")),
-    "bytes": ((2**30, "GiB"), (2**20, "MiB")),
+    "seconds": ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")),
+    "bytes": ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB")),
 }
+_PARSERS: Final[dict[str, Callable[[str], float]]] = {"seconds": parse_duration, "bytes": parse_size}
+_METAVARS: Final = {"seconds": "DURATION", "bytes": "SIZE"}
+_EXAMPLES: Final = {"seconds": DURATIONS, "bytes": SIZES}
 
 _T = TypeVar("_T")
 
@@ -32,7 +36,8 @@ class Setting:
 
     Attributes:
         help: what the setting does, as one or more sentences.
-        unit: what a number counts, as a plural such as `seconds`; empty for text.
+        unit: what a number counts, as a plural such as `items`; empty for text. A setting in `seconds` (a float) or
+            `bytes` also accepts a unit, as in `2h` or `4GiB`.
         minimum: smallest number that is accepted; None where `more_than` says it, or where there is none.
         more_than: largest number that is too small; None where `minimum` says it, or where there is none.
         maximum: largest number that is accepted; None where there is none.
@@ -90,8 +95,8 @@ class Setting:
             kind=get_origin(plain) or plain,
             default=default,
             accepts=self.accepts or f"{self._range()} {self.unit}".strip(),
-            parse=self.parse or get_origin(plain) or plain,
-            metavar=self.metavar or self.unit.upper(),
+            parse=self.parse or _PARSERS.get(self.unit) or get_origin(plain) or plain,
+            metavar=self.metavar or _METAVARS.get(self.unit, self.unit.upper()),
             option=self.option or f"--{field.name.replace('_', '-')}",
             variable=self.variable or f"ZOOFLEET_{field.name.upper()}",
         )
@@ -104,7 +109,7 @@ class Setting:
         return "any" if self.minimum is None else f"{self.minimum:.15g} or more"
 
     def default_text(self) -> str:
-        """Return the default as it is written, with a larger unit where that helps, such as `33554432 (32 MiB)`."""
+        """Return the default as a user would write it, such as `32MiB`."""
         if self.default is None or self.default == ():
             return self.unset
         if isinstance(self.default, Mapping):
@@ -115,11 +120,10 @@ class Setting:
             return self.default
         if isinstance(self.default, bool):
             return "yes" if self.default else "no"
-        number = f"{self.default:.15g}"
         for size, unit in _LARGER_UNITS.get(self.unit, ()):
             if self.default >= size and self.default % size == 0:
-                return f"{number} ({self.default // size:g} {unit})"
-        return number
+                return f"{self.default // size:.15g}{unit}"
+        return f"{self.default:.15g}"
 
     def parsed(self, text: str | Sequence[str], shown: str) -> Any:
         """Make the value from what was written.
@@ -136,7 +140,8 @@ class Setting:
         except ValueError:
             written = repr(text) if isinstance(text, str) else repr(" ".join(text))
             number = {int: "a whole number, ", float: "a number, "}.get(self.kind, "")
-            raise InvalidArgumentError(f"{shown} is {written}; accepted: {number}{self.accepts}") from None
+            units = f", or a value such as {_EXAMPLES[self.unit]}" if self.unit in _EXAMPLES else ""
+            raise InvalidArgumentError(f"{shown} is {written}; accepted: {number}{self.accepts}{units}") from None
 
     def check(self, value: Any, shown: str) -> None:
         """Check a value for itself, without the other settings.

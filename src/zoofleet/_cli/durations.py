@@ -1,0 +1,26 @@
+"""Options whose value is a duration."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import typer
+
+from zoofleet._wire.units import DURATIONS, parse_duration
+
+
+def duration_option(*names: str, minimum: float = 0, maximum: float = math.inf, **settings: Any) -> Any:
+    """Return a `typer.Option` for a `float` parameter in seconds. The limits are in seconds too."""
+
+    def seconds(text: str | float) -> float:
+        try:
+            value = parse_duration(str(text))
+        except ValueError:
+            raise typer.BadParameter(f"{text!r} is not a duration; accepted: seconds, or {DURATIONS}") from None
+        if not minimum <= value <= maximum:
+            accepted = f"{minimum:g} or more" if maximum == math.inf else f"{minimum:g} to {maximum:.15g}"
+            raise typer.BadParameter(f"{text!r} is out of range; accepted: {accepted} seconds")
+        return value
+
+    return typer.Option(*names, parser=seconds, metavar="DURATION", **settings)

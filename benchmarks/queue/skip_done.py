@@ -24,7 +24,8 @@ from benchmarks.harness.noop_model import MODEL, SCHEDULER, free_port, process_s
 from benchmarks.queue.folder import peak_mib
 
 from zoofleet import Classify, Client
-from zoofleet._formats import parquet
+from zoofleet._formats.base import Layout
+from zoofleet._formats.parquet import Parquet
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.sources import file_version, task_digest
@@ -61,7 +62,7 @@ def write_output(folder: Path, records: Iterator[dict[str, Any]], output_format:
     parts = []
     while part := list(islice(records, _PART_RESULTS)):
         parts.append({"name": f"part-{len(parts):05}.parquet", "result_count": len(part)})
-        (folder / str(parts[-1]["name"])).write_bytes(parquet.encode(part))
+        (folder / str(parts[-1]["name"])).write_bytes(*Parquet().encode(part, Layout()).values())
     (folder / "manifest.json").write_text(json.dumps({"parts": parts}))
 
 

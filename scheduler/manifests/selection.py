@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import Final
 
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
-from zoofleet._formats.earlier_outputs import Entry, read_output
+from zoofleet._formats.earlier_outputs import read_output
+from zoofleet._formats.identity import Entry
 from zoofleet._serving.storage.calls import in_thread, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown

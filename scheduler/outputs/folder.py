@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._formats import parquet
+from zoofleet._formats.registry import FORMATS
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.names import job_name
@@ -21,7 +21,6 @@ from zoofleet.errors import (
     UnavailableError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.outputs.parts import SUFFIXES, part_names
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT, too_new
 from zoofleet.v1 import jobs_pb2
 
@@ -60,8 +59,9 @@ class Folder:
         There are some where Redis has lost results that were written already, and those that took their place are of
         other sizes, so that they make fewer parts.
         """
-        while self._read(part_names(output_format, first)[0]) is not None:
-            for name in part_names(output_format, first):
+        part_names = FORMATS[output_format].part_names
+        while self._read(part_names(first)[0]) is not None:
+            for name in part_names(first):
                 self._storage.delete(f"{self._uri}/{name}")
             first += 1
 
@@ -73,7 +73,7 @@ class Folder:
             FailedPreconditionError: it has an output in a newer format.
         """
         self._check_format()
-        for name in (_OWNER, MANIFEST, *(f"part-00000.{suffix}" for suffix in SUFFIXES.values())):
+        for name in (_OWNER, MANIFEST, *(each.part_names(0)[0] for each in FORMATS.values())):
             if self._read(name) is not None:
                 raise AlreadyExistsError(
                     f"{self._uri[:200]!r} has the output of another job: {name}; choose an empty folder"
@@ -132,14 +132,9 @@ def checked_output(
     """
     Storage(config.output_prefixes).of(tenant).check_folder(output.uri)
     wanted = output.format or jobs_pb2.Output.FORMAT_JSONL
-    if wanted not in SUFFIXES:
+    if wanted not in FORMATS:
         raise InvalidArgumentError(f"output format {wanted} is unknown; accepted: JSONL, PARQUET and COCO")
-    if wanted == jobs_pb2.Output.FORMAT_COCO and list(kinds) != [TaskKind.DETECT]:
-        raise InvalidArgumentError(
-            "the output format COCO requires a job with a single detection task; accepted: JSONL, PARQUET"
-        )
-    if wanted == jobs_pb2.Output.FORMAT_PARQUET:
-        parquet.require_pyarrow()
+    FORMATS[wanted].check(kinds)
     return jobs_pb2.Output(uri=output.uri.rstrip("/"), format=wanted)
 
 

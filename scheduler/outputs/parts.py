@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,34 +17,19 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from zoofleet._formats import parquet
+from zoofleet._formats.base import Layout
 from zoofleet._formats.records import attachment_of, harmless_name, record_of
+from zoofleet._formats.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Result
 from zoofleet.errors import DataLossError, ZoofleetError
-from zoofleet.scheduler.outputs.videos import BREATH, coco_data_set, read_frames
+from zoofleet.scheduler.outputs.videos import BREATH, read_frames
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT
 from zoofleet.v1 import jobs_pb2, vision_pb2
-
-Format = jobs_pb2.Output
-
-SUFFIXES: Final[Mapping[int, str]] = {
-    Format.FORMAT_JSONL: "jsonl",
-    Format.FORMAT_PARQUET: "parquet",
-    Format.FORMAT_COCO: "json",
-}
-
-_COCO_NAME: Final = re.compile(r"(?:.*/)?(?:COCO_\w+_)?(\d{12})(?:\.\w+)?")
-"""Names of COCO's images, such as `val2017/000000000139.jpg` or `COCO_val2014_000000000042.jpg`."""
-
-_MADE_UP_IDS: Final = 1 << 52
-"""The least image id that is made up: above COCO's own, and still exact in programs that read numbers as doubles."""
 
 _PARALLEL_WRITES: Final = 32
 _PARALLEL_BYTES: Final = 64 * 1024 * 1024
 """Maximum label maps and flows of a part that are written at once, and their maximum total size."""
-
-_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +81,7 @@ def encode_part(
     frames: FramesInOrder | None = None,
     *,
     last: bool = False,
+    layout: Layout | None = None,
 ) -> Part:
     """Encode a part.
 
@@ -108,15 +93,15 @@ def encode_part(
         write: called with each label map and flow, from several threads. All calls have ended on return.
         frames: for a job of videos, what has seen the results before these. The part then has those of frames.
         last: whether no results follow these.
+        layout: that of the job.
     """
     count = errors = 0
+    encoder = FORMATS[output_format]
 
     def records(write_later: Callable[[File], None]) -> Iterator[dict[str, Any]]:
         """Make one record after the other, since together they take many times the memory of the results."""
         nonlocal count, errors
-        arrays = output_format == Format.FORMAT_PARQUET
-        read = read_frames(results, frames, last=last) if frames else _read(results, arrays=arrays)
-        for place, result, record, name in read:
+        for place, result, record, name in read_records(results, frames, last=last, arrays=encoder.is_columnar):
             count += 1
             errors += "error" in record
             attachment = attachment_of(result.outcome)
@@ -127,19 +112,9 @@ def encode_part(
             yield record
             time.sleep(BREATH)
 
-    names = part_names(output_format, number)
     with in_parallel(write) as write_later:
-        rows = records(write_later)
-        if output_format == Format.FORMAT_PARQUET:
-            data: tuple[bytes, ...] = (parquet.encode(rows),)
-        elif output_format == Format.FORMAT_COCO and frames:
-            data_set, failed = coco_data_set(number, rows, image_id)
-            names, data = (names[0], names[2]), (_json_line(data_set), b"".join(map(_json_line, failed)))
-        elif output_format == Format.FORMAT_COCO:
-            data = _encode_coco(rows)
-        else:
-            data = (b"".join(map(_json_line, rows)),)
-    return Part(tuple(map(File, names, data)), count, errors)
+        files = encoder.encode(records(write_later), layout or Layout(of_frames=frames is not None), number)
+    return Part(tuple(File(*file) for file in files.items()), count, errors)
 
 
 @contextmanager
@@ -160,12 +135,11 @@ def in_parallel(write: Callable[[File], None]) -> Iterator[Callable[[File], None
             future.result()
 
 
-def part_names(output_format: int, number: int) -> tuple[str, ...]:
-    """Return the names of the files of a part, the part itself first."""
-    main = f"part-{number:05d}.{SUFFIXES[output_format]}"
-    if output_format != Format.FORMAT_COCO:
-        return (main,)
-    return main, f"images-{number:05d}.jsonl", f"errors-{number:05d}.jsonl"
+def read_records(
+    results: Iterable[bytes], frames: FramesInOrder | None, *, last: bool, arrays: bool
+) -> Iterator[tuple[int, Result, dict[str, Any], str]]:
+    """Yield what `read_frames` does, for a job of any kind. `arrays` is that of `record_of`."""
+    return read_frames(results, frames, last=last, arrays=arrays) if frames else _read(results, arrays=arrays)
 
 
 def _read(results: Iterable[bytes], *, arrays: bool) -> Iterator[tuple[int, Result, dict[str, Any], str]]:
@@ -183,51 +157,6 @@ def _read(results: Iterable[bytes], *, arrays: bool) -> Iterator[tuple[int, Resu
             result = Result(message.item_id, message.model, DataLossError(f"the stored result is corrupt: {error}"))
             record = record_of(result)
         yield place, result, record, harmless_name(result.item_id)
-
-
-def _encode_coco(records: Iterable[Mapping[str, Any]]) -> tuple[bytes, bytes, bytes]:
-    """Return COCO's list of detections, the image id of each item, and the errors."""
-    rows, images, errors = [], [], []
-    for record in records:
-        image = image_id(record["item"])
-        images.append(_json_line({"item": record["item"], "image_id": image}))
-        if "error" in record:
-            errors.append(_json_line(record))
-        elif record["boxes"]:
-            rows.append(_encode(list(_coco_rows(record, image)))[1:-1].encode())
-    return b"[" + b",\n".join(rows) + b"]\n", b"".join(images), b"".join(errors)
-
-
-def image_id(item_id: str) -> int:
-    """Return the COCO id of an item: the number that its id is, or that its name has where COCO's images have theirs.
-
-    Other items have a number made of the SHA-256 of their id, so that it is the same in every part and job.
-    """
-    if re.fullmatch(r"\d{1,15}", item_id, re.ASCII):
-        return int(item_id)
-    if named := _COCO_NAME.fullmatch(item_id):
-        return int(named[1])
-    return _MADE_UP_IDS + int.from_bytes(hashlib.sha256(item_id.encode()).digest()[:8]) % _MADE_UP_IDS
-
-
-def _coco_rows(record: Mapping[str, Any], image: int) -> Iterator[dict[str, Any]]:
-    """Yield the detections of a record as COCO's results format has them."""
-    for place, (x0, y0, x1, y1) in enumerate(record["boxes"]):
-        row = {
-            "image_id": image,
-            "category_id": record["labels"][place],  # the catalog's lists of COCO's categories are by id
-            "bbox": [x0, y0, round(x1 - x0, 2), round(y1 - y0, 2)],
-            "score": record["scores"][place],
-        }
-        if "masks" in record:
-            row["segmentation"] = record["masks"][place]
-        if "keypoints" in record:
-            row["keypoints"] = [number for point in record["keypoints"][place] for number in point]
-        yield row
-
-
-def _json_line(record: Mapping[str, Any]) -> bytes:
-    return f"{_encode(record)}\n".encode()
 
 
 def encode_manifest(job: jobs_pb2.Job, parts: Sequence[Mapping[str, Any]]) -> bytes:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
+from zoofleet._formats.base import Layout
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -119,6 +120,7 @@ class OutputWriter:
             lambda file: folder.write(file.name, file.data),
             frames,
             last=part.last,
+            layout=Layout.of_job(job.spec),
         )
         for file in reversed(made.files):  # the part itself comes last, so that it is never there without the others
             folder.write(file.name, file.data)

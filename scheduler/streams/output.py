@@ -14,23 +14,24 @@ from datetime import UTC, datetime
 from itertools import chain
 from typing import Any, Final
 
-from zoofleet._formats import parquet
-from zoofleet._formats.records import attachment_of
+from zoofleet._formats.base import Layout
+from zoofleet._formats.records import attachment_of, stream_rows
+from zoofleet._formats.registry import FORMATS
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.stream_records import StreamRecord, json_line, rows_of
+from zoofleet._values.stream_records import StreamRecord
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import Folder
-from zoofleet.scheduler.outputs.parts import SUFFIXES, File, in_parallel
+from zoofleet.scheduler.outputs.parts import File, in_parallel
 from zoofleet.scheduler.outputs.videos import BREATH
 from zoofleet.scheduler.outputs.writer import PARALLEL
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.streams.log import Entry, Position
 from zoofleet.scheduler.streams.store import Lease, StoredStream, StreamStore
-from zoofleet.v1 import jobs_pb2, streams_pb2
+from zoofleet.v1 import streams_pb2
 
 _log: Final = logging.getLogger(__name__)
 
@@ -148,13 +149,11 @@ class StreamOutputs:
         begin = datetime.fromtimestamp((entries[0].position if entries else start).milliseconds / 1000, UTC)
         name = f"{begin:%Y-%m-%d/%H%M%S}-{stream.uid}-{start.sequence - expired + 1:012d}"
         with in_parallel(lambda file: folder.write(file.name, file.data)) as write_later:
-            lost = rows_of(StreamRecord(stream.name, begin, expired_count=expired)) if expired else []
+            lost = stream_rows(StreamRecord(stream.name, begin, expired_count=expired)) if expired else []
             rows = chain(lost, _rows(stream, entries, write_later))
-            if output.format == jobs_pb2.Output.FORMAT_PARQUET:
-                data = parquet.encode(rows, parquet.stream_schema)
-            else:
-                data = "".join(map(json_line, rows)).encode()
-        folder.write(f"{name}.{SUFFIXES[output.format]}", data)
+            encoder = FORMATS[output.format]
+            (data,) = encoder.encode(rows, Layout(of_camera=True)).values()
+        folder.write(f"{name}.{encoder.suffix}", data)
 
 
 def _interval_end(stream: StoredStream, first: Entry) -> int:
@@ -166,7 +165,7 @@ def _rows(stream: StoredStream, entries: Sequence[Entry], write: Callable[[File]
     """Yield the rows of records, and write their label maps and flows."""
     for entry in entries:
         record = StreamRecord.from_proto(streams_pb2.StreamRecord.FromString(entry.data))
-        rows = rows_of(record)
+        rows = stream_rows(record)
         for place, result in enumerate(record.frame.results if record.frame else ()):
             if (attachment := attachment_of(result.outcome)) is not None:
                 key, path, content = attachment

@@ -8,7 +8,8 @@ from rich.console import Console
 
 from zoofleet._cli.console import escape, printable
 from zoofleet._cli.results import output
-from zoofleet._cli.results.output import FileNames, ResultFile, json_line
+from zoofleet._cli.results.output import FileNames, ResultFile
+from zoofleet._formats.json_lines import json_line
 from zoofleet.errors import FailedPreconditionError
 
 

@@ -92,17 +92,17 @@ def results(
     With --out, the exit code is 1 if any item failed.
     """
     from zoofleet._cli.results.collect import collect, collect_videos
-    from zoofleet._cli.results.output import ResultWriter, json_line
-    from zoofleet._cli.results.video_jobs import video_record
-    from zoofleet._formats.records import record_of
+    from zoofleet._cli.results.output import ResultWriter
+    from zoofleet._formats.json_lines import json_line
+    from zoofleet._formats.records import frame_record, record_of
 
     with connect(address) as client:
         job = client.get_job(name)
         if out is None:
             if job.of_videos:
-                records = map(video_record, client.read_video_results(name, follow=follow))
+                records = (frame_record(each, named=True) for each in client.read_video_results(name, follow=follow))
             else:
-                records = map(record_of, client.read_results(name, follow=follow))
+                records = (record_of(each) for each in client.read_results(name, follow=follow))
             sys.stdout.writelines(map(json_line, records))
             return
         with interruptible(name), closing(ResultWriter(out, _local_picture if annotate else None)) as writer:

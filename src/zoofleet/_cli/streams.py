@@ -204,7 +204,8 @@ def watch(
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
     """Print a stream's results, events and outages as they arrive."""
-    from zoofleet._values.stream_records import json_line, rows_of
+    from zoofleet._formats.json_lines import json_line
+    from zoofleet._formats.records import stream_rows
 
     with connect(address) as client:
         only_new = follow and not from_start
@@ -213,7 +214,7 @@ def watch(
             stderr().print(escape(f"{stream.name} is {stream.state.name.lower()}{reason}"), soft_wrap=True)
         for record in client.read_records(name, cursor=cursor, follow=follow, only_new=only_new, tenant=tenant):
             if as_json:
-                sys.stdout.writelines(json_line(row | {"cursor": record.cursor}) for row in rows_of(record))
+                sys.stdout.writelines(json_line(row | {"cursor": record.cursor}) for row in stream_rows(record))
             else:
                 sys.stdout.writelines(f"{printable(line)}\n" for line in record_lines(record))
             sys.stdout.flush()

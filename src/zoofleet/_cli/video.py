@@ -6,7 +6,7 @@ import math
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -42,7 +42,7 @@ from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
-    from zoofleet import FrameResults, VideoInfo, VideoTask
+    from zoofleet import VideoInfo, VideoTask
     from zoofleet._cli.results.video_results import SourceNames
     from zoofleet._client.video_analysis import VideoSource
 
@@ -102,6 +102,7 @@ def video(
     camera already uses NAME, the host, path and a hash are used instead.
     """
     from zoofleet._cli.results.video_results import open_results
+    from zoofleet._formats.records import frame_record
 
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))
@@ -143,7 +144,7 @@ def video(
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
         reached, totals = 0.0, Totals()
         for frame in analysis:
-            records.write(record_of_frame(frame) | ({"source": names.source} if names.source else {}))
+            records.write(frame_record(frame) | ({"source": names.source} if names.source else {}))
             if panels is not None:
                 panels.add(frame)
             totals.add(frame)
@@ -199,19 +200,3 @@ def _seconds_to_come(info: VideoInfo, duration: float, task: VideoTask, max_fram
     if max_frames and info.frame_rate and not task.key_frames:
         return min(duration or math.inf, max_frames * task.frame_step / info.frame_rate)
     return duration
-
-
-def record_of_frame(frame: FrameResults) -> dict[str, Any]:
-    """Return the results of a frame as JSON has them, label maps and flows in short."""
-    from zoofleet._formats.records import record_of
-    from zoofleet._values.stream_records import rfc3339
-
-    results = [record_of(result) for result in frame.results]
-    for record in results:
-        del record["item"]
-    record = {"frame": frame.frame_index, "pts": round(frame.pts, 6), "results": results}
-    if frame.latency is not None:
-        record |= {"latency": round(frame.latency, 3), "dropped": frame.dropped_frame_count}
-    if frame.time is not None:
-        record["time"] = rfc3339(frame.time)
-    return record

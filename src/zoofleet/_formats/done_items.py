@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 from google.protobuf.message import Message
 
-from zoofleet._formats.earlier_outputs import Entry
+from zoofleet._formats.identity import Entry
 from zoofleet._media.discovery import FileKind
 from zoofleet._wire.sources import task_digest
 from zoofleet.v1 import vision_pb2
@@ -77,7 +77,8 @@ class DoneItems:
         # A video is done if its last frame is there, which alone has the source, and none of its segments failed.
         videos: dict[tuple[str, str], set[int]] = {}
         failed_videos: set[tuple[str, str]] = set()
-        for name, model, is_frame, failed, source, version, digest in entries:
+        for name, model, source, version, digest, failed, frame, _ in entries:
+            is_frame = frame is not None
             if source:
                 self._keys.append(hash((source, model)))
             if failed:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from importlib.util import find_spec
 from itertools import islice
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
-from zoofleet.errors import FailedPreconditionError
+from zoofleet._formats.base import Format, Layout
+from zoofleet._formats.identity import ENTRY_KEYS, Entry
+from zoofleet._formats.records import column_keys
+from zoofleet._values.columns import Column
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
 
 _BATCH: Final = 256
 """Records that are Python objects at a time; columns take a tenth of their memory."""
@@ -24,36 +29,75 @@ def require_pyarrow() -> None:
         )
 
 
-def encode(records: Iterable[Mapping[str, Any]], columns: Callable[[], Any] | None = None) -> bytes:
-    """Return records as a Parquet file.
+class Parquet(Format):
+    """One row per record. The columns are the same for every kind of task, and null where a record lacks the key."""
 
-    Its columns are the same for every kind of task, and null where a record has no such key. `columns` returns
-    another schema than that of jobs.
+    suffix = "parquet"
+    is_columnar = True
 
-    Raises:
-        FailedPreconditionError: pyarrow is not installed.
-    """
-    require_pyarrow()
+    def check(self, kinds: Sequence[TaskKind]) -> None:
+        """Require pyarrow."""
+        require_pyarrow()
+
+    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+        """Return the part, or raise FailedPreconditionError if pyarrow is not installed."""
+        require_pyarrow()
+        import pyarrow as pa
+        from pyarrow import parquet
+
+        buffer = io.BytesIO()
+        parquet.write_table(pa.Table.from_batches(batches_of(records, layout), schema=schema_of(layout)), buffer)
+        return {self.part_names(number)[0]: buffer.getvalue()}
+
+    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+        """Yield the results, or raise FailedPreconditionError if pyarrow is not installed."""
+        try:
+            import pyarrow as pa
+            from pyarrow import parquet
+        except ImportError:
+            raise FailedPreconditionError("Parquet requires pyarrow: run pip install '.[parquet]' in a clone") from None
+        try:
+            table = parquet.ParquetFile(file, pre_buffer=False)
+            columns = [column for column in ENTRY_KEYS if column in table.schema_arrow.names]
+            for batch in table.iter_batches(8192, columns=columns, use_threads=False):
+                yield from map(Entry.of, batch.to_pylist())
+        except ZoofleetError:
+            raise
+        except (pa.ArrowException, OSError, ValueError, KeyError, TypeError, AttributeError):
+            raise InvalidArgumentError(f"{name} is damaged, or is not a Parquet file of results") from None
+
+
+def schema_of(layout: Layout) -> Any:
+    """Return the `pyarrow.Schema` of an output. Pass-through columns come last."""
     import pyarrow as pa
-    from pyarrow import parquet
 
-    schema = (columns or _schema)()
-    rows = map(_row, records)
-    batches = []
+    own = _stream_schema() if layout.of_camera else _schema()
+    return pa.schema([*own, *((key, column.arrow_type()) for key, column in _passed_through(layout).items())])
+
+
+def batches_of(records: Iterable[Mapping[str, Any]], layout: Layout) -> Iterator[Any]:
+    """Yield records as `pyarrow.RecordBatch`es of `schema_of(layout)`."""
+    import pyarrow as pa
+
+    schema, columns = schema_of(layout), _passed_through(layout)
+
+    def row(record: Mapping[str, Any]) -> Mapping[str, Any]:
+        values = {key: column.arrow_value(record.get(key)) for key, column in columns.items()}
+        if "pixels" in record:
+            values["pixels"] = list(record["pixels"].items())
+        return {**record, **values} if values else record
+
+    rows = map(row, records)
     while batch := list(islice(rows, _BATCH)):
-        batches.append(pa.RecordBatch.from_pylist(batch, schema=schema))
-    buffer = io.BytesIO()
-    parquet.write_table(pa.Table.from_batches(batches, schema=schema), buffer)
-    return buffer.getvalue()
+        yield pa.RecordBatch.from_pylist(batch, schema=schema)
 
 
-def _row(record: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a record with its mapping as pyarrow takes one."""
-    return {**record, "pixels": list(record["pixels"].items())} if "pixels" in record else record
+def _passed_through(layout: Layout) -> dict[str, Column]:
+    return dict(zip(column_keys(tuple(column.name for column in layout.columns)), layout.columns, strict=True))
 
 
 @cache
-def stream_schema() -> Any:
+def _stream_schema() -> Any:
     """Return the columns of a camera stream: its own, and those of a job."""
     import pyarrow as pa
 
@@ -127,5 +171,6 @@ def _schema() -> Any:
             ("crop_scores", pa.list_(numbers)),
             ("crop_embeddings", pa.list_(numbers)),
             ("model_name", text),
+            ("by_source", pa.bool_()),
         ]
     )

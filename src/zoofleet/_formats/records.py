@@ -7,24 +7,34 @@ from __future__ import annotations
 
 import re
 from dataclasses import asdict
-from functools import singledispatch
-from typing import Any
+from datetime import datetime
+from functools import lru_cache, singledispatch
+from typing import Any, Final
 
 import numpy as np
 
 from zoofleet._media.flows import encode_flo
 from zoofleet._media.rle import area
+from zoofleet._values.columns import json_value
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
+from zoofleet._values.stream_records import StreamRecord
+from zoofleet._values.video import FrameResults
 from zoofleet.errors import ZoofleetError
 
-__all__ = ["attachment_of", "harmless_name", "record_of"]
+RESERVED_KEYS: Final = frozenset(
+    "item model model_name error source source_version task_digest by_source task duration labels categories scores "  # noqa: SIM905
+    "embedding image_size boxes masks areas keypoints keypoint_scores keypoint_names crop_model crop_labels "
+    "crop_categories crop_scores crop_embeddings track_ids events lines zones pixels label_map mean_speed flow video "
+    "frame pts ticks key_frame results files annotated annotation_error manifest image_id".split()
+)
+"""The keys that Zoofleet gives the records of jobs, in any format."""
 
 
 def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     """Return a result as JSON has it, without its label map or flow field, which become files.
 
     Boxes are x0, y0, x1, y1 in pixels. A mask is `{"size": [H, W], "counts": …}`, which pycocotools reads.
-    With `arrays`, embeddings stay float32 arrays, which is much faster for columnar formats.
+    With `arrays`, for columnar formats, embeddings stay float32 arrays and pass-through values keep their types.
     """
     record: dict[str, Any] = {"item": result.item_id, "model": result.model}
     if result.model_name:
@@ -32,16 +42,83 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     outcome = result.outcome
     if isinstance(outcome, ZoofleetError):
         record["error"] = {"type": type(outcome).__name__, "message": str(outcome)}
-    # `earlier_outputs` parses a line only up to the digest.
-    for key in ("source", "source_version", "task_digest"):
+    # `entries_of` parses a line only up to the digest.
+    for key in ("by_source", "source", "source_version", "task_digest"):
         if value := getattr(result, key):
             record[key] = value
-    if isinstance(outcome, ZoofleetError):
-        return record
-    fields = _fields(outcome)
-    if not arrays:
-        fields |= {key: _lossless(np.asarray(fields[key])) for key in ("embedding", "crop_embeddings") if key in fields}
-    return record | {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
+    if not isinstance(outcome, ZoofleetError):
+        fields = _fields(outcome)
+        if not arrays:
+            vectors = (key for key in ("embedding", "crop_embeddings") if key in fields)
+            fields |= {key: _lossless(np.asarray(fields[key])) for key in vectors}
+        record |= {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
+    if result.columns:
+        values = result.columns.values()
+        record |= zip(column_keys(tuple(result.columns)), values if arrays else map(json_value, values), strict=True)
+    return record
+
+
+@lru_cache(64)
+def column_keys(names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the keys of pass-through columns: their names, with `input_` before one that is taken.
+
+    Case is ignored, as in SQL.
+    """
+    keys: list[str] = []
+    taken, wanted = set(RESERVED_KEYS), {name.lower() for name in names}
+    for name in names:
+        key = name
+        while key.lower() in taken or (key != name and key.lower() in wanted):
+            key = f"input_{key}"
+        taken.add(key.lower())
+        keys.append(key)
+    return tuple(keys)
+
+
+def frame_rows(frame: FrameResults, *, arrays: bool = False) -> list[dict[str, Any]]:
+    """Return a flat record for each result of a frame, as a job's output has them."""
+    row = {"video": frame.video} | _position(frame) | {"ticks": frame.ticks, "key_frame": frame.key_frame}
+    return [row | record for record in _results(frame, arrays=arrays)]
+
+
+def frame_record(frame: FrameResults, *, named: bool = False) -> dict[str, Any]:
+    """Return one record with all results of a frame, as the command line writes it. `named` adds the video's name."""
+    record = ({"video": frame.video} if named else {}) | _position(frame) | {"results": _results(frame)}
+    if frame.latency is not None:
+        record |= {"latency": round(frame.latency, 3), "dropped": frame.dropped_frame_count}
+    if frame.time is not None:
+        record["time"] = rfc3339(frame.time)
+    return record
+
+
+def stream_rows(record: StreamRecord) -> list[dict[str, Any]]:
+    """Return a row for each result of a camera's frame, or else one row. Only the first counts dropped frames."""
+    row: dict[str, Any] = {"stream": record.stream, "time": record.time}
+    if (outage := record.outage) is not None:
+        fields = {"cause": outage.cause.name.lower(), "start": outage.start_time, "end": outage.end_time}
+        return [row | {"outage": fields | {"error": None if outage.error is None else str(outage.error)}}]
+    if (frame := record.frame) is None:
+        return [row | {"expired": record.expired_count}]
+    row |= _position(frame) | {"latency": round(frame.latency or 0, 3)}
+    rows = [row | {"dropped": 0} | result for result in _results(frame)] or [row]
+    rows[0]["dropped"] = frame.dropped_frame_count
+    return rows
+
+
+def _position(frame: FrameResults) -> dict[str, Any]:
+    return {"frame": frame.frame_index, "pts": round(frame.pts, 6)}
+
+
+def _results(frame: FrameResults, *, arrays: bool = False) -> list[dict[str, Any]]:
+    records = [record_of(result, arrays=arrays) for result in frame.results]
+    for record in records:
+        del record["item"]
+    return records
+
+
+def rfc3339(time: datetime) -> str:
+    """Return a UTC time as text of a fixed width."""
+    return f"{time:%Y-%m-%dT%H:%M:%S.%f}Z"
 
 
 @singledispatch

@@ -357,6 +357,7 @@ class Result(_Viewable):
         task_digest: a hash of the task's weights and options. With the source, it lets `skip_done` recognize a result.
         columns: the item's values of the job's pass-through columns, by name.
         model_name: the name of custom weights, such as `resnet18@parts`; `model` is then their digest. Otherwise empty.
+        by_source: whether `item_id` is only a position or a path, so that `source` identifies the item across jobs.
     """
 
     item_id: str
@@ -369,6 +370,7 @@ class Result(_Viewable):
     task_digest: str = ""
     columns: Mapping[str, Any] = field(default_factory=dict)
     model_name: str = ""
+    by_source: bool = False
 
     @property
     def error(self) -> ZoofleetError | None:
@@ -397,7 +399,7 @@ class Result(_Viewable):
         precision = vision_pb2.Precision.Name(proto.precision)
         source = (proto.source.name or proto.item_id) if proto.HasField("source") else ""
         version, columns = proto.source.version, values_of(proto.source)
-        identity = source, version, proto.task_digest, columns, proto.model_name
+        identity = source, version, proto.task_digest, columns, proto.model_name, proto.source.by_source
         return cls(proto.item_id, proto.model, outcome, duration, precision, *identity)
 
 

@@ -1,22 +1,18 @@
-"""The records of a camera stream as dataclasses, and as rows for JSON Lines and Parquet."""
+"""The records of a camera stream."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
-from typing import Any
 
-from zoofleet._formats.records import record_of
 from zoofleet._values.enums import member
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.status import from_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import streams_pb2
 
-__all__ = ["Outage", "OutageCause", "StreamRecord", "json_line", "rfc3339", "rows_of"]
+__all__ = ["Outage", "OutageCause", "StreamRecord"]
 
 
 class OutageCause(Enum):
@@ -100,29 +96,3 @@ class StreamRecord:
             proto.expired_count,
             cursor,
         )
-
-
-def rows_of(record: StreamRecord) -> list[dict[str, Any]]:
-    """Return a row for each result of a frame, or else one row. Only a frame's first row counts dropped frames."""
-    row: dict[str, Any] = {"stream": record.stream, "time": record.time}
-    if (outage := record.outage) is not None:
-        fields = {"cause": outage.cause.name.lower(), "start": outage.start_time, "end": outage.end_time}
-        return [row | {"outage": fields | {"error": None if outage.error is None else str(outage.error)}}]
-    if (frame := record.frame) is None:
-        return [row | {"expired": record.expired_count}]
-    row |= {"frame": frame.frame_index, "pts": round(frame.pts, 6), "latency": round(frame.latency or 0, 3)}
-    rows = [row | {"dropped": 0} | record_of(result) for result in frame.results] or [row]
-    rows[0]["dropped"] = frame.dropped_frame_count
-    for each in rows:
-        each.pop("item", None)
-    return rows
-
-
-def json_line(row: Mapping[str, Any]) -> str:
-    """Return a row as a line of JSON, with times in RFC 3339."""
-    return json.dumps(row, ensure_ascii=False, separators=(",", ":"), default=rfc3339) + "\n"
-
-
-def rfc3339(time: datetime) -> str:
-    """Return a UTC time as text of a fixed width."""
-    return f"{time:%Y-%m-%dT%H:%M:%S.%f}Z"

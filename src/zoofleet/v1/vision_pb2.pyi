@@ -441,6 +441,7 @@ class Source(message.Message):
     NAME_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     PARTIAL_FIELD_NUMBER: builtins.int
+    BY_SOURCE_FIELD_NUMBER: builtins.int
     COLUMNS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The item's location, such as the URI of its file. Its `item_id` if empty. At most 16 KiB."""
@@ -448,6 +449,10 @@ class Source(message.Message):
     """Changes when the content does, such as a size and modification time, or an ETag. Empty if unknown. At most 256 bytes."""
     partial: builtins.bool
     """Set on every segment of a video except the one with the last frame that a task takes."""
+    by_source: builtins.bool
+    """Whether `item_id` is only a position or a path, so that `name` identifies the item across jobs. If unset, an ID that
+    equals the item's position counts as one.
+    """
     @builtins.property
     def columns(self) -> containers.RepeatedCompositeFieldContainer[ColumnValue]:
         """The item's values of `Job.columns`, in that order. At most 64 KiB in total."""
@@ -458,13 +463,16 @@ class Source(message.Message):
         name: builtins.str = ...,
         version: builtins.str = ...,
         partial: builtins.bool = ...,
+        by_source: builtins.bool | None = ...,
         columns: abc.Iterable[ColumnValue] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["columns", b"columns", "name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source", "columns", b"columns", "name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__by_source: _TypeAlias = typing.Literal["by_source"]  # noqa: Y015
+    _WhichOneofArgType__by_source: _TypeAlias = typing.Literal["_by_source", b"_by_source"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__by_source) -> _WhichOneofReturnType__by_source | None: ...
 
 @typing.final
 class ColumnValue(message.Message):

@@ -24,13 +24,15 @@ from tests.support.scheduler import queue_steps
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
 
+from zoofleet._formats.coco import image_id
+from zoofleet._formats.registry import FORMATS
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
 from zoofleet._wire.status import error_result
 from zoofleet.errors import InvalidMediaError
-from zoofleet.scheduler.outputs.parts import Part, encode_part, image_id
+from zoofleet.scheduler.outputs.parts import Part, encode_part
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 DOCS = Path(__file__).parents[3] / "docs" / "outputs.md"
@@ -223,14 +225,14 @@ def test_label_maps_and_flows_are_written_in_parallel_and_a_failure_is_raised() 
         encode_part(Output.FORMAT_JSONL, 0, 0, results, write)
 
 
-@pytest.mark.parametrize("output_format", Output.Format.values())
+@pytest.mark.parametrize("output_format", FORMATS)
 def test_a_broken_result_is_an_error_and_stops_nothing(output_format: Output.Format.ValueType) -> None:
     broken = result("broken", FOUND)
     broken.detections.masks[0].coco_rle = b"\xff"
     short = result("short", FOUND)
     del short.detections.boxes[0]
     results = [each.SerializeToString() for each in (broken, short, vision_pb2.Result(item_id="empty"))]
-    part = encode_part(output_format or Output.FORMAT_JSONL, 0, 0, [*results, b"\xff"], lambda _: None)
+    part = encode_part(output_format, 0, 0, [*results, b"\xff"], lambda _: None)
     assert (part.results, part.errors) == (4, 4)
 
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
-from zoofleet._cli.results.video_jobs import AnnotatedVideos, video_record
+from zoofleet._cli.results.video_jobs import AnnotatedVideos
+from zoofleet._formats.records import frame_record
 
 if TYPE_CHECKING:
     from zoofleet import Client, Job, Line, Videos, Zone
@@ -99,7 +100,7 @@ def collect_videos(
                     if count == 1:
                         is_written = not _is_failed_start(client, job, file)
             if is_written:
-                file.write(video_record(frame))
+                file.write(frame_record(frame, named=True))
                 annotated.add(frame)
                 totals.add(frame)
             bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(failures))

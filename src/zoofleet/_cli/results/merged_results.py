@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from zoofleet._cli.results.output import ResultFile
-from zoofleet._formats.earlier_outputs import RESULTS_FILE, Entry, entries_of
+from zoofleet._formats.earlier_outputs import RESULTS_FILE
+from zoofleet._formats.identity import Entry
+from zoofleet._formats.json_lines import entries_of
 from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet.errors import NotFoundError
 
@@ -96,7 +98,7 @@ class MergedResultFile(ResultFile):
         for line in file:
             for entry in _entries(line):
                 renewed[True].update(_keys(entry))
-                if entry.digest or not entry.failed:
+                if entry.digest or not entry.error:
                     renewed[False].update(_keys(entry))
         file.seek(0)
         stale: set[str] = set()
@@ -105,7 +107,7 @@ class MergedResultFile(ResultFile):
             position += len(line)
             if position > self._earlier_bytes:
                 stale -= _files(line) if stale else set()
-            elif any(key in renewed[entry.failed] for entry in _entries(line) for key in _keys(entry)):
+            elif any(key in renewed[bool(entry.error)] for entry in _entries(line) for key in _keys(entry)):
                 stale |= _files(line)
                 continue
             target.write(line)

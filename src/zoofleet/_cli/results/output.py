@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import re
 import sys
@@ -16,6 +15,7 @@ from typing import Any, BinaryIO, Final, Self
 
 from zoofleet._cli.console import escape, stderr
 from zoofleet._formats.earlier_outputs import RESULTS_FILE
+from zoofleet._formats.json_lines import json_line
 from zoofleet._formats.records import attachment_of, harmless_name, record_of
 from zoofleet._media.discovery import RESULT_FOLDERS
 from zoofleet._media.image.images import decode_image
@@ -30,15 +30,6 @@ _MIN_PICTURE_SIDE: Final = 720
 """Large JPEGs are decoded at a reduced scale for drawing, down to this shorter side in pixels."""
 
 _DRAWING_THREADS: Final = min(os.cpu_count() or 1, 4)
-
-_RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Characters that `json` leaves unescaped although they control terminals, end lines, or are not valid UTF-8."""
-
-
-def json_line(record: dict[str, Any]) -> str:
-    """Return a record as one line of JSON Lines, with its line end. It is safe to print."""
-    text = json.dumps(record, ensure_ascii=False, separators=(",", ":"))
-    return _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text) + "\n"
 
 
 class ResultFile:

@@ -1,10 +1,10 @@
-"""Video jobs on the command line: their records and annotated videos."""
+"""Video jobs on the command line: which manifests name videos, and annotated videos."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zoofleet._catalog import ModelName
 from zoofleet._cli.options import is_uri
@@ -12,13 +12,6 @@ from zoofleet._cli.options import is_uri
 if TYPE_CHECKING:
     from zoofleet import FrameResults, Line, Zone
     from zoofleet._cli.results.annotated_video import AnnotatedVideo
-
-
-def video_record(frame: FrameResults) -> dict[str, Any]:
-    """Return the JSON record of a frame of a video job, with label maps and flows summarized."""
-    from zoofleet._cli.video import record_of_frame
-
-    return {"video": frame.video} | record_of_frame(frame)
 
 
 def names_videos(manifest: str) -> bool:

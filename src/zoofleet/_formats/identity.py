@@ -1,0 +1,133 @@
+"""Which results are the same, and when a stored one is still current. docs/bulk.md states both rules for users.
+
+A result's *identity* is its item's key and its model's name. An output holds one result per identity.
+It is *fresh* if it is a success with the source, source version and task digest that a new run would give it. The
+version covers the item's pass-through values, and the digest covers the weights and all options.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
+
+from zoofleet._wire.sources import uri_name
+from zoofleet.v1 import vision_pb2
+
+ENTRY_KEYS: Final = (
+    *("item", "video", "frame", "model", "model_name", "error"),
+    *("source", "source_version", "task_digest", "by_source"),
+)
+"""The keys of a record that `Entry.of` reads."""
+
+_NEVER_RAN: Final = frozenset({"CancelledError", "AbortedError", "DeadlineExceededError"})
+_COLUMNS_MARK: Final = "+columns-"
+_SECOND_URI: Final = re.compile(r" (?=[a-z][a-z0-9+]*://)")
+_SHORTENED: Final = re.compile(r"~[0-9a-f]{16}$|^\d+:.{200}", re.DOTALL)
+"""How manifests and the client shorten a location that is too long for an id."""
+
+
+class Entry(NamedTuple):
+    """What a record says about one result. Text that the record lacks is empty.
+
+    Attributes:
+        name: the item's id, or the video's name.
+        model: the model's name: that of custom weights if the record has it, otherwise the resolved model.
+        source: the record's `source`.
+        version: its `source_version`.
+        digest: its `task_digest`.
+        error: the type of its error; empty for a success.
+        frame: the index of a video's frame; None for other items.
+        by_source: whether the id is known to be only a position or a path.
+    """
+
+    name: str
+    model: str
+    source: str = ""
+    version: str = ""
+    digest: str = ""
+    error: str = ""
+    frame: int | None = None
+    by_source: bool = False
+
+    @classmethod
+    def of(cls, record: Mapping[str, Any]) -> Entry:
+        """Read a flat record. Raises KeyError, TypeError or AttributeError if it is not a result."""
+        get = record.get
+        name, model = get("video") or record["item"], get("model_name") or record["model"]
+        source, version, digest = get("source") or "", get("source_version") or "", get("task_digest") or ""
+        if not type(name) is type(model) is type(source) is type(version) is type(digest) is str:
+            raise TypeError
+        error = "" if get("error") is None else str(record["error"].get("type") or "Error")
+        frame = int(get("frame") or 0) if get("video") else None
+        return cls(name, model, source, version, digest, error, frame, bool(get("by_source")))
+
+    @property
+    def identity(self) -> tuple[str, str]:
+        """The item's key and the model's name. Of a video, only the last frame and errors have the true key."""
+        return item_key(self.name, self.source, by_source=self.by_source), self.model
+
+    @property
+    def never_ran(self) -> bool:
+        """Whether the job ended before the item ran. Such an error never replaces a result."""
+        return not self.digest and self.error in _NEVER_RAN
+
+
+def item_key(item_id: str, source: str, *, by_source: bool = False) -> str:
+    """Return what identifies an item across runs: an id that the user chose, and otherwise the item's source.
+
+    Ids that are paths or positions repeat between folders, shards and runs, and one file has many paths. A pair of
+    images that is named after its first image has that image's key.
+
+    Args:
+        item_id: the item's id, or the video's name.
+        source: the name of its source; empty if unknown.
+        by_source: whether the id is known to be only a position or a path.
+    """
+    if not source or source == item_id:
+        return item_id
+    if source.endswith(item_id) and source[-len(item_id) - 1] == "/" and " " not in source:
+        return source
+    first, *second = _SECOND_URI.split(source, 1) if " " in source else (source,)
+    if by_source:
+        return first if second and _file_name(item_id) == _file_name(first) else source
+    if _SHORTENED.search(item_id) or uri_name(item_id) == source:
+        return source
+    name = _file_name(item_id)
+    if second and name == _file_name(second[0]):
+        return source
+    if name != _file_name(first):
+        return item_id
+    is_absolute = item_id.startswith("/") or "://" in item_id
+    if is_absolute or unquote(first).endswith("/" + re.sub(r"^(\.\.?/)+", "", item_id)):
+        return first
+    return f"{first} {item_id}"  # a path through a link, or an id such as `sku-1/front.jpg`
+
+
+def may_be_location(item_id: str, source: str) -> bool:
+    """Return whether an id could be only a position or a path, in a record that does not say."""
+    return item_id.isdecimal() or _file_name(item_id) == _file_name(source)
+
+
+def _file_name(location: str) -> str:
+    return unquote(location.rpartition("/")[2])
+
+
+def model_name_of(task: vision_pb2.Task) -> str:
+    """Return the `Entry.model` of a resolved task's results."""
+    return task.model_name or task.model
+
+
+def version_with_columns(version: str, source: vision_pb2.Source) -> str:
+    """Return a version that also changes with the pass-through values of `source`."""
+    if not source.columns:
+        return version
+    values = vision_pb2.Source(columns=source.columns).SerializeToString(deterministic=True)
+    return f"{version}{_COLUMNS_MARK}{hashlib.sha256(values).hexdigest()[:12]}"
+
+
+def covers_content(version: str) -> bool:
+    """Return whether a version changes with the item's content."""
+    return bool(version) and not version.startswith(_COLUMNS_MARK)

@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 
 from zoofleet._wire.backoff import backoff
+from zoofleet._wire.levels import EXTENDED, builder_level
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import UnavailableError
 from zoofleet.v1 import fleet_pb2, fleet_pb2_grpc
@@ -65,7 +66,7 @@ class Registration:
         self.scheduler = scheduler
         self.unready = "not registered with a scheduler"
         self._worker = worker
-        self._status = status
+        self._status = lambda: _for_all_schedulers(status())
         self._drain = drain
         self._channel = channel
         self._fleet = fleet_pb2_grpc.FleetStub(self._channel)
@@ -137,6 +138,14 @@ class Registration:
                     self.scheduler,
                     self._worker.address,
                 )
+
+
+def _for_all_schedulers(status: fleet_pb2.WorkerStatus) -> fleet_pb2.WorkerStatus:
+    """Move the models that a 0.3 scheduler would fail on to `newer_models`. It reads all heartbeats from Redis."""
+    for index in reversed(range(len(status.loaded_models))):
+        if builder_level(status.loaded_models[index].model) > EXTENDED:
+            status.newer_models.append(status.loaded_models.pop(index))
+    return status
 
 
 def _readable(response: _T | None) -> _T:

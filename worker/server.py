@@ -35,6 +35,7 @@ from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
 from zoofleet._wire.address import dial_address
 from zoofleet._wire.channels import CHANNEL_OPTIONS
+from zoofleet._wire.levels import LEVEL
 from zoofleet._wire.names import worker_name
 from zoofleet.errors import DeviceHungError, InternalError, InvalidArgumentError, UnavailableError
 from zoofleet.inference import open_inference_pb2_grpc
@@ -325,6 +326,7 @@ class Worker:
             memory_budget_bytes=self._residency.budget,
             kernels=self._kernels,
             serves_extended_tasks=True,
+            feature_level=LEVEL,
         )
 
 

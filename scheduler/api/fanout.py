@@ -17,6 +17,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.handlers import check_size
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.levels import BASIC
 from zoofleet._wire.limits import BATCH_ITEMS, MAX_ITEM_ID_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import cut, pack
 from zoofleet._wire.traffic import pool_of
@@ -92,7 +93,7 @@ class SpreadStream:
         model: the model of the stream's task.
         first: the serialized message with the task.
         context: the client's call.
-        extended: whether the task is extended.
+        level: the task's feature level.
     """
 
     def __init__(
@@ -103,12 +104,12 @@ class SpreadStream:
         first: bytes,
         context: Context,
         *,
-        extended: bool = False,
+        level: int = BASIC,
     ) -> None:
         self._router = router
         self._kind = kind
         self._models = (model,)
-        self._extended = extended
+        self._level = level
         self._pool = pool_of(context.invocation_metadata())
         self._task = first
         self._context = context
@@ -137,7 +138,7 @@ class SpreadStream:
             WorkerLostError: a worker has ended the stream.
             UnavailableError: no live worker can run the model.
         """
-        worker = self._router.choose(self._models, extended=self._extended, pool=self._pool)
+        worker = self._router.choose(self._models, level=self._level, pool=self._pool)
         with ExitStack() as self._stack:
             self._stack.callback(lambda: self._keep(-self._kept_bytes))
             try:
@@ -300,7 +301,7 @@ class SpreadStream:
         load = min(self._router.load(lane.worker) for lane in self._lanes)
         if now < self._next_look and load < 2 * self._looked_load:
             return
-        worker = self._router.further(self._models, load, self._known, extended=self._extended, pool=self._pool)
+        worker = self._router.further(self._models, load, self._known, level=self._level, pool=self._pool)
         if worker is None:
             self._next_look, self._looked_load = now + _LOOK_EVERY, load
         else:

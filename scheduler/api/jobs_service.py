@@ -14,6 +14,7 @@ from google.protobuf import empty_pb2
 
 from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._wire import pages
+from zoofleet._wire.levels import LEVEL, check_known, unwrap
 from zoofleet._wire.limits import BATCHES_KEY
 from zoofleet._wire.names import parse_job_name
 from zoofleet._wire.parts import completed, cut
@@ -118,6 +119,8 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         """Return the job that a caller wants to create, which becomes one of its tenant's."""
         if spec.HasField("strict_job"):
             spec.job.CopyFrom(spec.strict_job)
+        check_known(spec)
+        unwrap(spec, "job")
         spec.job.tenant = tenant_of_job(spec.job.tenant)
         spec.request_id = own_request_id(check_request_id(spec.request_id))
         return Upload(self._queue, self._broken_uploads, self._config, spec, may_resume=may_resume)
@@ -188,6 +191,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             config = self._config
             return jobs_pb2.UploadLimits(
                 max_item_bytes=config.max_item_bytes,
+                feature_level=LEVEL,
                 reads_local_files=config.callers == "own-user" and "file:///" in config.uri_prefixes,
             )
 

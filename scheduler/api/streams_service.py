@@ -14,6 +14,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from zoofleet._serving.handlers import aborting
 from zoofleet._wire import pages
+from zoofleet._wire.levels import unwrap
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.names import parse_stream_name
 from zoofleet._wire.parts import split
@@ -65,12 +66,12 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
 
     async def CreateStream(self, request: pb.CreateStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
         async with aborting(context):
-            settings = await self._checked(request.stream)
+            settings = await self._checked(unwrap(request, "stream"))
             return (await self._streams.put(settings, create=True, update=False)).to_proto()
 
     async def UpdateStream(self, request: pb.UpdateStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
         async with aborting(context):
-            settings = await self._checked(request.stream)
+            settings = await self._checked(unwrap(request, "stream"))
             if request.validate_only:
                 return hide_secrets(settings)
             return (await self._streams.put(settings, create=request.allow_missing, update=True)).to_proto()

@@ -16,8 +16,8 @@ from zoofleet._serving.handlers import aborting, check_first, check_size
 from zoofleet._serving.server.services import VISION
 from zoofleet._wire import kinds
 from zoofleet._wire.calls import HAS_ENDED, Ending
-from zoofleet._wire.extensions import header_is_extended, is_extended
 from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.levels import check_known, level_of
 from zoofleet._wire.status import DETAILS_KEY
 from zoofleet._wire.traffic import pool_of
 from zoofleet.errors import InvalidArgumentError, UnavailableError
@@ -100,7 +100,7 @@ async def _serve_items(
     if (found := kinds.kind_of(model)) is not kind:
         raise InvalidArgumentError(f"{model} is served by {found.method}, not {kind.method}")
     first = request.SerializeToString()
-    await SpreadStream(router, kind, model, first, context, extended=is_extended(request.task)).run(requests)
+    await SpreadStream(router, kind, model, first, context, level=level_of(request.task)).run(requests)
 
 
 async def _analyze_video(
@@ -112,10 +112,9 @@ async def _analyze_video(
     context: Context,
 ) -> None:
     request = _parse(vision_pb2.AnalyzeVideoRequest, first, "header")
+    check_known(request.header)
     models = await _complete(request.header.tasks, weights, precision)
-    worker = router.choose(
-        models, extended=header_is_extended(request.header), pool=pool_of(context.invocation_metadata())
-    )
+    worker = router.choose(models, level=level_of(request.header), pool=pool_of(context.invocation_metadata()))
     first = request.SerializeToString()
     with router.share(worker) as share:
         share.add(_VIDEO_ITEMS)

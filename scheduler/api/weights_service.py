@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import grpc.aio
@@ -16,6 +17,7 @@ from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._values.weights import checked_spec
 from zoofleet._wire import pages
 from zoofleet._wire.calls import HAS_ENDED, Ending
+from zoofleet._wire.levels import level_of, weights_level
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import (
     AbortedError,
@@ -58,7 +60,10 @@ async def callers_weights(registry: WeightsRegistry, model: ModelName, tenant: s
 
 async def pinned(registry: WeightsRegistry, model: ModelName) -> ModelName:
     """Return the name that workers know a caller's model by: the digest of custom weights, otherwise the name."""
-    return ModelName.parse((await callers_weights(registry, model)).pinned_model) if model.is_custom else model
+    if not model.is_custom:
+        return model
+    weights = await callers_weights(registry, model)
+    return replace(ModelName.parse(weights.pinned_model), level=weights_level(weights.format))
 
 
 async def pin_tasks(registry: WeightsRegistry, tasks: Sequence[vision_pb2.Task]) -> None:
@@ -87,14 +92,15 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
     ) -> None:
         async with aborting(context):
             first = await context.read()
-            check_first(models_pb2.AddWeightsRequest() if first is grpc.aio.EOF else first, "spec")
-            spec = first.spec
+            first = models_pb2.AddWeightsRequest() if first is grpc.aio.EOF else first
+            spec = first.leveled_spec if first.HasField("leveled_spec") else first.spec
+            check_first(first, "leveled_spec" if first.HasField("leveled_spec") else "spec")
             spec.tenant = _tenant(spec.tenant)
-            model = checked_spec(spec)[0]
+            model = replace(checked_spec(spec)[0], level=level_of(spec))
             if spec.HasField("calibration") and (source := ModelName.parse(spec.calibration.source_model)).is_custom:
-                spec.calibration.source_model = (
-                    await callers_weights(self._registry, source, spec.tenant)
-                ).pinned_model
+                floats = await callers_weights(self._registry, source, spec.tenant)
+                spec.calibration.source_model = floats.pinned_model
+                model = replace(model, level=max(model.level, weights_level(floats.format)))
             self._registry.check_upload(spec.size_bytes)
             demand = asyncio.create_task(self._demand_worker())
             try:
@@ -153,8 +159,8 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
                 is_first = False
             await asyncio.sleep(_POLL_SECONDS)
         raise FailedPreconditionError(
-            f"no worker that supports custom weights joined within {self._config.upload_timeout:g} s (upload_timeout); "
-            "start or upgrade one"
+            f"no worker that supports these custom weights joined within {self._config.upload_timeout:g} s "
+            "(upload_timeout); start or upgrade one"
         )
 
     async def _read(self, context: _Context) -> Any:

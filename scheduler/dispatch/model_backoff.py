@@ -10,12 +10,14 @@ from typing import Final
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.backoff import backoff
+from zoofleet._wire.levels import level_of
 from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.dispatch.task_stream import Chunk
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.v1 import vision_pb2
 
 _log: Final = logging.getLogger(__name__)
 
@@ -78,7 +80,8 @@ class ModelBackoff:
 
     async def report_failure(self, chunk: Chunk, error: ZoofleetError) -> None:
         """Tell all replicas that this worker cannot load the model, which ends jobs that have waited for too long."""
-        able = self._fleet.able(ModelName.parse(chunk.model), pool=chunk.lease.pool)
+        level = level_of(vision_pb2.Task.FromString(chunk.lease.task))
+        able = self._fleet.able(ModelName.parse(chunk.model), level=level, pool=chunk.lease.pool)
         if any(chunk.model in worker.loaded for worker in able):
             return
         names = [worker.worker_id for worker in able]

@@ -274,6 +274,7 @@ class WorkerLink:
             costs=self._pace.costs,
             crowded=self._pace.crowded,
             pool=self.worker.pool,
+            level=self.worker.level,
         )
         if lease is None or lease.more:
             self._is_dry = False

@@ -79,7 +79,8 @@ def expected_item_seconds(item_seconds: Mapping[str, float]) -> dict[str, float]
         item_seconds: the device time of an item by model, as far as it was measured on one kind of device.
     """
     measured = {model: seconds for model, seconds in item_seconds.items() if seconds > 0}
-    ratios = [seconds / _gflops()[model.partition("@")[0]] for model, seconds in measured.items()]
+    # A newer worker may have measured a builder that this catalog lacks.
+    ratios = [seconds / ops for model, seconds in measured.items() if (ops := _gflops().get(model.partition("@")[0]))]
     speed = statistics.median(ratios) if ratios else _SECONDS_PER_GFLOP
     return {**measured, **{builder: gflops * speed for builder, gflops in _gflops().items()}}
 

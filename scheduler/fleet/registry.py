@@ -15,9 +15,10 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from zoofleet._catalog import ModelName
+from zoofleet._catalog import RANDOM, ModelName
 from zoofleet._serving.server.listening import own_credentials
 from zoofleet._wire.channels import CHANNEL_OPTIONS
+from zoofleet._wire.levels import BASIC, EXTENDED, LEVEL
 from zoofleet._wire.names import DEFAULT_POOL, worker_name
 from zoofleet.errors import UnavailableError, WorkerNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -76,6 +77,8 @@ class WorkerRecord:
         status = fleet_pb2.WorkerStatus.FromString(fields[b"status"])
         if not 0 <= status.direct_load <= 1:  # such as NaN, which would break the autoscaler's sums
             status.ClearField("direct_load")
+        status.loaded_models.extend(status.newer_models)
+        status.ClearField("newer_models")
         draining = status.draining or b"drain" in fields
         beat = int(fields[b"beat"])
         loaded = {model.model: model.memory_bytes for model in status.loaded_models}
@@ -112,6 +115,11 @@ class WorkerRecord:
         return self.message.pool
 
     @property
+    def level(self) -> int:
+        """The highest feature level that both it and this scheduler understand."""
+        return min(self.message.feature_level or (EXTENDED if self.message.serves_extended_tasks else BASIC), LEVEL)
+
+    @property
     def process(self) -> tuple[str, str]:
         """What tells the worker's process, and where that listens, from an earlier one of the same name."""
         return self.instance, self.address
@@ -144,25 +152,28 @@ class Fleet:
         """The live workers by id, as this replica last saw them."""
         return MappingProxyType(self._workers)
 
-    def able(self, *models: ModelName, extended: bool = False, pool: str = "") -> list[WorkerRecord]:
+    def able(self, *models: ModelName, level: int = BASIC, pool: str = "") -> list[WorkerRecord]:
         """Return the live workers that might run all of the models and do not drain.
 
         Args:
             models: the models.
-            extended: whether the workers must serve extended tasks.
+            level: the feature level that the workers need, besides that of the models' weights.
             pool: the pool that they must belong to; "" for any.
         """
-        builders = {keys.EXTENDED + model.builder if extended or model.is_custom else model.builder for model in models}
-        return [worker for worker in self._in_pool(pool) if not worker.draining and builders <= worker.builders]
+        builders = {model.builder for model in models}
+        level = max([level, *(max(model.level, EXTENDED) for model in models if model.is_custom)])
+        workers = (worker for worker in self._in_pool(pool) if not worker.draining)
+        return [worker for worker in workers if worker.level >= level and builders <= worker.builders]
 
-    def none_able(self, *models: ModelName, advice: str = "", pool: str = "") -> UnavailableError:
+    def none_able(self, *models: ModelName, advice: str = "", level: int = BASIC, pool: str = "") -> UnavailableError:
         """Return the error for a task that no worker accepts, with advice unless the workers are too old."""
         workers = self._in_pool(pool)
         if pool and not workers:
             others = ", ".join(sorted({worker.pool for worker in self._workers.values()})) or "none"
             return UnavailableError(f"pool {pool!r} has no workers (pools with workers: {others}){advice}")
         wanted = ", ".join(sorted(map(str, models)))
-        if self.able(*models, pool=pool) and not self.able(*models, extended=True, pool=pool):
+        builders = (ModelName(model.builder, RANDOM) for model in models)
+        if self.able(*builders, pool=pool) and not self.able(*models, level=level, pool=pool):
             advice = " with these options; upgrade the workers"
         where = f" in pool {pool!r}" if pool else ""
         return UnavailableError(f"none of {len(workers)} workers{where} accepts work for {wanted}{advice}")

@@ -14,6 +14,7 @@ import grpc.aio
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.calls import Ending
+from zoofleet._wire.levels import BASIC
 from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord, unknown_here
@@ -186,7 +187,7 @@ class Router:
         self._load(worker_id).items += items
 
     def choose(
-        self, models: Collection[ModelName], left_out: Collection[str] = (), *, extended: bool = False, pool: str = ""
+        self, models: Collection[ModelName], left_out: Collection[str] = (), *, level: int = BASIC, pool: str = ""
     ) -> WorkerRecord:
         """Return the worker for a new stream: the least loaded one of those that have all the models in memory.
 
@@ -197,16 +198,16 @@ class Router:
         Args:
             models: the stream's models.
             left_out: the ids of workers that have just been lost, which may not show yet.
-            extended: whether the stream has an extended task.
+            level: the feature level of the stream's tasks.
             pool: the pool that the stream asks for, or "".
 
         Raises:
             UnavailableError: no live worker can run these models.
         """
-        able = [worker for worker in self._able(models, extended, pool) if worker.worker_id not in left_out]
+        able = [worker for worker in self._able(models, level, pool) if worker.worker_id not in left_out]
         if not able:
             self._fleet.note_unserved(pool)
-            raise self._fleet.none_able(*models, advice="; try again", pool=pool)
+            raise self._fleet.none_able(*models, advice="; try again", level=level, pool=pool)
         ready = [worker for worker in able if not self._missing(worker, models)]
         if not ready:
             return min(able, key=lambda worker: self.load(worker) + _AFFINITY * len(self._missing(worker, models)))
@@ -220,7 +221,7 @@ class Router:
         load: float,
         left_out: Collection[str],
         *,
-        extended: bool = False,
+        level: int = BASIC,
         pool: str = "",
     ) -> WorkerRecord | None:
         """Return one more worker for a stream, or None where none is worth it.
@@ -232,12 +233,12 @@ class Router:
             models: the stream's models.
             load: the least load of the stream's workers, in items.
             left_out: the ids of the workers that the stream has or had.
-            extended: whether the stream's task is extended.
+            level: the feature level of the stream's task.
             pool: the pool that the stream asks for, or "".
         """
         if load < _AFFINITY:
             return None
-        able = [worker for worker in self._able(models, extended, pool) if worker.worker_id not in left_out]
+        able = [worker for worker in self._able(models, level, pool) if worker.worker_id not in left_out]
         able = [worker for worker in able if self._load(worker.worker_id).streams < _MAX_STREAMS]
         ready = [worker for worker in able if not self._missing(worker, models)]
         best = min(ready, key=self.load, default=None)
@@ -246,9 +247,9 @@ class Router:
             return None
         return best
 
-    def _able(self, models: Collection[ModelName], extended: bool, pool: str) -> Sequence[WorkerRecord]:
+    def _able(self, models: Collection[ModelName], level: int, pool: str) -> Sequence[WorkerRecord]:
         """Return the workers that take work for the models: those that can be reached, or all where none can."""
-        able = self._fleet.able(*models, extended=extended, pool=pool)
+        able = self._fleet.able(*models, level=level, pool=pool)
         return [worker for worker in able if self._is_reachable(worker)] or able
 
     def _is_reachable(self, worker: WorkerRecord) -> bool:

@@ -276,7 +276,7 @@ class DeadLetters:
                         error=error,
                         attempts=int(attempts),
                         ttl=self._config.dead_letter_ttl,
-                        pool=await self._pool_of(job_id.decode()) if pool is None else pool.decode(),
+                        pool=await self._pool_of(job_id.decode()) if pool is None else keys.plain_pool(pool.decode()),
                     )
         return letters
 

@@ -83,6 +83,7 @@ class Upload:
             tenant=check_tenant(spec.job.tenant or "default"),
             priority=check_priority(spec.job.priority),
             pool=check_pool(spec.job.pool),
+            feature_level=spec.job.feature_level,
         )
         if any(task.HasField("video") for task, _, _ in tasks):
             _check_videos(spec.job)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zoofleet._catalog import ModelName
+from zoofleet._wire.levels import LEVEL, level_of
 from zoofleet._wire.status import to_status
 from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.fleet.registry import Fleet
@@ -33,7 +34,7 @@ class WaitReasons:
         to_run = {
             job.job_id: []
             if job.paused
-            else [(task.model, task.extended, job.spec.pool) for task in job.unfinished_tasks]
+            else [(task.model, level_of(task), job.spec.pool) for task in job.unfinished_tasks]
             for job in jobs
         }
         reasons = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run.values()))}
@@ -52,16 +53,18 @@ class WaitReasons:
             messages.append(message)
         return messages
 
-    async def _wait_reason(self, model: str, extended: bool, pool: str) -> ZoofleetError | None:
+    async def _wait_reason(self, model: str, level: int, pool: str) -> ZoofleetError | None:
         """Return what keeps a model from running now, or None where nothing does."""
         if self._store.trouble is not None:
             return self._store.trouble
         if not self._fleet.view and not pool:
             return UnavailableError("no worker is registered")
+        if level > LEVEL:  # only a newer scheduler can tell
+            return None
         name = ModelName.parse(model)
-        able = self._fleet.able(name, extended=extended, pool=pool)
+        able = self._fleet.able(name, level=level, pool=pool)
         if not able:
-            return self._fleet.none_able(name, pool=pool)
+            return self._fleet.none_able(name, level=level, pool=pool)
         if any(model in worker.loaded for worker in able):
             return None
         return await self._queue.refusal(model, pool)

@@ -16,6 +16,7 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
+from zoofleet._wire.levels import level_of
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, SEGMENT_ID_BYTES
 from zoofleet._wire.parts import Joiner
 from zoofleet.errors import (
@@ -140,11 +141,11 @@ class VideoReader(ManifestReader):
             return
         row.item.item_id, row.item.tenant = name, self._tenant
         models = [ModelName.parse(task.model) for task in self._tasks]
-        # Older workers cannot parse the names of custom weights, or the options of extended tasks.
-        newer = [model for model, task in zip(models, self._tasks, strict=True) if model.is_custom or task.extended]
+        # Older workers cannot parse the names of custom weights, or newer options.
+        custom, level = [model for model in models if model.is_custom], level_of(*self._tasks)
         failures, pauses = 0, backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            while not (workers := self._fleet.able(*newer, extended=True, pool=self._pool)):  # noqa: ASYNC110
+            while not (workers := self._fleet.able(*custom, level=level, pool=self._pool)):  # noqa: ASYNC110
                 await asyncio.sleep(_FIRST_PAUSE)
             worker = random.choice(workers)  # noqa: S311 - spreads load, guards nothing
             try:

@@ -135,4 +135,6 @@ class Watchdog:
         return found
 
     def _has_free_worker(self, model: str, pool: str) -> bool:
-        return any(not worker.inflight_items for worker in self._fleet.able(ModelName.parse(model), pool=pool))
+        builder, _, weights = model.partition("@")  # not parsed: a newer scheduler may have queued it
+        able = self._fleet.able(ModelName(builder, weights), pool=pool)
+        return any(not worker.inflight_items for worker in able)

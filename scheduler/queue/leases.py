@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from google.rpc import status_pb2
 
+from zoofleet._wire.levels import BASIC
 from zoofleet._wire.names import DEFAULT_POOL
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import (
@@ -72,6 +73,7 @@ class Leases(JobControl):
         costs: str = "",
         crowded: str = "",
         pool: str = DEFAULT_POOL,
+        level: int = BASIC,
     ) -> Lease | None:
         """Lease the next chunk to a worker, and return the lease, or None where the worker gets none.
 
@@ -86,6 +88,7 @@ class Leases(JobControl):
             costs: what items cost the worker, as `Pace.costs` says it. Where nothing is said, all cost the same.
             crowded: the builders that do not fit into the worker's free memory, as `Pace.crowded` says it.
             pool: the worker's pool.
+            level: the worker's feature level, as in `WorkerRecord.level`.
         """
         config = self._config
         chunk = await self._store.run(
@@ -106,6 +109,7 @@ class Leases(JobControl):
             costs=costs,
             crowded=crowded,
             worker_pool=pool,
+            worker_level=level,
         )
         if chunk is None:
             self.counts.claims["empty"] += 1
@@ -132,7 +136,7 @@ class Leases(JobControl):
             items,
             bool(more),
             trace.decode(),
-            pool=pool.decode(),
+            pool=keys.plain_pool(pool.decode()),
         )
         if None in data:  # its job has ended, or the next claim finds that it is lost
             await self.release(lease, Cause.INNOCENT)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zoofleet._wire.deadlines import deadline_of
+from zoofleet._wire.levels import BASIC, level_of
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AbortedError,
@@ -191,7 +192,9 @@ class Submission(JobControl):
         is_whole = 0 < len(last) == job.item_count == job.data_count
         is_plain = len(tasks) == 1 and weight_of(tasks[0]) == 1 and not spec.HasField("output")
         is_chunk = len(last) == 1 or sum(len(item.data) for item in last) <= self._config.chunk_bytes
-        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline") or tasks[0].extended or spec.pool:
+        if not (is_whole and is_plain and is_chunk) or spec.HasField("deadline") or spec.pool:
+            return None
+        if level_of(*tasks) > BASIC:
             return None
         if any(item.data.startswith(b"\0") for item in last):  # references to the blob store, to who knows how much
             return None
@@ -233,12 +236,13 @@ class Submission(JobControl):
             "cost": taker.cost,
             "lease_ms": milliseconds(config.lease),
             "max_running": config.max_tenant_running,
+            "level": level_of(spec),
             "task_count": len(spec.tasks),
         }
         arguments: list[Any] = []
         for task in spec.tasks:
             arguments += [
-                keys.queued_name(task.model, spec.pool, extended=task.extended),
+                keys.queued_name(task.model, spec.pool, level_of(task)),
                 task.SerializeToString(deterministic=True),
             ]
         if last:

@@ -17,6 +17,7 @@ from typing import Final
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import check_format
 from zoofleet._catalog.labels import labels_of
+from zoofleet._wire.levels import raise_level, weights_level
 from zoofleet._wire.limits import MAX_TASKS
 from zoofleet.errors import (
     AbortedError,
@@ -86,6 +87,7 @@ class WeightsRegistry:
             if (model := ModelName.parse(task.model)).is_custom:
                 weights = await self.get(model, tenant, any_tenant=any_tenant)
                 labels_of(task.detect.categories, weights.categories, task.model)
+                raise_level(task, weights_level(weights.format))
                 task.model, task.model_name = weights.pinned_model, weights.model or task.model_name
                 task.category_ids[:] = weights.category_ids
 

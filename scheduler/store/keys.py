@@ -157,6 +157,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
     stream:{s}:events   stream  like records; data is a webhook event as JSON           entries by retention and size
     stream:{s}:preview  string  the latest annotated frame as a JPEG                    PX retention
     streams:leases      zset    all streams by lease expiry; 0 if released              member with its stream
+    streams:levels      hash    s -> feature level, if above 3; see `level_offset`      member with its stream
     streams:placed      hash    s -> worker, load and pool, joined by spaces            member when paused, deleted
     streams:moving      string  a stream is moving to another worker                    PX 5 sweeps
 
@@ -209,6 +210,7 @@ from __future__ import annotations
 from typing import Final
 
 from zoofleet._catalog import is_pinned
+from zoofleet._wire import levels
 
 ROOT: Final = "{zoofleet}"
 """The hash tag with which every key starts."""
@@ -308,17 +310,28 @@ def weights(digest: str) -> str:
     return f"{ROOT}:weights:{digest}"
 
 
-def queued_name(model: str, pool: str = "", *, extended: bool = False) -> str:
-    """Return the name that a model is queued under: `[POOL/][+]MODEL`.
+def queued_name(model: str, pool: str = "", level: int = levels.BASIC) -> str:
+    """Return the name that a task of a feature level is queued under: `[POOL[+LEVEL]/][+]MODEL`.
 
-    Older schedulers match no builder against a name with a pool, so they never claim such work.
+    Schedulers up to 0.2 match no builder against a name with a pool, so they never claim such work.
     """
-    return (f"{pool}/" if pool else "") + (EXTENDED + model if extended or is_pinned(model) else model)
+    pool = leveled_pool(pool, level)
+    return (f"{pool}/" if pool else "") + (EXTENDED + model if level > levels.BASIC or is_pinned(model) else model)
+
+
+def leveled_pool(pool: str, level: int) -> str:
+    """Return a pool as it is stored with work of a feature level. A 0.3 scheduler finds no worker in `POOL+LEVEL`."""
+    return f"{pool}+{level}" if level > levels.EXTENDED else pool
+
+
+def plain_pool(stored: str) -> str:
+    """Return the pool that `leveled_pool` was given."""
+    return stored.partition("+")[0]
 
 
 def pool_of(queued: bytes) -> str:
     """Return the pool that work queued under a name asks for, or ""."""
-    return queued.decode().rpartition("/")[0]
+    return plain_pool(queued.decode().rpartition("/")[0])
 
 
 def model_of(queued: bytes) -> str:

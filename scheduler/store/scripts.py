@@ -16,6 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from zoofleet._wire.levels import LEVEL
 from zoofleet.scheduler.store.versions import REDIS_FORMAT
 
 _LUA: Final = Path(__file__).parent / "lua"
@@ -26,7 +27,8 @@ _WORD: Final = re.compile(r"\w+")
 _ARGUMENT: Final = re.compile(r"^-- @(\w+)", re.MULTILINE)
 
 _GUARD: Final = (
-    f"local FORMAT = {REDIS_FORMAT} do local found = tonumber((redis.pcall('GET', KEYS[1] .. ':format'))) "
+    f"local FORMAT, LEVEL = {REDIS_FORMAT}, {LEVEL} "
+    "do local found = tonumber((redis.pcall('GET', KEYS[1] .. ':format'))) "
     "if found and found > FORMAT then return redis.error_reply('NEWFORMAT ' .. found) end end "
 )
 """Starts every script, so that none touches data of a newer release. It has no line break, to keep line numbers."""

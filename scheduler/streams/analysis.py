@@ -11,6 +11,7 @@ import grpc.aio
 
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.levels import level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.status import DETAILS_KEY, from_rpc_error, from_status
@@ -151,7 +152,8 @@ class Analysis:
         while not (workers := reachable_workers(self._fleet, self._settings)):
             # A scheduler that has just started needs a moment to see and dial its workers.
             if not is_recorded and time.monotonic() - began > self._config.heartbeat_interval:
-                error = self._fleet.none_able(*models_of(self._settings), pool=self._settings.pool)
+                settings = self._settings
+                error = self._fleet.none_able(*models_of(settings), level=level_of(settings), pool=settings.pool)
                 await self._recorder.interrupt(Outage.CAUSE_WORKER, error, self._load())
                 is_recorded = True
             await asyncio.sleep(_FIRST_PAUSE)

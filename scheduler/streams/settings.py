@@ -12,6 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet._wire import kinds
+from zoofleet._wire.levels import check_known
 from zoofleet._wire.names import STREAM_ID_RULE, check_pool, is_stream_id
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -39,6 +40,7 @@ def checked_settings(asked: Stream, tenant: str, stored: Stream | None, config: 
     Raises:
         ZoofleetError: a setting is invalid or not allowed. The message never quotes the source.
     """
+    check_known(asked)
     source = stored.source if stored is not None and asked.source == redacted(stored.source) else asked.source
     _check_source(source, asked.secret)
     resolved = kinds.resolve_all(asked.tasks, kinds.precision_of(config.default_precision))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from itertools import chain
 from typing import Any, Final
 
 from zoofleet._wire.backoff import backoff
+from zoofleet._wire.levels import level_of
 from zoofleet._wire.names import stream_name
 from zoofleet.errors import (
     AlreadyExistsError,
@@ -45,7 +47,9 @@ class StoredStream:
     def parse(cls, reply: Mapping[bytes, bytes] | Sequence[bytes]) -> StoredStream:
         """Make one from its hash, as a command or a script returns it."""
         fields = reply if isinstance(reply, Mapping) else dict(zip(reply[::2], reply[1::2], strict=True))
-        return cls(Stream.FromString(fields[b"settings"]), fields)
+        settings = Stream.FromString(fields[b"settings"])
+        settings.pool = keys.plain_pool(settings.pool)
+        return cls(settings, fields)
 
     @property
     def name(self) -> str:
@@ -175,16 +179,19 @@ class StreamStore:
             ResourceExhaustedError: the tenant is at its limit.
         """
         tenant, name, limit = settings.tenant, settings.name.removeprefix("streams/"), self._config.max_tenant_streams
+        level, stored = level_of(settings), copy.deepcopy(settings)
+        stored.pool = keys.leveled_pool(settings.pool, level)
         reply = await self._store.run(
             "put_stream",
             tenant,
             name,
-            settings.SerializeToString(deterministic=True),
+            stored.SerializeToString(deterministic=True),
             max(settings.retention.ToMilliseconds(), 1),
             int(settings.HasField("output")),
             secrets.token_hex(6) if create else "",
             Outage.CAUSE_UPDATED if update else "",
             limit,
+            level,
         )
         if reply == b"EXISTS":
             raise AlreadyExistsError(

@@ -3,8 +3,8 @@
 import pytest
 
 from zoofleet import Classify, Detect, Line, Precision, VideoTask
-from zoofleet._wire.extensions import is_extended
 from zoofleet._wire.kinds import resolve
+from zoofleet._wire.levels import level_of
 from zoofleet.errors import InvalidArgumentError
 
 COCO = "ssd300_vgg16"
@@ -51,8 +51,8 @@ def test_defaults():
 
 def test_only_new_options_need_a_new_worker():
     for task in (Detect(COCO, 0.1, 7, categories=[], crop_margin=0), Classify("resnet18", 3, embed=False)):
-        assert not is_extended(task.to_proto()) and not resolve(task.to_proto())[0].extended
+        assert level_of(task.to_proto()) == 2 and not resolve(task.to_proto())[0].extended
     for task in (Detect(COCO, categories="dog"), Detect(COCO, crop_task=CROPS), Classify("resnet18", embed=True)):
-        assert is_extended(task.to_proto()) and resolve(task.to_proto())[0].extended
-    assert not is_extended(VideoTask(Detect(COCO), track=True).to_proto())
-    assert is_extended(VideoTask(Detect(COCO), lines=[Line("door", (0, 0), (1, 1))]).to_proto())
+        assert level_of(task.to_proto()) == 3 and resolve(task.to_proto())[0].extended
+    assert level_of(VideoTask(Detect(COCO), track=True).to_proto()) == 2
+    assert level_of(VideoTask(Detect(COCO), lines=[Line("door", (0, 0), (1, 1))]).to_proto()) == 3

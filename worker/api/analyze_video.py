@@ -25,6 +25,7 @@ from zoofleet._serving.storage.uris import shown
 from zoofleet._tracking.tracking import LOW_SCORE, TrackedTask
 from zoofleet._values.tasks import Precision
 from zoofleet._wire import kinds
+from zoofleet._wire.levels import LEVEL, check_known
 from zoofleet._wire.parts import cut
 from zoofleet._wire.status import to_status
 from zoofleet._wire.traffic import is_bulk
@@ -156,6 +157,7 @@ class VideoCall:
         self._context = context
         precision = kinds.precision_of(config.default_precision)
         bulk = is_bulk(context.invocation_metadata())
+        check_known(header)
         resolved = kinds.resolve_all(header.tasks, precision)
         tasks = [VisionTask.from_resolved(*each, bulk=bulk) for each in resolved]
         options: Sequence[vision_pb2.VideoTaskOptions] = header.task_options
@@ -286,6 +288,7 @@ class VideoCall:
             time_base_numerator=frames.time_base.numerator,
             time_base_denominator=frames.time_base.denominator,
             extended=True,
+            feature_level=LEVEL,
         )
         await self._context.write(vision_pb2.AnalyzeVideoResponse(info=info))
 

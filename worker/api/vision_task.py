@@ -123,6 +123,7 @@ class VisionTask:
         else:
             result = vision_pb2.Result(item_id=item_id, model=self.message.model, extended=self.message.extended)
             result.precision, result.model_name = precision.value, self.message.model_name
+            result.feature_level = self.message.feature_level
             self._set_outcome(result, outcome)
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result

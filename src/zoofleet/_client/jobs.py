@@ -28,7 +28,7 @@ from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
-from zoofleet._wire.extensions import is_extended, unsupported
+from zoofleet._wire.levels import EXTENDED, field_for, level_of, needs_level, unsupported
 from zoofleet._wire.limits import BATCH_ITEMS, BATCHES_KEY, MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.tracing import Carried, called
@@ -154,9 +154,10 @@ class JobsCalls(Connection):
             raise InvalidArgumentError(
                 f"tenant {tenant!r}, priority {priority}, ttl {ttl}, max_item_retries {max_item_retries}: {error}"
             ) from None
-        spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()))
-        extended = any(map(is_extended, job.tasks))
-        (spec.strict_job if job.pool or extended else spec.job).CopyFrom(job)
+        extended = level_of(*job.tasks) >= EXTENDED
+        is_strict = (job.pool or extended) and level_of(job) <= EXTENDED
+        field = {"strict_job": job} if is_strict else field_for("job", job)
+        spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()), **field)
         done = await asyncio.to_thread(read_done, done_paths, await self._resolved(spec)) if done_paths else None
         skipper = Skipper(done)
         sent = SegmentItems(items, job.tasks, skipper) if isinstance(items, Videos) else items
@@ -164,7 +165,7 @@ class JobsCalls(Connection):
         resumption = Resumption(Backoff(0 if is_passing else self._retry_timeout), is_new=request_id is None)
         while True:
             try:
-                with called("zoofleet.v1.Jobs/CreateJob") as metadata:
+                with called("zoofleet.v1.Jobs/CreateJob") as metadata, needs_level(job):
                     if isinstance(sent, Manifest):
                         created = await self._send_manifest(spec, sent, metadata)
                     else:
@@ -196,13 +197,16 @@ class JobsCalls(Connection):
         """Return a job's tasks with the scheduler's defaults and the current digests of custom weights."""
         request = jobs_pb2.CreateJobRequest(spec=spec, validate_only=True)
         try:
-            job = await self._call(lambda each: self._jobs.CreateJob(iter([each])), request)
+            with needs_level(spec.leveled_job):
+                job = await self._call(lambda each: self._jobs.CreateJob(iter([each])), request)
         except InvalidArgumentError as error:
             # An older scheduler has tried to create it, or does not know `strict_job`.
             if "the job has no items" in str(error) or (spec.strict_job.tasks and str(error).startswith("0 tasks")):
                 raise UnimplementedError(_NO_SKIP_DONE) from None
             raise
-        for task, asked in zip(job.tasks, spec.strict_job.tasks or spec.job.tasks, strict=True):
+        for task, asked in zip(
+            job.tasks, spec.leveled_job.tasks or spec.strict_job.tasks or spec.job.tasks, strict=True
+        ):
             if is_pinned(task.model):
                 task.model_name = asked.model_name if is_pinned(asked.model) else asked.model
         return list(job.tasks)

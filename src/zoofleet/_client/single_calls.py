@@ -15,8 +15,8 @@ from zoofleet._client.connection import taken
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
-from zoofleet._wire.extensions import check_confirmed
 from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet._wire.tracing import Carried
@@ -134,6 +134,7 @@ class _OpenStream:
         self._ending = Ending(call)
         self._kind = kind
         self._task = task
+        self._level = level_of(task)
         self._joiner = Joiner(vision_pb2.Result, MAX_RESULT_BYTES)
         self._item_count = 0
 
@@ -164,6 +165,7 @@ class _OpenStream:
                 pass  # the stream has ended: reading says why
             while (response := await self._call.read()) is not grpc.aio.EOF:
                 for result in taken(self._joiner, response):
-                    check_confirmed(self._task, result)
+                    if not result.HasField("error"):
+                        check_confirmed(self._level, result)
                     return Result.from_proto(result)
         raise UnavailableError("the stream ended without a result")

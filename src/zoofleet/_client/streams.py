@@ -14,6 +14,7 @@ from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.streams import Stream, StreamOutput, Webhook
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
+from zoofleet._wire.levels import field_for, needs_level
 from zoofleet._wire.names import check_stream_id, stream_name
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import streams_pb2, streams_pb2_grpc
@@ -85,10 +86,12 @@ class StreamsCalls(Connection):
                 stream.webhook.CopyFrom(webhook.to_proto())
         except (AttributeError, OverflowError, TypeError, ValueError) as error:
             raise InvalidArgumentError(f"invalid settings for stream {name!r}: {error}") from None
-        if replace or dry_run:
-            request = streams_pb2.UpdateStreamRequest(stream=stream, allow_missing=True, validate_only=dry_run)
-            return Stream.from_proto(await self._call(self._cameras.UpdateStream, request))
-        created = await self._call(self._cameras.CreateStream, streams_pb2.CreateStreamRequest(stream=stream))
+        field = field_for("stream", stream)
+        with needs_level(stream):
+            if replace or dry_run:
+                request = streams_pb2.UpdateStreamRequest(**field, allow_missing=True, validate_only=dry_run)
+                return Stream.from_proto(await self._call(self._cameras.UpdateStream, request))
+            created = await self._call(self._cameras.CreateStream, streams_pb2.CreateStreamRequest(**field))
         return Stream.from_proto(created)
 
     async def get_stream(self, name: str, *, tenant: str = "") -> Stream:

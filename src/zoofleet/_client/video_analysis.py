@@ -19,7 +19,7 @@ from zoofleet._client.retry import Backoff
 from zoofleet._media.sources import read_error
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
-from zoofleet._wire.extensions import header_is_extended, unsupported
+from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES, PART_BYTES
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.tracing import called
@@ -127,8 +127,7 @@ class AsyncVideoAnalysis:
         """Note what a response says of the video, or return the frame that it completes."""
         which = response.WhichOneof("message")
         if which == "info":
-            if not response.info.extended and header_is_extended(self._header):
-                raise unsupported("worker")
+            check_confirmed(level_of(self._header), response.info)
             self.info = VideoInfo.from_proto(response.info)
         elif which == "summary":
             self.summary = VideoSummary.from_proto(response.summary)

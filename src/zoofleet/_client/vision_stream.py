@@ -14,8 +14,8 @@ from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
-from zoofleet._wire.extensions import check_confirmed
 from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES, STREAM_WINDOW, STREAM_WINDOW_BYTES
 from zoofleet._wire.parts import Joiner, cut, pack
 from zoofleet._wire.tracing import Carried, called
@@ -48,6 +48,7 @@ class VisionStream:
         self._open_call = open_call
         self._kind = kind
         self._task = task.to_proto()
+        self._level = level_of(self._task)
         self._sources = sources
         self._backoff = Backoff(retry_timeout)
         self._exhausted = False
@@ -171,7 +172,8 @@ class VisionStream:
         item = self._outstanding.get(proto.item_id)
         if item is None:
             return
-        check_confirmed(self._task, proto)
+        if not proto.HasField("error"):
+            check_confirmed(self._level, proto)
         result = Result.from_proto(proto)
         await self._results.put(result)
         # Not before it is on its way: a session that ends in between would lose it.

@@ -26,6 +26,7 @@ from zoofleet._values.weights import (
     preprocessing_to_proto,
 )
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
+from zoofleet._wire.levels import field_for, needs_level, unsupported
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import InvalidArgumentError, UnavailableError, UnimplementedError, ZoofleetError
 from zoofleet.v1 import models_pb2, models_pb2_grpc
@@ -41,7 +42,9 @@ _RESTARTS: Final = 3
 def _needs_scheduler() -> Iterator[None]:
     try:
         yield
-    except UnimplementedError:
+    except UnimplementedError as error:
+        if str(error) == str(unsupported("scheduler")):
+            raise
         raise UnimplementedError(
             "this server does not support custom weights: it is a worker, or a scheduler of an older version"
         ) from None
@@ -184,9 +187,9 @@ class WeightsCalls(Connection):
     async def _upload_weights(self, spec: models_pb2.WeightsSpec, file: BinaryIO, report: _Progress) -> CustomWeights:
         call = self._weights.AddWeights()
         try:
-            with typed_errors(Ending(call)):
+            with needs_level(spec), typed_errors(Ending(call)):
                 with suppress(*HAS_ENDED):  # reading the call tells why it has ended
-                    await call.write(models_pb2.AddWeightsRequest(spec=spec))
+                    await call.write(models_pb2.AddWeightsRequest(**field_for("spec", spec)))
                 async for response in call:
                     if response.HasField("weights"):
                         return CustomWeights.from_proto(response.weights)

@@ -16,6 +16,7 @@ from zoofleet._catalog.custom import (
     Preprocessing,
     Quantization,
 )
+from zoofleet._wire.levels import check_known
 from zoofleet.errors import InvalidArgumentError, InvalidModelNameError, UnknownWeightsError
 from zoofleet.v1 import models_pb2
 
@@ -111,6 +112,7 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
         InvalidArgumentError: the name, a category or the preprocessing is not accepted.
         UnknownModelError, UnknownWeightsError: the builder or `like` does not exist.
     """
+    check_known(spec)
     builder = spec.model.partition("@")[0]
     task = ModelName.parse(f"{builder}@{RANDOM}").info.task
     if task == "quantization":

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 from zoofleet._catalog import ModelName, categories
 from zoofleet._catalog.labels import labels_of
-from zoofleet._wire.extensions import is_extended
+from zoofleet._wire.levels import EXTENDED, check_known, level_of, raise_level
 from zoofleet._wire.limits import MAX_CROPS, MAX_TASKS
 from zoofleet._wire.regions import check_regions
 from zoofleet._wire.sampling import rule
@@ -82,7 +82,6 @@ _TOP_K: Final = NumberOption("top_k", 5, 1, 1000)
 _EMBEDDING: Final = (FlagOption("embed"), FlagOption("normalize"))
 _TILING: Final = (NumberOption("tile_size", 0, 64, 4096), NumberOption("tile_overlap", 0.2, 0, 0.75))
 _CROP_MARGIN: Final = NumberOption("crop_margin", 0, 0, 2)
-_PRECISION: Final = EnumOption("precision", vision_pb2.PRECISION_EXACT, vision_pb2.Precision)
 
 
 class TaskKind(Enum):
@@ -201,17 +200,17 @@ def resolve(
         A copy whose model name is canonical and whose precision and options are set, the model, and its kind.
 
     Raises:
-        InvalidArgumentError: the options are another kind's, or out of range, or those for a video do not fit.
+        InvalidArgumentError: an option is unknown, another kind's or out of range, or those for a video do not fit.
         InvalidModelNameError: the model's name is malformed.
         UnknownModelError: the catalog has no such builder.
         UnknownWeightsError: the builder has no such weight set.
     """
+    check_known(task)
     model = ModelName.parse(task.model)
     kind = kind_of(model)
     given = task.WhichOneof("options")
     if given is not None and given != kind.field:
         raise InvalidArgumentError(f"{model} takes the options {kind.field!r}, not {given!r}")
-    _PRECISION.check(task.precision)
     resolved = vision_pb2.Task(model=str(model), precision=task.precision or default_precision)
     options = getattr(resolved, kind.field)
     options.SetInParent()
@@ -230,7 +229,8 @@ def resolve(
         resolved.video.CopyFrom(task.video)
     if model.digest and task.model_name.startswith(f"{model.builder}@"):
         resolved.model_name = str(ModelName.parse(task.model_name))
-    resolved.extended = is_extended(resolved)
+    resolved.extended = (level := max(level_of(resolved), task.feature_level)) >= EXTENDED
+    raise_level(resolved, level)
     return resolved, model, kind
 
 

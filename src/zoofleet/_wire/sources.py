@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
 
-from zoofleet._wire.extensions import DESCRIPTIVE_FIELDS
+from zoofleet._wire.levels import DESCRIPTIVE_FIELDS
 from zoofleet.v1 import vision_pb2
 
 _DIGEST_CHARACTERS: Final = 16

@@ -66,6 +66,7 @@ class Worker(message.Message):
     KERNELS_FIELD_NUMBER: builtins.int
     SERVES_EXTENDED_TASKS_FIELD_NUMBER: builtins.int
     POOL_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`workers/{worker}`, chosen by the worker; unique to the process."""
     address: builtins.str
@@ -92,6 +93,8 @@ class Worker(message.Message):
     """Whether it supports custom weights and tasks with `Task.extended`. Only such workers get that work."""
     pool: builtins.str
     """The pool that it belongs to: 1 to 63 of a-z, 0-9 and '-'. `default` if it registers without one."""
+    feature_level: builtins.int
+    """Its feature level: 4 for Zoofleet 0.4. It gets no work of a higher level. Unset by earlier versions."""
     @builtins.property
     def builders(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Names of the builders that it can load."""
@@ -126,10 +129,11 @@ class Worker(message.Message):
         kernels: builtins.str = ...,
         serves_extended_tasks: builtins.bool = ...,
         pool: builtins.str = ...,
+        feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["heartbeat_time", b"heartbeat_time", "register_time", b"register_time", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["address", b"address", "builders", b"builders", "device", b"device", "feature_level", b"feature_level", "heartbeat_time", b"heartbeat_time", "instance_id", b"instance_id", "kernels", b"kernels", "max_inflight_items", b"max_inflight_items", "memory_budget_bytes", b"memory_budget_bytes", "name", b"name", "pool", b"pool", "register_time", b"register_time", "serves_extended_tasks", b"serves_extended_tasks", "state", b"state", "status", b"status", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -150,6 +154,7 @@ class WorkerStatus(message.Message):
     DEVICE_BYTES_TOTAL_FIELD_NUMBER: builtins.int
     DEVICE_BYTES_RESERVED_FIELD_NUMBER: builtins.int
     DIRECT_LOAD_FIELD_NUMBER: builtins.int
+    NEWER_MODELS_FIELD_NUMBER: builtins.int
     inflight_items: builtins.int
     """Items received and not answered yet."""
     item_count: builtins.int
@@ -180,6 +185,12 @@ class WorkerStatus(message.Message):
     def batch_start_time(self) -> timestamp_pb2.Timestamp:
         """Since when the device has been in its present batch; unset while it has nothing to run."""
 
+    @builtins.property
+    def newer_models(self) -> containers.RepeatedCompositeFieldContainer[models_pb2.LoadedModel]:
+        """Loaded models of builders that Zoofleet 0.3 lacks, whose schedulers fail on them in `loaded_models`. Only workers set
+        it; schedulers report these models in `loaded_models`.
+        """
+
     def __init__(
         self,
         *,
@@ -194,10 +205,11 @@ class WorkerStatus(message.Message):
         device_bytes_total: builtins.int = ...,
         device_bytes_reserved: builtins.int = ...,
         direct_load: builtins.float | None = ...,
+        newer_models: abc.Iterable[models_pb2.LoadedModel] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "direct_load", b"direct_load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_direct_load", b"_direct_load", "batch_start_time", b"batch_start_time", "device_bytes_reserved", b"device_bytes_reserved", "device_bytes_total", b"device_bytes_total", "device_bytes_used", b"device_bytes_used", "direct_load", b"direct_load", "draining", b"draining", "error_count", b"error_count", "inflight_items", b"inflight_items", "item_count", b"item_count", "loaded_models", b"loaded_models", "newer_models", b"newer_models", "resident_bytes", b"resident_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__direct_load: _TypeAlias = typing.Literal["direct_load"]  # noqa: Y015
     _WhichOneofArgType__direct_load: _TypeAlias = typing.Literal["_direct_load", b"_direct_load"]  # noqa: Y015

@@ -117,6 +117,7 @@ class Job(message.Message):
     IMAGE_COLUMN_FIELD_NUMBER: builtins.int
     MEMBER_SUFFIX_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
@@ -153,6 +154,10 @@ class Job(message.Message):
     """The Parquet column that has the images, or their URIs. Required if several columns could be meant."""
     member_suffix: builtins.str
     """Selects the members of tar shards whose names have this suffix after the first dot, such as `jpg` or `left.png`."""
+    feature_level: builtins.int
+    """The minimum feature level of the schedulers that read the job's manifest and write its output. Usually unset,
+    because the other fields determine it.
+    """
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Task]:
         """1 to 8 tasks, each run on every item."""
@@ -264,10 +269,11 @@ class Job(message.Message):
         image_column: builtins.str = ...,
         member_suffix: builtins.str = ...,
         warnings: abc.Iterable[builtins.str] | None = ...,
+        feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "feature_level", b"feature_level", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015
@@ -483,6 +489,7 @@ class JobSpec(message.Message):
     JOB_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     STRICT_JOB_FIELD_NUMBER: builtins.int
+    LEVELED_JOB_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     """A UUID of the client's choice (AIP-155): the same id again returns the job of the first time."""
     @builtins.property
@@ -495,16 +502,23 @@ class JobSpec(message.Message):
         worker; it rejects this with INVALID_ARGUMENT, as a job without tasks.
         """
 
+    @builtins.property
+    def leveled_job(self) -> Job:
+        """In place of `job`, for a job with fields that Zoofleet 0.3 lacks. Schedulers up to 0.3 would ignore those fields;
+        they reject this with INVALID_ARGUMENT. Later ones reject unknown fields.
+        """
+
     def __init__(
         self,
         *,
         job: Job | None = ...,
         request_id: builtins.str = ...,
         strict_job: Job | None = ...,
+        leveled_job: Job | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["job", b"job", "strict_job", b"strict_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["job", b"job", "leveled_job", b"leveled_job", "strict_job", b"strict_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["job", b"job", "request_id", b"request_id", "strict_job", b"strict_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["job", b"job", "leveled_job", b"leveled_job", "request_id", b"request_id", "strict_job", b"strict_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -715,21 +729,25 @@ class UploadLimits(message.Message):
 
     MAX_ITEM_BYTES_FIELD_NUMBER: builtins.int
     READS_LOCAL_FILES_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     max_item_bytes: builtins.int
     """Maximum bytes of a serialized item."""
     reads_local_files: builtins.bool
     """Whether the cluster runs as the caller's user on the caller's machine and may read all of its files, as under
     `zoofleet up`. `file:` URIs can then replace uploads.
     """
+    feature_level: builtins.int
+    """The scheduler's feature level: 4 for Zoofleet 0.4. Unset by earlier versions."""
     def __init__(
         self,
         *,
         max_item_bytes: builtins.int = ...,
         reads_local_files: builtins.bool = ...,
+        feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["max_item_bytes", b"max_item_bytes", "reads_local_files", b"reads_local_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["feature_level", b"feature_level", "max_item_bytes", b"max_item_bytes", "reads_local_files", b"reads_local_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -865,23 +865,29 @@ class AddWeightsRequest(message.Message):
 
     SPEC_FIELD_NUMBER: builtins.int
     DATA_FIELD_NUMBER: builtins.int
+    LEVELED_SPEC_FIELD_NUMBER: builtins.int
     data: builtins.bytes
     """The next bytes of the checkpoint."""
     @builtins.property
     def spec(self) -> WeightsSpec:
         """What to add."""
 
+    @builtins.property
+    def leveled_spec(self) -> WeightsSpec:
+        """In place of `spec`, for one with fields that Zoofleet 0.3 lacks; see `JobSpec.leveled_job`."""
+
     def __init__(
         self,
         *,
         spec: WeightsSpec | None = ...,
         data: builtins.bytes = ...,
+        leveled_spec: WeightsSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["data", b"data", "leveled_spec", b"leveled_spec", "message", b"message", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "leveled_spec", b"leveled_spec", "message", b"message", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["spec", "data"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["spec", "data", "leveled_spec"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

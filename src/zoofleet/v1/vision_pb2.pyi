@@ -152,6 +152,7 @@ class Task(message.Message):
     EXTENDED_FIELD_NUMBER: builtins.int
     MODEL_NAME_FIELD_NUMBER: builtins.int
     CATEGORY_IDS_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     model: builtins.str
     """`builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`."""
     precision: Precision.ValueType
@@ -162,6 +163,10 @@ class Task(message.Message):
     """
     model_name: builtins.str
     """Output only. The name that custom weights were asked for by, such as `resnet18@parts`. `model` is then their digest."""
+    feature_level: builtins.int
+    """The feature level that a server needs for this task, if it is above 3. Schedulers derive it from the other fields
+    and the weights.
+    """
     @builtins.property
     def classify(self) -> ClassifyOptions:
         """For `Classify`."""
@@ -204,10 +209,11 @@ class Task(message.Message):
         extended: builtins.bool = ...,
         model_name: builtins.str = ...,
         category_ids: abc.Iterable[builtins.int] | None = ...,
+        feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "options", b"options", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["category_ids", b"category_ids", "classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "model", b"model", "model_name", b"model_name", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category_ids", b"category_ids", "classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "feature_level", b"feature_level", "model", b"model", "model_name", b"model_name", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_options: _TypeAlias = typing.Literal["classify", "segment", "detect", "classify_clip", "estimate_flow"]  # noqa: Y015
     _WhichOneofArgType_options: _TypeAlias = typing.Literal["options", b"options"]  # noqa: Y015
@@ -873,6 +879,7 @@ class Result(message.Message):
     TASK_DIGEST_FIELD_NUMBER: builtins.int
     MODEL_NAME_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """The item's `item_id`."""
     model: builtins.str
@@ -885,6 +892,8 @@ class Result(message.Message):
     """The task's `model_name`: the name of custom weights, such as `resnet18@parts`. Empty for other models."""
     extended: builtins.bool
     """Set if the worker applied the options of an extended task. An older worker ignores them and never sets it."""
+    feature_level: builtins.int
+    """The feature level of the task that the worker applied, if it is above 3."""
     @builtins.property
     def error(self) -> status_pb2.Status:
         """Why there is no result. INVALID_ARGUMENT: unreadable or over a limit. PERMISSION_DENIED: a URI outside the
@@ -936,10 +945,11 @@ class Result(message.Message):
         task_digest: builtins.str = ...,
         model_name: builtins.str = ...,
         extended: builtins.bool = ...,
+        feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015
@@ -2216,6 +2226,7 @@ class VideoInfo(message.Message):
     TIME_BASE_NUMERATOR_FIELD_NUMBER: builtins.int
     TIME_BASE_DENOMINATOR_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width in pixels."""
     height: builtins.int
@@ -2230,6 +2241,8 @@ class VideoInfo(message.Message):
     """See `time_base_numerator`. 0 from servers that do not say."""
     extended: builtins.bool
     """Set if the worker supports the options of extended tasks; see `Task.extended`."""
+    feature_level: builtins.int
+    """The worker's feature level, if it is above 3."""
     def __init__(
         self,
         *,
@@ -2240,10 +2253,11 @@ class VideoInfo(message.Message):
         time_base_numerator: builtins.int = ...,
         time_base_denominator: builtins.int = ...,
         extended: builtins.bool = ...,
+        feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["extended", b"extended", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "height", b"height", "time_base_denominator", b"time_base_denominator", "time_base_numerator", b"time_base_numerator", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["extended", b"extended", "feature_level", b"feature_level", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "height", b"height", "time_base_denominator", b"time_base_denominator", "time_base_numerator", b"time_base_numerator", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,6 +130,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
                     await asyncio.sleep(float(arguments[0]))
                 result = vision_pb2.Result(item_id=item.item_id, model=task.model, precision=task.precision)
                 result.extended = task.extended and self.arguments.extended
+                result.feature_level = self.arguments.level
                 result.classification.labels.append(label(data))
                 result.classification.scores.append(1.0)
                 category = {"large": "x" * (3 * 1024 * 1024), "torn": _TORN}.get(word, self.name)
@@ -211,6 +212,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
             builders=self.arguments.builders,
             pool=self.arguments.pool,
             serves_extended_tasks=self.arguments.extended,
+            feature_level=self.arguments.level,
             max_inflight_items=self.arguments.max_inflight,
             memory_budget_bytes=self.arguments.memory,
             status=self.status,
@@ -281,6 +283,7 @@ if __name__ == "__main__":
     parser.add_argument("--builders", nargs="*", default=["resnet50", "mobilenet_v3_large"])
     parser.add_argument("--loaded", nargs="*", default=[])
     parser.add_argument("--extended", action="store_true")
+    parser.add_argument("--level", type=int, default=0)
     parser.add_argument("--pool", default="")
     parser.add_argument("--direct-load", type=float)
     parser.add_argument("--refuse", default="")

@@ -121,7 +121,7 @@ local function mend_job(job)
     redis.call('ZADD', key('postponed'), 'NX', now_ms(), job)
   end
   if expanding then
-    redis.call('ZADD', key('expanding'), 'NX', 0, job)
+    redis.call('ZADD', key('expanding'), 'NX', whole(expanding_offset(job)), job)
   end
   local first = tonumber(base or 0) -- those before it have all their results
   local found = covered(job)

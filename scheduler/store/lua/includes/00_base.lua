@@ -29,6 +29,9 @@ local MEMORY = 600 * 1000
 local SURPLUS = 3600 * 1000
 -- Added to the score in `expanding` of a job with shards or skip_done. To older schedulers, its hold never lapses.
 local RESERVED = 2 ^ 50
+-- Added for each feature level above 3 to a time in `expanding`, `outputs` and `streams:leases`. A scheduler looks only at the
+-- ranges up to its own LEVEL, so it never finds newer work due.
+local LEVEL_STEP = 1e14
 -- Bytes of a job's bitmap that are looked at in one step.
 local PAGE = 4096
 -- Items that a command stores; Lua's unpack gives back some thousands of values at most.
@@ -46,6 +49,10 @@ local function key(first, second, third)
   return second and root .. ':' .. first .. ':' .. second or root .. ':' .. first
 end
 
+local function level_offset(level)
+  return math.max((tonumber(level) or 3) - 3, 0) * LEVEL_STEP
+end
+
 local function now_us()
   local time = redis.call('TIME')
   return time[1] * 1000000 + time[2]
@@ -58,6 +65,12 @@ end
 -- A whole number as text; tostring would write large ones with an exponent.
 local function whole(number)
   return string.format('%.0f', number)
+end
+
+-- Returns what is added to a job's time in `expanding`.
+local function expanding_offset(job, is_reserved)
+  local offset = level_offset(redis.call('HGET', key('job', job), 'level'))
+  return (is_reserved or offset > 0) and RESERVED + offset or 0
 end
 
 -- The id of this server's process, which is another one after a failover or a restart; '' where INFO is refused.

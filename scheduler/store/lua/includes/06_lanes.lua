@@ -1,6 +1,6 @@
 -- Lanes and turns.
 
--- Returns the pool of a name that a model is queued under, or '', and the rest of the name.
+-- Returns the pool of a name that a model is queued under, with its +LEVEL, or '', and the rest of the name.
 local function split_pool(queued)
   local pool, model = string.match(queued, '^([^/]*)/(.*)')
   return pool or '', model or queued

@@ -12,7 +12,8 @@ local function schedule_output(job, time)
       offset = EXTENDED_OUTPUT
     end
   end
-  redis.call('ZADD', key('outputs'), whole(time + offset), job)
+  local newer = level_offset(redis.call('HGET', name, 'level'))
+  redis.call('ZADD', key('outputs'), whole(time + (newer > 0 and EXTENDED_OUTPUT + newer or offset)), job)
 end
 
 -- Whether a job is paused because too many of its results are not written yet.

@@ -5,13 +5,19 @@ local function holds_stream(stream, token)
   return redis.call('HGET', key('stream', stream), 'token') == token
 end
 
+-- Sets when a stream's lease expires; 0 releases it.
+local function set_stream_lease(stream, expiry)
+  local offset = level_offset(redis.call('HGET', key('streams', 'levels'), stream))
+  redis.call('ZADD', key('streams', 'leases'), whole(offset + expiry), stream)
+end
+
 -- Ends a stream's lease at once, so that any scheduler claims it anew. `cause` is a zoofleet.v1.Outage.Cause, or nil.
 local function release_stream(stream, cause)
   redis.call('HDEL', key('stream', stream), 'token')
   if cause then
     redis.call('HSET', key('stream', stream), 'cause', cause)
   end
-  redis.call('ZADD', key('streams', 'leases'), 0, stream)
+  set_stream_lease(stream, 0)
   tell('streams')
 end
 

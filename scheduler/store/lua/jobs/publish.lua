@@ -30,6 +30,7 @@
 -- @cost           the job's device time there in microseconds
 -- @lease_ms       milliseconds that a lease lasts
 -- @max_running    maximum leased items of a tenant
+-- @level          its feature level
 -- @task_count
 -- ARGV[REST.. in twos]  of each task: model; serialized task
 -- and then the last items of the upload, as `admit` in includes/11_uploads.lua takes them, if they are not staged yet
@@ -167,6 +168,9 @@ end
 if weight ~= '1' then
   set('weight', weight)
 end
+if level_offset(level) > 0 then
+  set('level', level)
+end
 if trace ~= '' then
   set('trace', trace)
 end
@@ -183,7 +187,6 @@ end
 if expanding then
   set('expanding', 1)
   set('base', 0)
-  redis.call('ZADD', key('expanding'), whole(item_count == '+' and RESERVED or 0), job)
 end
 for task = 0, tasks - 1 do
   set('model:' .. task, ARGV[REST + 2 * task])
@@ -191,6 +194,9 @@ for task = 0, tasks - 1 do
   set('left:' .. task, items)
 end
 redis.call('HSET', name, unpack(fields))
+if expanding then
+  redis.call('ZADD', key('expanding'), whole(expanding_offset(job, item_count == '+')), job)
+end
 if folder ~= '' then
   schedule_output(job, now)
 end

@@ -17,6 +17,7 @@
 --                  each; UNKNOWN_COST applies if neither is there
 -- @crowded         builders for whose weights the worker has no free memory, each after a comma
 -- @worker_pool
+-- @worker_level    highest feature level that both the worker and this scheduler understand
 --
 -- Returns nothing, or, where there is work for this worker, {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
@@ -51,7 +52,8 @@ local builders, loaded, refused = ',' .. builder_names .. ',', set_of(loaded_mod
 
 local function runs(queued)
   local pool, model = split_pool(queued)
-  return (pool == '' or pool == worker_pool) and not refused[model]
+  local name, level = string.match(pool, '^([^+]*)%+?(%d*)')
+  return (name == '' or name == worker_pool) and (tonumber(level) or 0) <= tonumber(worker_level) and not refused[model]
     and string.find(builders, ',' .. string.match(model, '^[^@]*') .. ',', 1, true)
 end
 

@@ -13,7 +13,7 @@ local now, mine = now_ms(), {}
 
 local function take(job)
   local is_reserved = tonumber(redis.call('ZSCORE', key('expanding'), job) or 0) >= RESERVED
-  redis.call('ZADD', key('expanding'), whole(now + ARGV[2] + (is_reserved and RESERVED or 0)), job)
+  redis.call('ZADD', key('expanding'), whole(now + ARGV[2] + expanding_offset(job, is_reserved)), job)
   mine[#mine + 1] = job
 end
 
@@ -23,7 +23,8 @@ for place = 3, #ARGV do
     take(ARGV[place])
   end
 end
-for _, base in ipairs({0, RESERVED}) do
+for level = 2, LEVEL do
+  local base = level == 2 and 0 or RESERVED + level_offset(level)
   local lapsed = redis.call('ZRANGEBYSCORE', key('expanding'), whole(base), whole(base + now), 'LIMIT', 0, MAX_JOBS)
   for _, job in ipairs(lapsed) do
     if is_active(job) then

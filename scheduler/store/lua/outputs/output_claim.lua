@@ -12,7 +12,8 @@ local LIMIT = 100
 local PAUSE = 1000
 
 local due, since = {}, {}
-for _, offset in ipairs({0, EXTENDED_OUTPUT}) do
+for level = 2, LEVEL do
+  local offset = level == 2 and 0 or EXTENDED_OUTPUT + level_offset(level)
   local found =
     redis.call('ZRANGEBYSCORE', key('outputs'), whole(offset), whole(offset + now_ms()), 'WITHSCORES', 'LIMIT', 0, LIMIT)
   for place = 1, #found, 2 do

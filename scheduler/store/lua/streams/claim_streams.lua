@@ -8,11 +8,27 @@
 
 run_when_full()
 local now, claimed = now_ms(), {}
-local due = redis.call('ZRANGEBYSCORE', key('streams', 'leases'), 0, ARGV[2] == '1' and now or 0, 'LIMIT', 0, ARGV[3])
+local leases, levels, due = key('streams', 'leases'), redis.call('HGETALL', key('streams', 'levels')), {}
+-- A 0.3 scheduler that pauses or resumes a stream drops its offset, and may then hold it without finding a worker.
+for place = 1, #levels, 2 do
+  local expiry = redis.call('ZSCORE', leases, levels[place])
+  if not expiry then
+    redis.call('HDEL', key('streams', 'levels'), levels[place])
+  elseif tonumber(expiry) < LEVEL_STEP then
+    release_stream(levels[place])
+  end
+end
+for level = 3, LEVEL do
+  local first = level_offset(level)
+  local last = first + (ARGV[2] == '1' and now or 0)
+  for _, stream in ipairs(redis.call('ZRANGEBYSCORE', leases, whole(first), whole(last), 'LIMIT', 0, ARGV[3] - #due)) do
+    due[#due + 1] = stream
+  end
+end
 for place, stream in ipairs(due) do
   -- The time, so that no token is issued twice, even if Redis has lost data.
   redis.call('HSET', key('stream', stream), 'token', whole(now_us()), 'commits', 0)
-  redis.call('ZADD', key('streams', 'leases'), now + ARGV[1], stream)
+  set_stream_lease(stream, now + ARGV[1])
   claimed[place] = redis.call('HGETALL', key('stream', stream))
 end
 return claimed

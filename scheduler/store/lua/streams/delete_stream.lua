@@ -9,5 +9,6 @@ if redis.call('HGET', name, 'uid') == ARGV[2] then
   redis.call('ZREM', key('streams'), ARGV[1])
   redis.call('ZREM', key('streams', 'leases'), ARGV[1])
   redis.call('HDEL', key('streams', 'placed'), ARGV[1])
+  redis.call('HDEL', key('streams', 'levels'), ARGV[1])
   tell('streams')
 end

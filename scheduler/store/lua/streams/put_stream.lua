@@ -8,6 +8,7 @@
 -- ARGV[6]  its uid if it may be created, else ''
 -- ARGV[7]  the Outage.Cause of an update if it may be updated, else ''
 -- ARGV[8]  maximum streams of the tenant
+-- ARGV[9]  its feature level
 --
 -- Returns the stream's hash; or MISSING, EXISTS or QUOTA.
 
@@ -32,6 +33,11 @@ if ARGV[5] == '1' then -- a new output begins with the next record
   redis.call('HSETNX', name, 'output:cursor', redis.call('HGET', name, 'records:id') or '0-0')
 else
   redis.call('HDEL', name, 'output:cursor', 'output:status')
+end
+if level_offset(ARGV[9]) > 0 then
+  redis.call('HSET', key('streams', 'levels'), stream, ARGV[9])
+else
+  redis.call('HDEL', key('streams', 'levels'), stream)
 end
 release_stream(stream, before and ARGV[7] or nil)
 return redis.call('HGETALL', name)

@@ -13,7 +13,7 @@ for place = 2, #ARGV, 2 do
   if holds and ARGV[1] == '0' then
     release_stream(stream)
   elseif holds then
-    redis.call('ZADD', key('streams', 'leases'), now_ms() + ARGV[1], stream)
+    set_stream_lease(stream, now_ms() + ARGV[1])
     trim_log(stream, 'records')
     trim_log(stream, 'events')
   end

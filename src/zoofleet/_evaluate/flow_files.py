@@ -69,6 +69,8 @@ def _parse_kitti_png(data: bytes, path: Path) -> tuple[Float32, Bool]:
     require_png_reader()
     import av
 
+    from zoofleet._media.video.pyav import LENIENT_METADATA
+
     width, height, depth, colour = struct.unpack_from(">IIBB", data, 16) if len(data) >= 26 else (0, 0, 0, 0)
     if depth != 16 or colour != 2 or not 0 < width * height <= _MAX_PIXELS:
         raise InvalidMediaError(
@@ -78,7 +80,7 @@ def _parse_kitti_png(data: bytes, path: Path) -> tuple[Float32, Bool]:
     try:
         with Image.open(io.BytesIO(data), formats=("PNG",)) as image:
             image.verify()  # FFmpeg fills what a damaged file lacks with zeros, which would count as not known
-        with av.open(io.BytesIO(data), "r", format="png_pipe", metadata_errors="replace") as container:
+        with av.open(io.BytesIO(data), "r", format="png_pipe", **LENIENT_METADATA) as container:
             pixels = next(container.decode(video=0)).to_ndarray()  # (H, W, 3) uint16
     except (av.FFmpegError, OSError, SyntaxError, ValueError, StopIteration, Image.DecompressionBombError) as error:
         raise InvalidMediaError(f"cannot read the flow {path}: {error}") from None

@@ -13,6 +13,7 @@ from av.container import OutputContainer
 from av.format import Flags
 from av.packet import Packet
 
+from zoofleet._media.video.pyav import LENIENT_METADATA
 from zoofleet._media.video.timeline import MAX_GAP_SECONDS, MAX_OVERLAP_SECONDS, has_flag
 from zoofleet._media.video.videos import FFMPEG_ERRORS
 from zoofleet.errors import InvalidMediaError
@@ -33,7 +34,7 @@ class SoundCopy:
     """
 
     def __init__(self, source: Path, target: OutputContainer, start: float) -> None:
-        self._source = av.open(str(source.absolute()), metadata_errors="replace")
+        self._source = av.open(str(source.absolute()), **LENIENT_METADATA)
         self._target = target
         self._next: Packet[Any] | None = None
         if not self._source.streams.audio:

@@ -31,6 +31,7 @@ from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.containers import HEAD_BYTES, is_playlist, recognise
 from zoofleet._media.video.elements import FollowedFile
 from zoofleet._media.video.hardware import planar
+from zoofleet._media.video.pyav import LENIENT_METADATA
 from zoofleet._media.video.timeline import Timeline, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
@@ -211,7 +212,7 @@ class VideoReader:
                 options = _OPEN_OPTIONS | (_ARRIVING_OPTIONS if isinstance(file, ArrivingVideo) else {})
                 try:
                     self._container = av.open(
-                        self._file, mode="r", options=options, metadata_errors="replace", hwaccel=hardware
+                        self._file, mode="r", options=options, hwaccel=hardware, **LENIENT_METADATA
                     )
                 except FFMPEG_ERRORS as error:
                     if is_playlist(self._file.head):
@@ -381,7 +382,7 @@ class VideoReader:
 
 def _open_live(url: str) -> InputContainer:
     try:
-        return av.open(url, mode="r", format="rtsp", options=_LIVE_OPTIONS)
+        return av.open(url, mode="r", format="rtsp", options=_LIVE_OPTIONS, **LENIENT_METADATA)
     except av.HTTPClientError as error:  # RTSP has HTTP's status codes
         raise InvalidMediaError(f"the source refused the request: {_reason(error)}") from None
     except FFMPEG_ERRORS as error:

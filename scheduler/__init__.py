@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from zoofleet._compat.modules import import_lazily
 from zoofleet.scheduler.config import SchedulerConfig
 
 if TYPE_CHECKING:
@@ -19,6 +20,4 @@ __all__ = ["Scheduler", "SchedulerConfig", "serve"]
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from zoofleet.scheduler import server
-
-    return getattr(server, name)
+    return getattr(import_lazily("zoofleet.scheduler.server"), name)

@@ -184,7 +184,7 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module("zoofleet.errors")
     if name not in _HOME_OF:
         raise AttributeError(f"module 'zoofleet' has no attribute {name!r}")
-    value = getattr(importlib.import_module(f"zoofleet.{_HOME_OF[name]}"), name)
+    value = getattr(_moved_modules.import_lazily(f"zoofleet.{_HOME_OF[name]}"), name)
     globals()[name] = value
     return value
 

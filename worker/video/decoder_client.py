@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import functools
 import json
 import mmap
@@ -27,6 +26,7 @@ from zoofleet.errors import InternalError, InvalidMediaError, ResourceExhaustedE
 from zoofleet.worker.ffmpeg import decode_file, forkserver
 from zoofleet.worker.ffmpeg.decode_file import PLACES, Decoding
 from zoofleet.worker.video.frame_cache import share
+from zoofleet.worker.video.memory_files import fix_size, memory_file
 
 __all__ = ["DecoderProcess", "DecoderThread", "as_error", "frames_of_clip"]
 
@@ -45,8 +45,6 @@ _CLIP_SECONDS: Final = 600.0
 
 _AHEAD: Final = 2
 """Most frames, or segments, that wait for the event loop beside those in the shared memory."""
-
-_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 
 _T = TypeVar("_T")
 
@@ -87,13 +85,12 @@ class DecoderProcess:
             descriptor = source.detach()
         else:
             descriptor = os.dup(video) if isinstance(video, int) else _file_of(video)
-        shared = os.memfd_create("frames", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        shared = memory_file("frames")
         try:
             # Memory is taken for what is written to, not for this length, which nobody can change any more: to read
             # behind the end of a file would crash the worker.
             place_bytes = -(-max(3 * max_pixels, max_bytes) // mmap.PAGESIZE) * mmap.PAGESIZE
-            os.ftruncate(shared, PLACES * place_bytes)
-            fcntl.fcntl(shared, fcntl.F_ADD_SEALS, _SEALS)
+            fix_size(shared, PLACES * place_bytes)
             self._memory = mmap.mmap(shared, 0, prot=mmap.PROT_READ)
             decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS, min_side)
             most = _LEAST_BYTES + _BYTES_PER_PIXEL * max_pixels
@@ -312,7 +309,7 @@ def _death(status: int) -> ZoofleetError:
 
 def _file_of(data: bytes) -> int:
     """Return a descriptor of a file in memory that has the data."""
-    descriptor = os.memfd_create("video", os.MFD_CLOEXEC)
+    descriptor = memory_file("video")
     with open(descriptor, "wb", closefd=False) as file:
         file.write(data)
     os.lseek(descriptor, 0, os.SEEK_SET)

@@ -133,13 +133,21 @@ def install() -> None:
     sys.meta_path.insert(0, _Importer())
 
 
+def import_lazily(name: str) -> ModuleType:
+    """Import a module from a package's `__getattr__`, where Python would take an AttributeError for a missing name."""
+    try:
+        return importlib.import_module(name)
+    except AttributeError as error:
+        raise ImportError(f"cannot import {name}: {error}", name=name) from error
+
+
 def forward(package: str) -> Callable[[str], Any]:
     """Return the `__getattr__` of a package that replaced a module; it serves the names of that module."""
 
     def get(name: str) -> Any:
         # `from package import submodule` asks for the attribute before it imports the submodule.
         if not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}") is None:
-            module = importlib.import_module(MOVED[package])
+            module = import_lazily(MOVED[package])
             if hasattr(module, name):
                 warn(f"{package}.{name}", f"{module.__name__}.{name}")
                 return getattr(module, name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import importlib.metadata
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
@@ -23,7 +22,7 @@ from zoofleet.worker.plans import regions
 from zoofleet.worker.plans.assembly import Folds, Part, part_of, submodule
 from zoofleet.worker.plans.candidates import Rung
 from zoofleet.worker.plans.engines import onnx_int8
-from zoofleet.worker.plans.engines.onnx_runtime import export
+from zoofleet.worker.plans.engines.onnx_runtime import export, import_onnxruntime
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.trial import Trial
 from zoofleet.worker.runtime.plan import EXACT, Plan
@@ -45,7 +44,7 @@ def cache_key(model: ModelName) -> dict[str, Any]:
         "version": [_VERSION, regions.VERSION],
         "model": str(model),
         "shape_class": [],
-        "onnxruntime": importlib.metadata.version("onnxruntime"),
+        "onnxruntime": import_onnxruntime().__version__,
         "reduce_range": onnx_int8.needs_reduced_range(),
         "device": "cpu",
         "threads": 1,  # of the build; packages run with any number

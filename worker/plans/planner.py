@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import importlib.metadata
 import json
 import logging
 import os
@@ -37,6 +36,7 @@ from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
 from zoofleet.worker.plans.engines.int8 import int8_builder
+from zoofleet.worker.plans.engines.onnx_runtime import import_onnxruntime
 from zoofleet.worker.plans.trial import START, Request, Trial, best_of
 from zoofleet.worker.runtime import child_memory, loading
 from zoofleet.worker.runtime.devices import free_memory
@@ -295,7 +295,7 @@ class Planner:
             "weights": _weights_digest(runner),
             "shape_class": list(wish.shape_class),
             "torch": torch.__version__,
-            "onnxruntime": importlib.metadata.version("onnxruntime"),
+            "onnxruntime": import_onnxruntime().__version__ if device.type == "cpu" else None,
             "device": str(device),
             "hardware": hardware(device),
             "threads": self._threads(device),

@@ -17,6 +17,7 @@ from zoofleet import _catalog
 from zoofleet._catalog import download
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._client.label_files import Labels, read_labels
+from zoofleet._serving.storage.schemes import bucket_options
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, WeightsUnavailableError
 
 __all__ = ["Checkpoint", "fetch_checkpoint"]
@@ -74,7 +75,7 @@ def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
     try:
         import fsspec
 
-        fsspec.filesystem(scheme).get_file(uri, str(path))
+        fsspec.filesystem(scheme, **bucket_options(scheme)).get_file(uri, str(path))
     except ImportError:
         raise FailedPreconditionError(f"{scheme}:// needs pip install '.[{_BUCKET_EXTRAS[scheme]}]'") from None
     except FileNotFoundError:

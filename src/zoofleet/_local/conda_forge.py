@@ -48,11 +48,8 @@ async def _install(package: str, folder: Path) -> None:
         raise UnavailableError(
             "py-rattler is not installed (run pip install '.[up]' in a clone of Zoofleet)"
         ) from error
-    platforms = [rattler.Platform.current(), rattler.Platform("noarch")]
     try:
-        records = await rattler.solve(
-            [_CHANNEL], [package], platforms=platforms, virtual_packages=rattler.VirtualPackage.detect()
-        )
+        records = await rattler.solve([_CHANNEL], [package], virtual_packages=rattler.VirtualPackage.detect())
         await rattler.install(records, folder, show_progress=False)
     except Exception as error:
         raise UnavailableError(f"cannot install {package} from {_CHANNEL}: {error}") from error

@@ -15,7 +15,7 @@ import fsspec.config
 from fsspec.implementations.memory import MemoryFileSystem
 
 from zoofleet._serving.storage.bucket_listing import list_objects
-from zoofleet._serving.storage.schemes import BUCKETS
+from zoofleet._serving.storage.schemes import BUCKETS, bucket_options
 from zoofleet._serving.storage.uris import (
     Listed,
     denied,
@@ -163,9 +163,9 @@ def _http_status(error: Exception) -> int | None:
 
 @functools.cache
 def _shared(scheme: str, anonymous: bool, connections: int) -> _Client:
-    options: dict[str, Any] = {}
+    options = bucket_options(scheme)
     if anonymous:
-        options = {"token": "anon"} if scheme == "gs" else {"anon": True}
+        options |= {"token": "anon"} if scheme == "gs" else {"anon": True}
     configured = fsspec.config.conf.get("s3", {})
     if scheme == "s3":  # botocore's default pool has ten connections
         options["config_kwargs"] = {"max_pool_connections": connections, **configured.get("config_kwargs", {})}

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 __all__ = [
     "BUCKETS",
@@ -15,6 +16,7 @@ __all__ = [
     "NETWORK_RULE",
     "TENANT",
     "URI_PREFIX_RULE",
+    "bucket_options",
     "is_bucket_prefix",
     "is_network",
     "is_uri_prefix",
@@ -55,6 +57,23 @@ def is_uri_prefix(text: str) -> bool:
 def is_bucket_prefix(text: str) -> bool:
     """Return whether a text is a URI prefix of an object store."""
     return is_uri_prefix(text) and text.partition(":")[0] in BUCKETS
+
+
+def bucket_options(scheme: str) -> dict[str, Any]:
+    """Return the fsspec options that make a store use the environment's credentials and proxy, as s3fs does.
+
+    What the user has configured for fsspec takes precedence.
+    """
+    import fsspec.config
+
+    def configured(*protocols: str) -> dict[str, Any]:
+        return {key: value for each in protocols for key, value in fsspec.config.conf.get(each, {}).items()}
+
+    if scheme == "gs":
+        return {"session_kwargs": {"trust_env": True, **configured("gs", "gcs").get("session_kwargs", {})}}
+    if scheme == "az" and "AZURE_STORAGE_ANON" not in os.environ:  # older versions of adlfs default to anonymous
+        return {"anon": configured("az", "abfs").get("anon", False)}
+    return {}
 
 
 def is_network(text: str) -> bool:

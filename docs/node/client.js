@@ -65,7 +65,11 @@ export class JobsClient {
         grpc.credentials.createFromMetadataGenerator((_, done) => done(null, metadata)),
       );
     }
-    this.#stub = new Jobs(address, credentials, { "grpc.service_config": JSON.stringify(SERVICE_CONFIG) });
+    const isLocal = /^(localhost|127\.[\d.]+|\[::1\]):/.test(address);
+    this.#stub = new Jobs(address, credentials, {
+      "grpc.service_config": JSON.stringify(SERVICE_CONFIG),
+      "grpc.enable_http_proxy": isLocal ? 0 : 1,
+    });
     this.#timeout = timeout;
   }
 

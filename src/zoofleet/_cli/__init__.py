@@ -27,6 +27,7 @@ from zoofleet._cli import (
 )
 from zoofleet._cli.console import fail
 from zoofleet._media.image.quiet import quiet_pillow
+from zoofleet._wire.proxies import bypass_for_loopback
 from zoofleet._wire.tracing import start_tracing
 from zoofleet.errors import ZoofleetError
 
@@ -148,6 +149,7 @@ def main(
     os.environ.update({f"ZOOFLEET_{name.upper()}": value for name, value in given.items() if value is not None})
     # gRPC writes log lines of its own into progress bars. What matters in them reaches us as errors.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    bypass_for_loopback()
     quiet_pillow()
     program = context.invoked_subcommand
     start_tracing(f"zoofleet-{program}" if program in ("scheduler", "worker") else "zoofleet")

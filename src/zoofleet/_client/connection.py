@@ -17,6 +17,7 @@ from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.credentials import Credentials
 from zoofleet._wire.parts import Joiner
+from zoofleet._wire.proxies import grpc_proxy_variable
 from zoofleet._wire.traffic import pool_metadata
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.v1 import dead_letters_pb2, fleet_pb2, jobs_pb2, vision_pb2
@@ -107,7 +108,9 @@ class Connection:
         try:
             await asyncio.wait_for(self._channel.channel_ready(), timeout)
         except TimeoutError:
-            raise UnavailableError(f"no Zoofleet server answers at {self.address}{await self._reason()}") from None
+            variable = grpc_proxy_variable(self.address)
+            via = f" through the proxy in {variable} (no_proxy exempts a host)" if variable else ""
+            raise UnavailableError(f"no Zoofleet server answers at {self.address}{via}{await self._reason()}") from None
 
     async def _reason(self) -> str:
         """Return why there is no encrypted connection, which gRPC tells calls only: a certificate has expired, say."""

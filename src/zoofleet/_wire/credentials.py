@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 import grpc
 import grpc.aio
 
+from zoofleet._wire.proxies import DIRECT, is_local_target
 from zoofleet._wire.watched import Watched
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 
@@ -97,6 +98,8 @@ class Credentials:
         Raises:
             FailedPreconditionError: the token would travel in the clear.
         """
+        if is_local_target(address):
+            options = (*options, DIRECT)
         if self._tls is None:
             if self._token is None and not metadata:
                 return grpc.aio.insecure_channel(address, options)

@@ -94,6 +94,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.paths.append(f"{self.path} {self.headers['Proxy-Authorization']}")  # type: ignore[attr-defined]
         host, _, port = self.path.rpartition(":")
         assert host == "127.0.0.1"
+        if self.headers["Proxy-Authorization"] is None:
+            self._answer(403, {})
+            return
         with socket.create_connection((host, int(port))) as upstream, contextlib.suppress(OSError):
             self._answer(200, {})
             other = {upstream: self.connection, self.connection: upstream}
@@ -479,6 +482,19 @@ def test_a_proxy_tunnels_to_the_checked_address(
         monkeypatch.setenv(f"{scheme}_proxy", f"socks5://127.0.0.1:{proxy}")
         with pytest.raises(FailedPreconditionError, match="_PROXY"):
             storage.read(uri, 4)
+
+
+def test_plain_http_is_an_ordinary_request_if_the_proxy_refuses_tunnels(
+    port: int, names: dict[str, list[list[str]]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names["images.test"] = [["127.0.0.1"]]
+    with serving() as (proxy, requests):
+        monkeypatch.setenv("http_proxy", f"127.0.0.1:{proxy}")
+        monkeypatch.setenv("no_proxy", "")
+        storage = Storage(["http://"], ["127.0.0.0/8"])
+        for uri in (f"images.test:{port}/a", f"images.test:{port}/b", f"127.0.0.1:{port}/direct"):
+            assert storage.read(f"http://{uri}", 4) == b"data"
+        assert requests == [f"127.0.0.1:{port} None", f"http://127.0.0.1:{port}/a", f"http://127.0.0.1:{port}/b"]
 
 
 async def test_an_endless_body_stops_when_its_call_ends() -> None:

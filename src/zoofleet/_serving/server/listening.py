@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 import ssl
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -13,6 +15,7 @@ from zoofleet._serving.auth.local_peer import note_listening
 from zoofleet._serving.auth.settings import SecuritySettings
 from zoofleet._serving.storage.schemes import TENANT
 from zoofleet._wire.credentials import Credentials, check_authorities, check_pair, is_loopback
+from zoofleet._wire.proxies import DIRECT
 from zoofleet._wire.watched import Watched
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 
@@ -21,9 +24,19 @@ __all__ = ["check_openness", "listen", "own_credentials", "tls_context"]
 _log: Final = logging.getLogger(__name__)
 
 
+class _PeerCredentials(Credentials):
+    """Connects servers directly: `http_proxy` and `https_proxy` are for the internet. `grpc_proxy` still applies."""
+
+    def channel(
+        self, address: str, options: Sequence[tuple[str, Any]] = (), metadata: Sequence[tuple[str, str]] = ()
+    ) -> grpc.aio.Channel:
+        is_proxied = bool(os.environ.get("grpc_proxy"))  # noqa: SIM112 - gRPC's name
+        return super().channel(address, options if is_proxied else (*options, DIRECT), metadata)
+
+
 def own_credentials(config: SecuritySettings) -> Credentials:
     """Return what a scheduler or worker shows where it connects to the other one."""
-    return Credentials(
+    return _PeerCredentials(
         tls_ca=config.tls_ca,
         tls_certificate=config.tls_certificate,
         tls_key=config.tls_key,

@@ -4,28 +4,33 @@ from __future__ import annotations
 
 import http.client
 import io
-import ipaddress
+import logging
+import re
 import socket
 import ssl
 import threading
 import time
-import urllib.request
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import IO, Any, Final
-from urllib.parse import SplitResult, unquote
+from urllib.parse import SplitResult
 
 import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection, ProxyConfig
 from urllib3.exceptions import DecodeError, HTTPError
+from urllib3.util import Url
 
 from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.uris import shown, too_large
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
+from zoofleet._serving.storage.web_proxy import Forwarded, host_of, login_of, proxy_for
+from zoofleet._wire.proxies import is_local_host
+from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["PORTS", "READ_SECONDS", "Connections", "Origin", "receive"]
+
+_log: Final = logging.getLogger(__name__)
 
 PORTS: Final = {"http": 80, "https": 443}
 
@@ -41,6 +46,8 @@ _KEEP_SECONDS: Final = 30.0
 _BLOCK_BYTES: Final = 1024 * 1024
 _DRAIN_BYTES: Final = 64 * 1024
 """Maximum size of an unwanted body, such as an error page, that is read to keep its connection."""
+
+_TUNNEL_REFUSED: Final = re.compile(r"Tunnel connection failed: (400|403|405|501)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +102,7 @@ class Connections:
         self._idle: list[_Idle] = []
         self._lock = threading.Lock()
         self._tls: ssl.SSLContext | None = None
+        self._no_tunnels: set[tuple[Url, int]] = set()
         weakref.finalize(self, _close_all, self._idle)
 
     def get(
@@ -160,28 +168,46 @@ class Connections:
 
     def _connect(self, origin: Origin, deadline: float) -> HTTPConnection:
         """Connect to an allowed address. Neither urllib3 nor a proxy gets the name, which they would resolve again."""
-        proxy = _proxy_for(origin)
+        proxy = proxy_for(origin.scheme, origin.host, origin.port)
         failure: Exception = TimeoutError("timed out")
         for address in origin.resolve(origin.host, origin.port):
             progress()
             if time.monotonic() > deadline:
                 break
-            connection = self._connection(origin, address, proxy)
-            _set_deadline(connection, deadline)
+            # To a proxy on another machine, a loopback address would mean that machine.
+            via = None if proxy is None or (is_local_host(address) and not is_local_host(host_of(proxy))) else proxy
             try:
-                connection.connect()
+                if via is not None and origin.scheme == "http":
+                    return self._connect_plain(origin, address, via, deadline)
+                return _opened(self._connection(origin, address, via), deadline)
             except (OSError, HTTPError) as error:
-                connection.close()
-                failure = ConnectionError(f"via proxy {proxy.host}: {error}") if proxy else error
-            except BaseException:
-                connection.close()
-                raise
-            else:
-                return connection
+                failure = ConnectionError(f"via proxy {via.host}: {error}") if via else error
         raise failure
 
-    def _connection(self, origin: Origin, address: str, proxy: urllib3.util.Url | None) -> HTTPConnection:
-        host, port = (address, origin.port) if proxy is None else ((proxy.host or "").strip("[]"), proxy.port)
+    def _connect_plain(self, origin: Origin, address: str, proxy: Url, deadline: float) -> HTTPConnection:
+        """Connect to an `http:` server through a proxy.
+
+        Proxies replace the Host header of an ordinary request with the host of its URL, which is the checked address.
+        Only a tunnel keeps a name that differs, but many proxies allow tunnels only to TLS ports.
+        """
+        if address != origin.host and (proxy, origin.port) not in self._no_tunnels:
+            try:
+                return _opened(self._connection(origin, address, proxy), deadline)
+            except OSError as error:
+                if not _TUNNEL_REFUSED.search(str(error)):
+                    raise
+            self._no_tunnels.add((proxy, origin.port))
+            _log.warning(
+                "the proxy %s refuses CONNECT to port %d, so http:// servers are requested by IP address and virtual "
+                "hosts may answer wrongly; allow CONNECT, or let the proxy check addresses with --uri-network "
+                "0.0.0.0/0 --uri-network ::/0",
+                proxy.host,
+                origin.port,
+            )
+        return _opened(Forwarded(proxy, replace(origin, host=address).authority, _IDLE_SECONDS), deadline)
+
+    def _connection(self, origin: Origin, address: str, proxy: Url | None) -> HTTPConnection:
+        host, port = (address, origin.port) if proxy is None else (host_of(proxy), proxy.port)
         if origin.scheme == "http":
             connection = HTTPConnection(host, port, timeout=_IDLE_SECONDS)
         else:
@@ -197,8 +223,7 @@ class Connections:
                 proxy_config=ProxyConfig(tls, False, None, None),
             )
         if proxy is not None:
-            login = urllib3.make_headers(proxy_basic_auth=unquote(proxy.auth)) if proxy.auth else None
-            connection.set_tunnel(address, origin.port, login, proxy.scheme or "http")
+            connection.set_tunnel(address, origin.port, login_of(proxy), proxy.scheme or "http")
         return connection
 
 
@@ -234,6 +259,16 @@ def receive(
             progress()
     except DecodeError:
         raise InvalidArgumentError(f"{shown(uri)}: the body does not match Content-Encoding {encoding!r}") from None
+
+
+def _opened(connection: HTTPConnection, deadline: float) -> HTTPConnection:
+    _set_deadline(connection, deadline)
+    try:
+        connection.connect()
+    except BaseException:
+        connection.close()
+        raise
+    return connection
 
 
 def _request(
@@ -280,27 +315,6 @@ class _Timed(io.RawIOBase):
     def close(self) -> None:
         self._raw.close()
         super().close()
-
-
-def _proxy_for(origin: Origin) -> urllib3.util.Url | None:
-    """Return the proxy that HTTP_PROXY or HTTPS_PROXY names for an origin, unless NO_PROXY exempts it."""
-    proxies = urllib.request.getproxies()
-    url = proxies.get(origin.scheme)
-    if not url or any(map(urllib.request.proxy_bypass, (origin.host, f"{origin.host}:{origin.port}"))):
-        return None
-    for network in proxies.get("no", "").split(","):
-        with suppress(ValueError):
-            if ipaddress.ip_address(origin.host) in ipaddress.ip_network(network.strip(), strict=False):
-                return None
-    accepted = ("http", origin.scheme)  # urllib3 has no TLS to the proxy for plain connections
-    with suppress(ValueError):
-        proxy = urllib3.util.parse_url(url if "://" in url else f"http://{url}")
-        if proxy.host and proxy.scheme in accepted:
-            return proxy._replace(port=proxy.port or PORTS[proxy.scheme])
-    raise FailedPreconditionError(
-        f"{origin.scheme.upper()}_PROXY is not a supported proxy URL; accepted: http://host:port, "
-        "and https://host:port in HTTPS_PROXY"
-    )
 
 
 def _close_all(idle: list[_Idle]) -> None:

@@ -47,12 +47,14 @@ class Hosts:
         """Ask for the allowed addresses of a host, at least one.
 
         Connect to one of them and not to the host's name, so that no later answer of a name server changes where that
-        leads.
+        leads. If all networks are allowed, there is nothing to check: the name is returned, for a proxy to resolve.
 
         Raises:
             PermissionError: the host has none.
             OSError: the host is not known.
         """
+        if {network.version for network in self._networks if network.prefixlen == 0} == {4, 6}:
+            return [host]
         addresses = (str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         found = [address for address in addresses if self._is_allowed(host, ipaddress.ip_address(address))]
         if not found:

@@ -64,12 +64,14 @@ def bucket_options(scheme: str) -> dict[str, Any]:
 
     What the user has configured for fsspec takes precedence.
     """
+    from urllib.request import getproxies
+
     import fsspec.config
 
     def configured(*protocols: str) -> dict[str, Any]:
         return {key: value for each in protocols for key, value in fsspec.config.conf.get(each, {}).items()}
 
-    if scheme == "gs":
+    if scheme == "gs" and "https" in getproxies():
         return {"session_kwargs": {"trust_env": True, **configured("gs", "gcs").get("session_kwargs", {})}}
     if scheme == "az" and "AZURE_STORAGE_ANON" not in os.environ:  # older versions of adlfs default to anonymous
         return {"anon": configured("az", "abfs").get("anon", False)}

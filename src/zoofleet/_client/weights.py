@@ -121,7 +121,8 @@ class WeightsCalls(Connection):
             try:
                 with checkpoint.path.open("rb") as file, _needs_scheduler():
                     spec.size_bytes = os.fstat(file.fileno()).st_size
-                    return await self._add_weights(spec, file, report)
+                    added = await self._add_weights(spec, file, report)
+                    return dataclasses.replace(added, notes=(*labels.notes, *added.notes))
             except ZoofleetError:
                 raise
             except OSError as error:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from mkdocs.structure.pages import Page
 
 PROTOS: Final = Path(__file__).parents[1] / "protos"
-FILES: Final = ("vision", "jobs", "dead_letters", "models", "fleet")
+FILES: Final = ("vision", "jobs", "dead_letters", "models", "streams", "fleet")
 PACKAGE: Final = "zoofleet.v1."
 
 Place: TypeAlias = tuple[int, ...]
@@ -85,8 +85,11 @@ MADE: Final[dict[str, Callable[[], str]]] = {"protocol.md": contract, "errors.md
 def _command(command: Any, path: str) -> Iterator[str]:
     context = typer.Context(command)
     level = "###" if path.count(" ") > 1 else "##"
-    yield f"{level} {path}\n\n{_help(command.help)}\n"
+    text, _, example = command.help.partition("\n\nExample:\n")
+    yield f"{level} {path}\n\n{_help(text)}\n"
     yield f"```text\n{path} {' '.join(command.collect_usage_pieces(context))}\n```\n"
+    if example:
+        yield f"```sh\n{example}\n```\n"
     if path in ("zoofleet scheduler", "zoofleet worker"):
         yield f"The options are listed under [Settings](settings.md#{path.replace(' ', '-')}).\n"
         return

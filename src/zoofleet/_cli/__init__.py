@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
-from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from typer.core import TyperGroup
 
 from zoofleet._cli import (
     bench,
@@ -26,6 +23,7 @@ from zoofleet._cli import (
     workers,
 )
 from zoofleet._cli.console import fail
+from zoofleet._cli.help import Root
 from zoofleet._media.image.quiet import quiet_pillow
 from zoofleet._wire.proxies import bypass_for_loopback
 from zoofleet._wire.tracing import start_tracing
@@ -34,36 +32,13 @@ from zoofleet.errors import ZoofleetError
 __all__ = ["app"]
 
 
-_SECURITY = "Security, for all commands"
-
-
-class _Root(TyperGroup):
-    """The root command. Keeps typer from showing `<bool>` after flags, which take no value."""
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        commands: list[Any] = [self]
-        for command in commands:
-            commands += getattr(command, "commands", {}).values()
-            command.get_params = partial(_without_flag_types, command.get_params)
-
-
-def _without_flag_types(get_params: Callable[[Any], list[Any]], context: Any) -> list[Any]:
-    parameters = get_params(context)  # includes --help, which is created on demand
-    for parameter in parameters:
-        if getattr(parameter, "is_flag", False):
-            parameter.metavar = ""
-    return parameters
-
-
 _commands = typer.Typer(
-    cls=_Root,
+    cls=Root,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
     help="Run vision models on images and videos, on a cluster of workers: classification, detection, segmentation and "
     "optical flow.",
-    epilog="Start everything on this machine with [bold]zoofleet up[/].",
 )
 
 
@@ -87,7 +62,6 @@ def main(
             envvar="ZOOFLEET_TLS_CA",
             metavar="FILE",
             help="Use TLS, and verify the server with this CA certificate file, or [bold]public[/] for public CAs.",
-            rich_help_panel=_SECURITY,
         ),
     ] = None,
     tls_certificate: Annotated[
@@ -96,7 +70,6 @@ def main(
             envvar="ZOOFLEET_TLS_CERTIFICATE",
             metavar="FILE",
             help="Client certificate, for mutual TLS.",
-            rich_help_panel=_SECURITY,
         ),
     ] = None,
     tls_key: Annotated[
@@ -105,7 +78,6 @@ def main(
             envvar="ZOOFLEET_TLS_KEY",
             metavar="FILE",
             help="Private key of the client certificate.",
-            rich_help_panel=_SECURITY,
         ),
     ] = None,
     tls_server_name: Annotated[
@@ -114,7 +86,6 @@ def main(
             envvar="ZOOFLEET_TLS_SERVER_NAME",
             metavar="HOST",
             help="Name to verify in the server's certificate, if it differs from the address.",
-            rich_help_panel=_SECURITY,
         ),
     ] = None,
     token_file: Annotated[
@@ -123,7 +94,6 @@ def main(
             envvar="ZOOFLEET_TOKEN_FILE",
             metavar="FILE",
             help="File with the access token. Alternatively, set ZOOFLEET_TOKEN to the token itself.",
-            rich_help_panel=_SECURITY,
         ),
     ] = None,
     insecure: Annotated[
@@ -132,7 +102,6 @@ def main(
             "--insecure",
             envvar="ZOOFLEET_INSECURE",
             help="Allow sending the token over an unencrypted connection.",
-            rich_help_panel=_SECURITY,
         ),
     ] = False,
 ) -> None:
@@ -155,21 +124,22 @@ def main(
     start_tracing(f"zoofleet-{program}" if program in ("scheduler", "worker") else "zoofleet")
 
 
-_WORK, _MANAGE, _RUN = "Run models", "Manage a cluster", "Run a cluster"
+_START, _MANAGE, _MEASURE, _RUN = "Run models", "Manage", "Measure and diagnose", "Deploy"
 
-_commands.command(rich_help_panel=_WORK)(submit.submit)
-_commands.command(rich_help_panel=_WORK)(video.video)
-_commands.add_typer(streams.app, name="streams", rich_help_panel=_WORK)
-_commands.command(rich_help_panel=_WORK)(evaluate.evaluate)
-_commands.command(rich_help_panel=_WORK)(evaluate.compare)
-_commands.command(rich_help_panel=_MANAGE)(bench.bench)
+_commands.command(rich_help_panel=_START)(serve.up)
+_commands.command(rich_help_panel=_START)(submit.submit)
+_commands.command(rich_help_panel=_START)(video.video)
+_commands.add_typer(streams.app, name="cameras", rich_help_panel=_START)
+_commands.add_typer(streams.app, name="streams", hidden=True)
 _commands.add_typer(jobs.app, name="jobs", rich_help_panel=_MANAGE)
-_commands.add_typer(dead_letters.app, name="dead-letters", rich_help_panel=_MANAGE)
 _commands.add_typer(models.app, name="models", rich_help_panel=_MANAGE)
 _commands.add_typer(workers.app, name="workers", rich_help_panel=_MANAGE)
+_commands.add_typer(dead_letters.app, name="dead-letters", rich_help_panel=_MANAGE)
 _commands.command(rich_help_panel=_MANAGE)(top.top)
-_commands.command(rich_help_panel=_MANAGE)(doctor.doctor)
-_commands.command(rich_help_panel=_RUN)(serve.up)
+_commands.command(rich_help_panel=_MEASURE)(evaluate.evaluate)
+_commands.command(rich_help_panel=_MEASURE)(evaluate.compare)
+_commands.command(rich_help_panel=_MEASURE)(bench.bench)
+_commands.command(rich_help_panel=_MEASURE)(doctor.doctor)
 _commands.command(rich_help_panel=_RUN)(serve.scheduler)
 _commands.command(rich_help_panel=_RUN)(serve.worker)
 

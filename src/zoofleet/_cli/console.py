@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
-from typing import TYPE_CHECKING, Final, Literal, TextIO
+from typing import TYPE_CHECKING, Final, TextIO
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -53,7 +53,7 @@ def _console(file: TextIO) -> Console:
 
     # A file or pipe has no width that lines would have to fit.
     fits = file.isatty() or "COLUMNS" in os.environ
-    return Console(file=file, highlight=False, emoji=False, width=None if fits else 160)
+    return Console(file=file, highlight=False, emoji=False, width=None if fits else 1000)
 
 
 def fail(message: str) -> None:
@@ -107,16 +107,10 @@ class Bar:
 
 
 def table(*columns: str) -> Table:
-    """Return an empty table in the style of all our tables. A column whose name begins with `>` is set to the right."""
-    from rich import box
-    from rich.table import Table
+    """Return an empty table. `>name` is a right-aligned column, and `name?` one that a narrow terminal may omit."""
+    from zoofleet._cli.tables import FittedTable
 
-    result = Table(box=box.SIMPLE_HEAD, pad_edge=False, header_style="bold")
-    for column in columns:
-        number = column.startswith(">")
-        justify: Literal["left", "right"] = "right" if number else "left"
-        result.add_column(column.removeprefix(">"), justify=justify, no_wrap=number, overflow="fold")
-    return result
+    return FittedTable(*columns)
 
 
 def ago(time: datetime | None) -> str:
@@ -167,10 +161,10 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def job_table(jobs: Sequence[Job]) -> Table:
+def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
     """Return a table of jobs with a row for each."""
-    result = table("job", "state", ">results", ">errors", "models", "tenant", ">created")
-    result.columns[0].no_wrap = True  # names are there to be copied
+    optional = "" if every_column else "?"
+    result = table("job", "state", ">results", ">errors", "models", f"tenant{optional}", f">created{optional}")
     for job in jobs:
         result.add_row(
             escape(job.name),

@@ -1,4 +1,4 @@
-"""`zoofleet dead-letters`: look at items that were given up, run them again, delete them."""
+"""`zoofleet dead-letters`: inspect, retry and delete dead-lettered items."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import ago, escape, job_table, printable, stderr, stdout, table
+from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
 from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import letter_name
 
 if TYPE_CHECKING:
-    from zoofleet import Item
+    from rich.table import Table
+
+    from zoofleet import DeadLetter, Item
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -42,29 +45,28 @@ def _selected(names: Sequence[str] | None, tenant: str, every: bool) -> list[str
 def list_(
     tenant: Annotated[str, typer.Option(help="List the dead letters of this tenant only.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of dead letters to list.")] = 50,
+    as_json: AsJson = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """List dead letters, newest first."""
-    from itertools import islice
-
-    listing = table("dead letter", "item", "model", "tenant", "job", ">attempts", ">KiB", ">failed")
-    listing.columns[0].no_wrap = True  # names are there to be copied
     with connect(address) as client:
-        for letter in islice(client.list_dead_letters(tenant=tenant), limit):
-            listing.add_row(
-                escape(letter.name),
-                escape(letter.item_id),
-                escape(letter.task.model),
-                escape(letter.tenant),
-                escape(letter.job),
-                str(letter.attempt_count),
-                f"{letter.item_bytes / 1024:.1f}",
-                ago(letter.create_time),
-            )
-    if listing.row_count:
-        stdout().print(listing)
-    else:
-        stderr().print("No dead letters.")
+        print_list(client.list_dead_letters(tenant=tenant), "dead letters", _table, as_json, limit)
+
+
+def _table(letters: Sequence[DeadLetter]) -> Table:
+    listing = table("dead letter", "item", "model", "tenant?", "job?", ">attempts?", ">KiB?", ">failed?")
+    for letter in letters:
+        listing.add_row(
+            escape(letter.name),
+            escape(letter.item_id),
+            escape(letter.task.model),
+            escape(letter.tenant),
+            escape(letter.job),
+            str(letter.attempt_count),
+            f"{letter.item_bytes / 1024:.1f}",
+            ago(letter.create_time),
+        )
+    return listing
 
 
 @app.command()
@@ -77,13 +79,23 @@ def show(
             help="Write the item's image or video to this file. For a pair, the file names get the suffixes -0 and -1.",
         ),
     ] = None,
+    as_json: AsJson = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Show a dead letter and its last error."""
     with connect(address) as client:
         letter = client.get_dead_letter(_full(name))
         item = client.read_dead_letter_item(letter.name) if save is not None else None
-    for label, value in (
+    if as_json:
+        print_json(letter)
+    else:
+        _print(letter)
+    if save is not None and item is not None:
+        _save(item, save)
+
+
+def _print(letter: DeadLetter) -> None:
+    fields = (
         ("dead letter", letter.name),
         ("item", letter.item_id),
         ("size", f"{letter.item_bytes} bytes"),
@@ -93,11 +105,9 @@ def show(
         ("attempts", str(letter.attempt_count)),
         ("failed", f"{letter.create_time:%Y-%m-%d %H:%M:%S} UTC"),
         ("expires", f"{letter.expire_time:%Y-%m-%d %H:%M:%S} UTC"),
-    ):
-        stdout().print(f"[bold]{label:<12}[/]{escape(value)}", soft_wrap=True)
+    )
+    print_fields((label, escape(value)) for label, value in fields)
     stdout().print(f"[red]{escape(str(letter.error))}[/]", soft_wrap=True)
-    if save is not None and item is not None:
-        _save(item, save)
 
 
 def _save(item: Item, path: Path) -> None:
@@ -129,7 +139,8 @@ def requeue(
 
 
 @app.command()
-def purge(
+@app.command("purge", hidden=True)
+def delete(
     names: Names = None,
     tenant: Annotated[str, typer.Option(help="Delete all dead letters of this tenant.")] = "",
     every: Annotated[bool, typer.Option("--all", help="Delete all dead letters.")] = False,

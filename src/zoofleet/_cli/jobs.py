@@ -11,8 +11,9 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stderr, stdout
+from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stdout
 from zoofleet._cli.durations import duration_option
+from zoofleet._cli.listing import AsJson, print_json, print_list
 from zoofleet._cli.options import Address, JobName, deadline_at
 from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -24,25 +25,23 @@ app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, chang
 def list_(
     tenant: Annotated[str, typer.Option(help="List the jobs of this tenant only.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of jobs to list.")] = 50,
+    as_json: AsJson = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """List jobs, newest first."""
-    from itertools import islice
-
     with connect(address) as client:
-        jobs = list(islice(client.list_jobs(tenant=tenant), limit))
-    if jobs:
-        stdout().print(job_table(jobs))
-    else:
-        stderr().print("No jobs.")
+        print_list(client.list_jobs(tenant=tenant), "jobs", job_table, as_json, limit)
 
 
 @app.command()
-def get(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
+def show(name: JobName, as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
     """Show a job."""
     with connect(address) as client:
         job = client.get_job(name)
-    stdout().print(job_table([job]))
+    if as_json:
+        print_json(job)
+        return
+    stdout().print(job_table([job], every_column=True))
     print_details(job)
     if notice := wait_notice(job):
         stdout().print(notice, soft_wrap=True)

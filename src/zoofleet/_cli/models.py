@@ -14,6 +14,7 @@ import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, fail, gib, stdout, table
+from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.options import Address, complete_model
 from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, quantize, remove
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -22,13 +23,10 @@ from zoofleet.errors import InvalidArgumentError, NotFoundError
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-    from zoofleet import Plan
+    from zoofleet import CustomWeights, Plan
     from zoofleet._catalog import ModelName, WeightsInfo
 
 app = typer.Typer(no_args_is_help=True, help="List models, add your own weights, and load or unload models on workers.")
-app.command()(add)
-app.command()(quantize)
-app.command()(remove)
 
 _PULLS: Final = 4
 """Number of files that are fetched at the same time."""
@@ -70,19 +68,22 @@ def list_(
         ),
     ] = False,
     tenant: Tenant = "",
+    as_json: AsJson = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """List the catalog and your custom weights. Accuracy, GFLOPs and file size are those of the default weights."""
     if loaded:
-        _list_loaded(patterns, kind, address)
+        _list_loaded(patterns, kind, address, as_json)
         return
     from zoofleet import _catalog
 
-    listing = table("model", "task", ">parameters", ">GFLOPs", "accuracy", ">file", "weights")
+    listing = table("model", "task", ">parameters?", ">GFLOPs?", "accuracy", ">file?", "weights?")
+    described = []
     for name, builder in sorted(_catalog.builders().items()):
         task = _task_of(name)
         if not _wanted(name, patterns) or (kind and kind.value != task):
             continue
+        described.append(_described(name))
         published = _catalog.weights(name)
         meta: Mapping[str, Any] = next((w.meta for w in published if w.default), {})
         listing.add_row(
@@ -94,13 +95,17 @@ def list_(
             _file_size(meta),
             ", ".join(f"[bold]{escape(w.member)}[/]" if w.default else escape(w.member) for w in published) or "random",
         )
-    custom = table("custom weights", "task", ">classes", ">file", "digest")
+    custom = table("custom weights", "task", ">classes", ">file", "digest?")
     for weights in custom_weights(address, tenant):
         name = weights.model.partition("@")[0]
         task = _task_of(name)
         if (_wanted(name, patterns) or _wanted(weights.model, patterns)) and (not kind or kind.value == task):
+            described.append(_described_custom(weights))
             digest = weights.pinned_model.partition("@")[2]
             custom.add_row(escape(weights.model), task, str(weights.category_count), gib(weights.size_bytes), digest)
+    if as_json:
+        print_json(described)
+        return
     if not listing.row_count and not custom.row_count:
         suffix = f" for {kind.value}" if kind else ""
         raise NotFoundError(f"no model matches {' or '.join(patterns or ['*'])}{suffix}")
@@ -109,13 +114,15 @@ def list_(
             stdout().print(each)
 
 
-def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str) -> None:
+def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str, as_json: bool) -> None:
     from zoofleet import TaskName
 
     listing = table("model", "task", ">memory", "worker", "pinned", "fast")
+    places = []
     with connect(address) as client:
         for model in client.list_models(task=TaskName[kind.name] if kind else None):
             if _wanted(model.name.removeprefix("models/"), patterns):
+                places += model.loaded_models
                 for place in model.loaded_models:
                     task = _Kind[model.task.name].value
                     pinned = "pinned" if place.pinned else ""
@@ -123,7 +130,30 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
                     listing.add_row(
                         escape(place.model), task, gib(place.memory_bytes), escape(place.worker), pinned, escape(fast)
                     )
-    stdout().print(listing)
+    print_list(places, "loaded models", lambda _: listing, as_json)
+
+
+def _described(builder: str) -> dict[str, Any]:
+    """Return a builder of the catalog for `--json`."""
+    from zoofleet import _catalog
+
+    weight_sets = [
+        {
+            "weight_set_id": each.member,
+            "is_default": each.default,
+            "url": each.url,
+            "size_bytes": round(each.meta.get("_file_size", 0) * 2**20),
+            "gflops": each.meta.get("_ops", 0.0),
+            "metrics": each.meta.get("_metrics", {}),
+        }
+        for each in _catalog.weights(builder)
+    ]
+    count = _catalog.builders()[builder].num_params
+    return {"model": builder, "task": _task_of(builder), "parameter_count": count, "weight_sets": weight_sets}
+
+
+def _described_custom(weights: CustomWeights) -> dict[str, Any]:
+    return fields_of(weights) | {"task": _task_of(weights.pinned_model.partition("@")[0])}
 
 
 def _plan(plan: Plan) -> str:
@@ -138,7 +168,7 @@ def _plan(plan: Plan) -> str:
 
 
 @app.command()
-def show(name: _Model, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
+def show(name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
     """Show a model's weight sets with their accuracy, cost, input, license and file, and your custom weights."""
     from zoofleet import _catalog
 
@@ -146,7 +176,16 @@ def show(name: _Model, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) 
     model = _catalog.ModelName.parse(name if at else f"{builder}@{_catalog.RANDOM}")
     if model.is_custom:
         with connect(address) as client:
-            print_weights(client.get_weights(name, tenant=tenant))
+            custom = client.get_weights(name, tenant=tenant)
+        if as_json:
+            print_json(_described_custom(custom))
+        else:
+            print_weights(custom)
+        return
+    if as_json:
+        described = _described(builder)
+        chosen = [each for each in described["weight_sets"] if not at or each["weight_set_id"] == model.weights]
+        print_json(described | {"weight_sets": chosen})
         return
     published = [w for w in _catalog.weights(builder) if not at or w.member == model.weights]
     stdout().print(f"[bold]{escape(builder)}[/]: {_task_of(builder)}, {model.info.num_params / 1e6:.1f} M parameters")
@@ -170,6 +209,11 @@ def show(name: _Model, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) 
         if custom.model.startswith(f"{builder}@"):
             stdout().print()
             print_weights(custom)
+
+
+app.command()(add)
+app.command()(quantize)
+app.command("delete")(remove)
 
 
 @app.command()

@@ -135,7 +135,8 @@ def _one_line(text: str) -> Text:
 
 
 def _workers(workers: Iterable[Worker], rates: _Rates) -> Table:
-    view = table("worker", "state", "device", ">active", ">items/s", ">errors", ">device memory", "models")
+    view = table("worker", "state", "device?", ">active", ">items/s", ">errors", ">device memory?", "models?")
+    view.columns[0].no_wrap = True
     for worker in workers:
         memory = ""
         if worker.device_bytes_total:
@@ -169,7 +170,7 @@ def _queues(jobs: Sequence[Job], limit: int | None) -> Table:
 
 
 def _jobs(jobs: Iterable[Job], rates: _Rates) -> Table:
-    view = table("job", "state", "progress", ">results", ">results/s", ">errors", "models")
+    view = table("job", "state", "progress", ">results", ">results/s", ">errors", "models?")
     for column in view.columns[:3]:
         column.no_wrap = True
     is_wide = stdout().width >= _WIDE

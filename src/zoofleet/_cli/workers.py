@@ -2,62 +2,92 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import ago, escape, gib, state, stderr, stdout, table
+from zoofleet._cli.console import ago, escape, gib, state, stdout, table
 from zoofleet._cli.deletion_costs import deletion_costs
+from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
 from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import worker_name
+from zoofleet.errors import WorkerNotFoundError
 
 if TYPE_CHECKING:
+    from rich.table import Table
+
     from zoofleet._values.resources import Worker
 
-app = typer.Typer(no_args_is_help=True, help="List and drain workers.")
-app.command()(deletion_costs)
+app = typer.Typer(no_args_is_help=True, help="List, show and drain workers.")
+
+
+_Name: TypeAlias = Annotated[
+    str, typer.Argument(metavar="NAME", help="The worker: [bold]workers/ID[/], or the ID alone.")
+]
+_COLUMNS: Final = (
+    "worker",
+    "state",
+    "pool?",
+    "device?",
+    ">active",
+    ">items",
+    ">errors",
+    ">memory?",
+    ">device memory?",
+    "loaded?",
+    ">in batch since?",
+    ">heartbeat?",
+)
 
 
 @app.command("list")
-def list_(address: Address = DEFAULT_ADDRESS) -> None:
+def list_(as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
     """List the live workers."""
-    listing = table(
-        "worker",
-        "state",
-        "pool",
-        "device",
-        ">active",
-        ">items",
-        ">errors",
-        ">memory",
-        ">device",
-        "loaded",
-        ">in batch since",
-        ">beat",
-    )
-    listing.columns[0].no_wrap = True  # names are there to be copied
     with connect(address) as client:
-        for worker in client.list_workers():
-            listing.add_row(
-                escape(worker.name),
-                state(worker.state.name),
-                escape(worker.pool),
-                escape(worker.device),
-                f"{worker.inflight_items}/{worker.max_inflight_items}",
-                str(worker.item_count),
-                f"[red]{worker.error_count}[/]" if worker.error_count else "0",
-                gib(worker.resident_bytes),
-                _of_device(worker),
-                "\n".join(escape(loaded.model) for loaded in worker.loaded_models),
-                ago(worker.batch_start_time),
-                ago(worker.heartbeat_time),
-            )
-    if listing.row_count:
-        stdout().print(listing)
+        print_list(client.list_workers(), "workers", worker_table, as_json)
+
+
+@app.command()
+def show(name: _Name, as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
+    """Show a worker's state, memory and loaded models."""
+    full_name = worker_name(name.removeprefix("workers/"))
+    with connect(address) as client:
+        worker = next((each for each in client.list_workers() if each.name == full_name), None)
+    if worker is None:
+        raise WorkerNotFoundError(f"{full_name} is not a live worker; see 'zoofleet workers list'")
+    if as_json:
+        print_json(worker)
     else:
-        stderr().print("No workers.")
+        fields = zip((column.strip(">?") for column in _COLUMNS), _cells(worker), strict=True)
+        print_fields([*fields, ("address", escape(worker.address)), ("version", escape(worker.version))], width=16)
+
+
+def worker_table(workers: Sequence[Worker]) -> Table:
+    """Return a table with a row for each worker."""
+    result = table(*_COLUMNS)
+    for worker in workers:
+        result.add_row(*_cells(worker))
+    return result
+
+
+def _cells(worker: Worker) -> tuple[str, ...]:
+    return (
+        escape(worker.name),
+        state(worker.state.name),
+        escape(worker.pool),
+        escape(worker.device),
+        f"{worker.inflight_items}/{worker.max_inflight_items}",
+        str(worker.item_count),
+        f"[red]{worker.error_count}[/]" if worker.error_count else "0",
+        gib(worker.resident_bytes),
+        _of_device(worker),
+        escape(", ".join(loaded.model for loaded in worker.loaded_models)),
+        ago(worker.batch_start_time),
+        ago(worker.heartbeat_time),
+    )
 
 
 def _of_device(worker: Worker) -> str:
@@ -75,11 +105,11 @@ def _of_device(worker: Worker) -> str:
 
 
 @app.command()
-def drain(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The worker: [bold]workers/ID[/], or the ID alone.")],
-    address: Address = DEFAULT_ADDRESS,
-) -> None:
+def drain(name: _Name, address: Address = DEFAULT_ADDRESS) -> None:
     """Drain a worker: it finishes its current work and receives no new work."""
     with connect(address) as client:
         worker = client.drain_worker(worker_name(name.removeprefix("workers/")))
     stdout().print(f"{escape(worker.name)} {state(worker.state.name)}")
+
+
+app.command()(deletion_costs)

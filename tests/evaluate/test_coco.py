@@ -119,7 +119,9 @@ def test_perfect_results_have_an_average_precision_of_1(
         assert values[f"{prefix}_AP"] == values[f"{prefix}_AP50"] == values[f"{prefix}_AP75"] == pytest.approx(1)
         assert values[f"{prefix}_APm"] == pytest.approx(1)
     assert math.isnan(scores.metrics["box_APs"]), "no object is small"
-    assert scores.per_category == {
+    assert {
+        name: {key: row[key] for key in row if key.endswith("_AP")} for name, row in scores.per_category.items()
+    } == {
         name: {"box_AP": pytest.approx(1), "mask_AP": pytest.approx(1), "keypoint_AP": pytest.approx(1)}
         for name in ("cat", "dog")
     }

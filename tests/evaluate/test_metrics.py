@@ -33,9 +33,9 @@ def test_top_k() -> None:
     scores = metric.result()
     assert scores.metrics == {"acc@1": 0.5, "acc@5": 0.75}
     assert scores.per_category == {
-        "a": {"acc@1": 0.5, "acc@5": 1.0},
-        "c": {"acc@1": 0.0, "acc@5": 0.0},
-        "h": {"acc@1": 1.0, "acc@5": 1.0},
+        "a": {"acc@1": 0.5, "acc@5": 1.0, "precision": 0.5, "count": 2},
+        "c": {"acc@1": 0.0, "acc@5": 0.0, "precision": pytest.approx(math.nan, nan_ok=True), "count": 1},
+        "h": {"acc@1": 1.0, "acc@5": 1.0, "precision": 1.0, "count": 1},
     }
 
 
@@ -68,7 +68,7 @@ def segmented(rows: list[list[int]]) -> Segmentation:
     return Segmentation(np.array(rows, dtype=np.uint8), ("background", "cat", "dog", "cow"))
 
 
-@pytest.mark.parametrize("mode", ["P", "L"])
+@pytest.mark.parametrize("mode", ["P", "L", "RGB", "I;16"])
 def test_mean_iou_is_over_all_images_at_once(tmp_path: Path, mode: str) -> None:
     metric = MeanIou(("background", "cat", "dog", "cow"))
     metric.add(
@@ -78,9 +78,9 @@ def test_mean_iou_is_over_all_images_at_once(tmp_path: Path, mode: str) -> None:
     scores = metric.result()
     # background: 1 right of 3 true, none else; cat: 2 right, 1 more predicted; dog: missed; cow: not in the truth
     assert scores.per_category == {
-        "background": {"iou": pytest.approx(1 / 3)},
-        "cat": {"iou": pytest.approx(2 / 3)},
-        "dog": {"iou": 0.0},
+        "background": {"iou": pytest.approx(1 / 3), "count": 3},
+        "cat": {"iou": pytest.approx(2 / 3), "count": 2},
+        "dog": {"iou": 0.0, "count": 1},
     }
     assert scores.metrics == {"miou": pytest.approx(1 / 3), "pixel_acc": pytest.approx(3 / 6)}
 
@@ -91,9 +91,10 @@ def test_label_maps_that_do_not_fit_are_not_counted(tmp_path: Path) -> None:
     bad = {
         "has 1 x 2 pixels; its image has 2 x 1": label_map(tmp_path / "size.png", [[0], [1]]),
         "has the label 7; accepted: 0 to 1, and 255": label_map(tmp_path / "label.png", [[0, 7]]),
-        "mode RGB": label_map(tmp_path / "rgb.png", [[0, 1]], "RGB"),
+        "mode RGB": tmp_path / "rgb.png",
         "cannot read the label map": tmp_path / "missing.png",
     }
+    Image.new("RGB", (2, 1), "red").save(tmp_path / "rgb.png")
     (tmp_path / "text.png").write_bytes(b"words")
     for message, path in [*bad.items(), ("cannot read the label map", tmp_path / "text.png")]:
         with pytest.raises(InvalidMediaError, match=message):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from zoofleet._evaluate import Dataset, Evaluation, Progress
 
 _SHOWN_ERRORS = 20
+_SHOWN_CLASSES = 20
+_DATASET = "Dataset"
 
 
 def evaluate(
@@ -33,7 +35,35 @@ def evaluate(
     annotations: Annotated[
         Path | None,
         typer.Option(
-            help="Detection: a COCO JSON file. Segmentation: a folder of label maps. Flow: a folder of flows."
+            help="Detection: a COCO JSON file, or a folder of YOLO or Pascal VOC files. Segmentation: a folder of "
+            "label maps. Flow: a folder of flows.",
+            rich_help_panel=_DATASET,
+        ),
+    ] = None,
+    annotation_format: Annotated[
+        Literal["coco", "yolo", "voc"] | None,
+        typer.Option(help="The format to read if the annotation folder has several.", rich_help_panel=_DATASET),
+    ] = None,
+    categories: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Class names of YOLO labels. By default, the nearest data.yaml or classes.txt.",
+            rich_help_panel=_DATASET,
+        ),
+    ] = None,
+    class_order: Annotated[
+        Literal["name", "text", "number", "index"] | None,
+        typer.Option(
+            help="Match the dataset's classes to the model's by name, sorted as text (1, 10, 2), sorted as numbers "
+            "(1, 2, 10), or as the model's label indices. Inferred by default.",
+            rich_help_panel=_DATASET,
+        ),
+    ] = None,
+    plots: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER", help="Draw a confusion matrix or precision-recall curves, and the worst images, here."
         ),
     ] = None,
     json_file: Annotated[
@@ -53,15 +83,13 @@ def evaluate(
 ) -> None:
     """Measure the accuracy of a model on annotated images or clips, through the cluster.
 
-    For classification, IMAGES has a subfolder for each category. The items run
-    as durable jobs, which are deleted once their results are read. Shares and
-    average precision are 0 to 1, end-point errors are pixels.
+    For classification, IMAGES has a subfolder for each class. Accuracy and
+    average precision range from 0 to 1. End-point errors are in pixels.
 
-    The exit code is 1 if some items failed and the metrics are those of the
-    others, and 130 after Ctrl-C.
+    The exit code is 1 if some items failed; the metrics exclude them.
     """
     from zoofleet import Precision
-    from zoofleet._evaluate import Evaluation, open_dataset, require_task
+    from zoofleet._evaluate import Evaluation, open_dataset, require_matplotlib, require_task, save_plots
     from zoofleet._wire.kinds import TaskKind, kind_of
 
     name = resolved(model, address)
@@ -70,6 +98,10 @@ def evaluate(
         raise typer.BadParameter(f"--num-flow-updates is for optical flow; {model} has the task {kind.field!r}")
     if json_file is not None and not json_file.parent.is_dir():
         raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is not a folder")
+    if plots is not None:
+        require_matplotlib()
+        if not next(path for path in (plots, *plots.absolute().parents) if path.exists()).is_dir():
+            raise typer.BadParameter(f"--plots {plots} is not a folder")
     before = Evaluation.from_json(baseline) if baseline is not None else None
     if before is not None:
         require_task(before, kind.field)
@@ -78,6 +110,9 @@ def evaluate(
         images,
         annotations,
         limit=limit,
+        class_order=class_order,
+        annotation_format=annotation_format,
+        categories=categories,
         num_flow_updates=num_flow_updates,
         precision=Precision[precision.name] if precision else None,
     )
@@ -86,6 +121,8 @@ def evaluate(
     if json_file is not None:
         json_file.write_text(evaluation.to_json(), encoding="utf-8")
         stdout().print(f"→ {escape(str(json_file))}", soft_wrap=True)
+    for path in save_plots(evaluation, plots) if plots is not None else ():
+        stdout().print(f"→ {escape(str(path))}", soft_wrap=True)
     raise typer.Exit(1 if evaluation.failures else 0)
 
 
@@ -128,7 +165,7 @@ def _run(dataset: Dataset, address: str) -> Evaluation:
 
 
 def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
-    """Print the failures, the table of metrics, and what was measured."""
+    """Print the failures, the results by class, the table of metrics, and what was measured."""
     from zoofleet._evaluate import rows
 
     lines = rows(evaluation, before)
@@ -139,6 +176,7 @@ def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
         stderr().print(listing)
         if len(evaluation.failures) > _SHOWN_ERRORS:
             stderr().print(f"… and {len(evaluation.failures) - _SHOWN_ERRORS} more, all of them in the --json file")
+    _print_classes(evaluation, before)
     datasets = list(dict.fromkeys(dataset for line in lines for dataset in line.published))
     columns = (">value",) if before is None else (">before", ">after", ">difference")
     result = table("metric", *columns, *(f">published on {dataset}" for dataset in datasets))
@@ -152,8 +190,38 @@ def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
     for name, one in (("before: ", before), ("after: ", evaluation)):
         if one is not None:
             stdout().print(printable(f"{name if before else ''}{_summary(one)}"), markup=False, soft_wrap=True)
+    if evaluation.class_matching:
+        stdout().print(printable(evaluation.class_matching), markup=False, soft_wrap=True)
     for note in evaluation.notes:
         stderr().print(printable(note), markup=False, style="yellow", soft_wrap=True)
+
+
+def _print_classes(evaluation: Evaluation, before: Evaluation | None) -> None:
+    """Print each class's metrics, or those of the worst classes if there are many."""
+    classes = evaluation.per_category
+    metrics = list(dict.fromkeys(name for values in classes.values() for name in values if name != "count"))
+    if not metrics:
+        return
+    main, shown = metrics[0], list(classes)
+    if len(shown) > _SHOWN_CLASSES:
+        shown = sorted(shown, key=lambda name: classes[name].get(main, math.inf))[:_SHOWN_CLASSES]
+    unit = {"detect": "objects", "segment": "pixels"}.get(evaluation.task, "items")
+    result = table("class", f">{unit}", *(f">{name}" for name in metrics), *([f">{main} change"] if before else []))
+    for name in shown:
+        values = classes[name]
+        cells = [_number(values.get(metric, math.nan)) for metric in metrics]
+        if before is not None:
+            earlier = before.per_category.get(name, {}).get(main, math.nan)
+            cells.append(_number(values.get(main, math.nan) - earlier, sign=True))
+        result.add_row(escape(name), f"{values['count']:.0f}" if "count" in values else "–", *cells)
+    stdout().print(result)
+    if len(shown) < len(classes):
+        stdout().print(f"These are the {len(shown)} worst of {len(classes)} classes; --json has all.")
+    if evaluation.score_threshold is not None:
+        stdout().print(
+            f"Precision and recall are at IoU 0.5 and scores of {evaluation.score_threshold:.2f} or more.",
+            soft_wrap=True,
+        )
 
 
 def _number(value: float, *, sign: bool = False) -> str:

@@ -1,11 +1,4 @@
-"""The accuracy of models on folders of images or clips with annotations.
-
-    from zoofleet import Client
-    from zoofleet._evaluate import evaluate, open_dataset
-
-    dataset = open_dataset("resnet50", Path("imagenet/val"))
-    with Client() as client:
-        print(evaluate(client, dataset).metrics["acc@1"])
+"""The accuracy of models on annotated images or clips. `zoofleet.evaluation` is the public part.
 
 To measure without a cluster, call `metric = dataset.new_metric()`, then `metric.add(sample, outcome)` for each of
 `dataset.samples`.
@@ -15,6 +8,7 @@ from zoofleet._evaluate.average_precision import AveragePrecision
 from zoofleet._evaluate.datasets import Dataset, open_dataset
 from zoofleet._evaluate.evaluation import Evaluation, Failure
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, Scores, TopK
+from zoofleet._evaluate.plots import require_matplotlib, save_plots
 from zoofleet._evaluate.report import Row, published, require_task, rows
 from zoofleet._evaluate.runs import Progress, evaluate
 
@@ -34,6 +28,8 @@ __all__ = [
     "evaluate",
     "open_dataset",
     "published",
+    "require_matplotlib",
     "require_task",
     "rows",
+    "save_plots",
 ]

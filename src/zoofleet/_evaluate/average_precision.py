@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import io
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import numpy as np
 
 from zoofleet._evaluate.coco import CocoFile
+from zoofleet._evaluate.detection_details import with_details
 from zoofleet._evaluate.metrics import Sample, Scores, expect
 from zoofleet._media import rle
 from zoofleet._values.results import Detections, Float32, Int64, Outcome
@@ -82,7 +83,9 @@ class AveragePrecision:
         self._category_ids = np.full(max(category_ids, default=0) + 1, -1)  # by label; -1 where the file has none
         for label, category_id in category_ids.items():
             self._category_ids[label] = category_id
+        self._is_relative = truth.is_relative
         self._found: dict[int, _Found] = {}
+        self._samples: dict[int, Sample] = {}
 
     def add(self, sample: Sample, outcome: Outcome) -> None:
         """Count the `Detections` of an image. The truth is the image's COCO id.
@@ -111,12 +114,13 @@ class AveragePrecision:
                 raise InvalidArgumentError(f"a mask describes {covered} pixels; the image has {pixels}")
         known = found.labels < self._category_ids.size
         category_ids = np.where(known, self._category_ids[np.where(known, found.labels, 0)], -1)
+        self._samples[image.image_id] = sample
         self._found[image.image_id] = _Found(
             found.image_size, found.boxes, found.scores, category_ids, found.rles, keypoints
         )
 
     def result(self) -> Scores:
-        """Return the metrics over all images so far, and `box_AP`, `mask_AP` and `keypoint_AP` for each category."""
+        """Return the metrics over all images so far, and those of each category."""
         parts = [self._evaluate("bbox", "box_", _BOX_NAMES, set(self._names))]
         if any(found.rles is not None for found in self._found.values()) and all(
             "segmentation" in row for row in self._annotations
@@ -130,14 +134,18 @@ class AveragePrecision:
             metrics |= part.metrics
             for name, values in part.per_category.items():
                 per_category.setdefault(name, {}).update(values)
-        return Scores(metrics, per_category)
+        return replace(parts[0], metrics=metrics, per_category=per_category)
 
     def _evaluate(self, iou_type: str, prefix: str, names: Sequence[str], category_ids: set[int]) -> Scores:
         from pycocotools.cocoeval import COCOeval
 
         if not self._found:
             return Scores(dict.fromkeys((prefix + name for name in names), np.nan), {})
-        truth = [self._truth_row(row, iou_type) for row in self._annotations if row["category_id"] in category_ids]
+        truth = [
+            self._truth_row(row, iou_type)
+            for row in self._annotations
+            if row["category_id"] in category_ids and row["image_id"] in self._found
+        ]
         found = [
             row | {"id": number}
             for number, row in enumerate(
@@ -166,12 +174,23 @@ class AveragePrecision:
             if (values > -1).any()
         }
         numbers = (float(value) if value > -1 else np.nan for value in evaluation.stats)
-        return Scores({prefix + name: value for name, value in zip(names, numbers, strict=True)}, per_category)
+        scores = Scores({prefix + name: value for name, value in zip(names, numbers, strict=True)}, per_category)
+        return with_details(scores, evaluation, self._samples) if iou_type == "bbox" else scores
 
     def _truth_row(self, row: Mapping[str, Any], iou_type: str) -> dict[str, Any]:
         """Return a copy of an annotation, into which pycocotools writes, with keypoints where those are evaluated."""
         unmarked = {"keypoints": [0.0] * 3 * self._keypoint_count, "num_keypoints": 0}
-        return {**(unmarked if iou_type == "keypoints" else {}), **row}
+        copy = {**(unmarked if iou_type == "keypoints" else {}), **row}
+        if self._is_relative:
+            height, width = self._found[row["image_id"]].size
+
+            def in_pixels(points: Sequence[float]) -> list[float]:
+                return [value * (height if at % 2 else width) for at, value in enumerate(points)]
+
+            copy |= {"bbox": in_pixels(row["bbox"]), "area": row["area"] * height * width}
+            if "segmentation" in row:
+                copy["segmentation"] = list(map(in_pixels, row["segmentation"]))
+        return copy
 
     def _index(self, rows: list[dict[str, Any]]) -> Any:
         """Return pycocotools' index of annotations, or of detections in their form, for the images so far."""

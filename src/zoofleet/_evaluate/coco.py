@@ -15,10 +15,11 @@ from typing import Any, Final
 import numpy as np
 
 from zoofleet._client.items import item_ids
+from zoofleet._evaluate.files import is_plain, locate
 from zoofleet._media import rle
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
-__all__ = ["CocoCategory", "CocoFile", "CocoImage", "find_images", "read_coco", "without_keypoints"]
+__all__ = ["CocoCategory", "CocoFile", "CocoImage", "find_images", "read_coco", "size_of", "without_keypoints"]
 
 _MAX_SIDE: Final = 1 << 16
 
@@ -71,12 +72,14 @@ class CocoFile:
         annotations: rows for pycocotools: `id` from 1, `image_id`, `category_id`, `bbox` (x, y, width, height in
             pixels), `area`, `iscrowd`, and where the file has them `segmentation`, or `keypoints` and `num_keypoints`.
         notes: sentences about parts of the file that are not evaluated.
+        is_relative: whether boxes, areas and polygons are fractions of their image instead of pixels.
     """
 
     images: tuple[CocoImage, ...]
     categories: tuple[CocoCategory, ...]
     annotations: tuple[Mapping[str, Any], ...]
     notes: tuple[str, ...] = ()
+    is_relative: bool = False
 
 
 def read_coco(path: Path) -> CocoFile:
@@ -95,6 +98,8 @@ def read_coco(path: Path) -> CocoFile:
         raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
         raise InvalidArgumentError(f"{path} is not valid JSON: {error}") from None
+    if isinstance(root, list) and root and isinstance(root[0], dict) and {"data", "annotation_id"} & root[0].keys():
+        raise InvalidArgumentError(f"{path} is in Label Studio's own format; export it as COCO, YOLO or Pascal VOC")
     try:
         return _Reader(root).read()
     except InvalidArgumentError as error:
@@ -113,8 +118,10 @@ def find_images(truth: CocoFile, folder: Path) -> Iterator[tuple[str, Path, Coco
         InvalidArgumentError: different file names resolve to the same file.
     """
     names: dict[Path, str] = {}
+    # If some relative paths exist as written, the others are missing, and a file of the same name is another image.
+    shorten = not any(is_plain(one.file_name) and os.path.isfile(folder / one.file_name) for one in truth.images)  # noqa: PTH113
     for image in truth.images:
-        path = _relative(image.file_name, folder)
+        path = locate(image.file_name, folder, shorten=shorten)
         (item_id,) = item_ids([path])
         if path in names:
             if Path(names[path]) != Path(image.file_name):
@@ -122,18 +129,6 @@ def find_images(truth: CocoFile, folder: Path) -> Iterator[tuple[str, Path, Coco
             item_id = f"{item_id[-50:]}#{image.image_id}"
         names[path] = image.file_name
         yield item_id, folder / path, image
-
-
-def _relative(name: str, folder: Path) -> Path:
-    """Return a path inside the folder. For a path of another machine, it is the longest tail that exists there."""
-    path = Path(name)
-    if not (path.is_absolute() or ".." in path.parts or "\\" in name or "://" in name or name[1:3] == ":/"):
-        return path
-    parts = [part for part in name.replace("\\", "/").rpartition("../")[2].split("/") if part not in ("", "..")]
-    tails = [Path(*parts[start:]) for start in range(len(parts))]
-    if not (path.is_absolute() or ".." in path.parts):
-        tails.insert(0, path)
-    return next((tail for tail in tails if os.path.isfile(folder / tail)), Path(*parts))  # noqa: PTH113 - never raises
 
 
 class _Reader:
@@ -270,7 +265,8 @@ def _numbers(values: Any) -> list[float] | None:
     return numbers if len(numbers) == len(values) else None
 
 
-def _size(sides: Any) -> _Size | None:
+def size_of(sides: Any) -> _Size | None:
+    """Return a list of height and width as integers, or None if it is not a valid size."""
     numbers = _numbers(sides)
     if numbers is None or len(numbers) != 2 or not all(1 <= side <= _MAX_SIDE for side in numbers):
         return None
@@ -282,7 +278,7 @@ def _image(number: int, row: _Row) -> CocoImage:
     name = row.get("file_name") or row.get("coco_url")
     if not isinstance(name, str) or "\0" in name:
         raise _invalid(row, "file_name", "a path")
-    return CocoImage(number, name, _size([row.get("height"), row.get("width")]), str(_id(row, "id")))
+    return CocoImage(number, name, size_of([row.get("height"), row.get("width")]), str(_id(row, "id")))
 
 
 def _category(number: int, row: _Row) -> CocoCategory:
@@ -317,7 +313,7 @@ def _outline(polygon: Sequence[float]) -> float:
 
 def _runs(value: _Row, size: _Size | None) -> _Row:
     """Return a run-length encoded mask that covers its image exactly."""
-    own, counts = _size(value.get("size")), value.get("counts")
+    own, counts = size_of(value.get("size")), value.get("counts")
     if own is None or own != (size or own):
         raise ValueError(f"the mask's size is {value.get('size')!r:.40} and the image's is {size}")
     if isinstance(counts, str):

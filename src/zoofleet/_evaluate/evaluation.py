@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from zoofleet._evaluate.details import Mistake
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["Evaluation", "Failure"]
@@ -43,10 +44,17 @@ class Evaluation:
         metrics: values by name. Shares and average precision are 0 to 1, end-point errors are pixels. NaN where there
             was nothing to measure.
         per_category: values by name for each category. Empty for optical flow.
-        notes: sentences on what else does not count.
+        notes: warnings, and what else does not count.
         date: when the evaluation ended, UTC.
         version: the version of Zoofleet.
         duration: how long the evaluation took, in seconds.
+        class_matching: a sentence on how the dataset's classes were matched to the model's. Empty for optical flow.
+        confusion: for classification and segmentation, the number of items or pixels by true and predicted class.
+            Zeros are left out.
+        curves: for detection, each class's precision at the 101 recalls 0, 0.01, ..., 1, for boxes at an IoU of 0.5.
+        worst: up to 12 items with the worst results, the worst first.
+        score_threshold: for detection, the threshold with the best F1. `worst` and the classes' `precision` and
+            `recall` are measured at it.
     """
 
     model: str
@@ -62,6 +70,11 @@ class Evaluation:
     date: datetime
     version: str
     duration: float
+    class_matching: str = ""
+    confusion: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    curves: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    worst: tuple[Mistake, ...] = ()
+    score_threshold: float | None = None
 
     def to_json(self) -> str:
         """Return a JSON text. Its format is stable: later versions add fields and change none.
@@ -80,9 +93,10 @@ class Evaluation:
               "duration_s": 812.4
             }
 
-        Values that were not measured are null.
+        Values that were not measured are null. `class_matching`, `confusion`, `curves`, `worst` and `score_threshold`
+        follow unless they are empty.
         """
-        record = {
+        record: dict[str, object] = {
             "model": self.model,
             "task": self.task,
             "options": dict(self.options),
@@ -95,6 +109,14 @@ class Evaluation:
             "zoofleet": self.version,
             "duration_s": round(self.duration, 3),
         }
+        details = {
+            "class_matching": self.class_matching,
+            "confusion": {name: dict(row) for name, row in self.confusion.items()},
+            "curves": dict(self.curves),
+            "worst": [{"item": mistake.item, "summary": mistake.summary} for mistake in self.worst],
+            "score_threshold": self.score_threshold,
+        }
+        record |= {name: value for name, value in details.items() if value}
         return json.dumps(record, ensure_ascii=False, indent=2, allow_nan=False) + "\n"
 
     @classmethod
@@ -123,6 +145,16 @@ class Evaluation:
                 date=datetime.fromisoformat(record["date"]).astimezone(UTC),
                 version=_typed(record["zoofleet"], str),
                 duration=float(record["duration_s"]),
+                class_matching=_typed(record.get("class_matching", ""), str),
+                confusion={
+                    name: {other: _typed(count, int) for other, count in row.items()}
+                    for name, row in record.get("confusion", {}).items()
+                },
+                curves={name: tuple(map(float, values)) for name, values in record.get("curves", {}).items()},
+                worst=tuple(
+                    Mistake(_typed(row["item"], str), _typed(row["summary"], str)) for row in record.get("worst", ())
+                ),
+                score_threshold=float(record["score_threshold"]) if "score_threshold" in record else None,
             )
         except OSError as error:
             raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None

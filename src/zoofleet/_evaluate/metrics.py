@@ -5,15 +5,18 @@ Shapes: K categories, H x W pixels of the original image.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 import numpy as np
 from PIL import Image
 
+from zoofleet._evaluate.details import Flows, LabelMaps, Media, Mistake, WorstItems
 from zoofleet._evaluate.flow_files import read_flow
+from zoofleet._evaluate.matching import Matching, distinct
 from zoofleet._values.results import Classification, Flow, Outcome, Segmentation, UInt8
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
@@ -34,7 +37,7 @@ class Sample:
     """
 
     item_id: str
-    media: Path | tuple[Path, Path]
+    media: Media
     truth: int | Path
 
     @property
@@ -67,10 +70,19 @@ class Scores:
     Attributes:
         metrics: values by name. NaN where there was nothing to measure.
         per_category: values by name for each category.
+        confusion, curves, worst, score_threshold: as in `Evaluation`.
+        notes: warnings about the values.
+        matching: how the classes were matched, if the results decided it.
     """
 
     metrics: Mapping[str, float]
     per_category: Mapping[str, Mapping[str, float]]
+    confusion: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    curves: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    worst: tuple[Mistake, ...] = ()
+    score_threshold: float | None = None
+    notes: tuple[str, ...] = ()
+    matching: str = ""
 
 
 class Metric(Protocol):
@@ -110,44 +122,95 @@ class TopK:
 
     Args:
         categories: the names of the model's categories by index.
+        matchings: the plausible matchings of classes; the samples have the labels of the first. Of several, the one
+            with the highest `acc@1` is reported, with a note that gives the others.
     """
 
-    def __init__(self, categories: Sequence[str]) -> None:
-        self._categories = categories
-        self._counts = np.zeros((len(categories), 3), dtype=np.int64)  # (K, [items, best, among five])
+    def __init__(self, categories: Sequence[str], matchings: Sequence[Matching] = ()) -> None:
+        self._names = distinct(categories)
+        self._matchings = matchings
+        self._results: list[tuple[Sample, list[int], float]] = []  # with the five best labels and the best score
 
     def add(self, sample: Sample, outcome: Outcome) -> None:
         """Count a `Classification`. The truth is the category's index."""
-        labels = expect(outcome, Classification).labels[:5]
-        hits = labels == sample.index
-        self._counts[sample.index] += (1, bool(hits[:1].any()), bool(hits.any()))
+        found = expect(outcome, Classification)
+        if not 0 <= sample.index < len(self._names) or not found.labels.size:
+            raise InvalidArgumentError(f"the label {sample.index} or its result does not fit the model")
+        self._results.append((sample, found.labels[:5].tolist(), float(found.scores[0])))
 
     def result(self) -> Scores:
-        """Return `acc@1` and `acc@5`, over all items and for each category that has items."""
-        return Scores(
-            self._shares(self._counts.sum(axis=0)),
-            {name: self._shares(row) for name, row in zip(self._categories, self._counts, strict=True) if row[0]},
-        )
+        """Return `acc@1` and `acc@5`. Each category that has items also gets `count` and `precision`."""
+        if not self._results:
+            return Scores({"acc@1": np.nan, "acc@5": np.nan}, {})
+        if not self._matchings:
+            return self._scores({})
+        first = self._matchings[0].labels
+        readings = [
+            (one, self._scores({first[name]: label for name, label in one.labels.items()})) for one in self._matchings
+        ]
+        chosen, scores = max(readings, key=lambda row: row[1].metrics["acc@1"])
+        notes = [*chosen.notes, *scores.notes]
+        if len(readings) > 1:
+            both = " and ".join(f"{one.metrics['acc@1']:.4f} with --class-order {how.order}" for how, one in readings)
+            notes.append(f"The class order is ambiguous: acc@1 is {both}. The report uses {chosen.order}.")
+        return replace(scores, notes=tuple(notes), matching=chosen.description)
 
-    @staticmethod
-    def _shares(row: np.ndarray[tuple[int, ...], np.dtype[np.int64]]) -> dict[str, float]:
-        items, first, five = row.tolist()
-        return {"acc@1": first / items, "acc@5": five / items} if items else {"acc@1": np.nan, "acc@5": np.nan}
+    def _scores(self, relabeled: Mapping[int, int]) -> Scores:
+        counts = np.zeros((len(self._names), 3), dtype=np.int64)  # (K, [items, best, among five])
+        pairs: Counter[tuple[int, int]] = Counter()
+        worst = WorstItems()
+        for sample, labels, score in self._results:
+            truth = relabeled.get(sample.index, sample.index)
+            counts[truth] += (1, labels[0] == truth, truth in labels)
+            pairs[truth, labels[0]] += 1
+            if labels[0] != truth:
+                summary = f"{self._name(truth)}, predicted {self._name(labels[0])} ({score:.0%})"
+                worst.add(score, Mistake(sample.item_id, summary, sample.media))
+        predicted = Counter(labels[0] for _, labels, _ in self._results)
+        per_category = {
+            self._names[label]: {
+                "acc@1": first / items,
+                "acc@5": five / items,
+                "precision": first / predicted[label] if predicted[label] else np.nan,
+                "count": items,
+            }
+            for label, (items, first, five) in enumerate(counts.tolist())
+            if items
+        }
+        confusion: dict[str, dict[str, int]] = {}
+        for (truth, label), count in sorted(pairs.items()):
+            confusion.setdefault(self._name(truth), {})[self._name(label)] = count
+        items, first, five = counts.sum(axis=0).tolist()
+        notes = []
+        if len(self._names) <= 5:
+            notes.append(
+                f"acc@5 is always 1, since the model has only {len(self._names)} classes."
+                if len(self._names) > 1
+                else "The accuracy is always 1 and meaningless, since the model has only one class."
+            )
+        if len(predicted) == 1 < len(per_category):
+            notes.append(f"The model predicts {self._name(*predicted)} for every item. Check its preprocessing.")
+        metrics = {"acc@1": first / items, "acc@5": five / items}
+        return Scores(metrics, per_category, confusion, worst=worst.result(), notes=tuple(notes))
+
+    def _name(self, label: int) -> str:
+        return self._names[label] if label < len(self._names) else str(label)
 
 
 class MeanIou:
     """`miou` and `pixel_acc` from one confusion matrix over all pixels of all images, as in PASCAL VOC's devkit.
 
     A category's intersection over union is TP / (TP + FP + FN). The mean is over the categories in the ground truth.
-    Pixels of label 255 do not count.
+    Pixels of label 255 do not count, unless the model has two classes and the maps hold only 0 and 255.
 
     Args:
         categories: the names of the model's categories by index, at most 255.
     """
 
     def __init__(self, categories: Sequence[str]) -> None:
-        self._categories = categories
+        self._categories = distinct(categories)
         self._confusion = np.zeros((256, 256), dtype=np.int64)  # (truth, predicted)
+        self._worst, self._worst_binary = WorstItems(), WorstItems()
 
     def add(self, sample: Sample, outcome: Outcome) -> None:
         """Count a `Segmentation`. The truth is the file of a label map, a palette PNG or a grey PNG of 8 bits.
@@ -162,37 +225,73 @@ class MeanIou:
                 f"{sample.file} has {truth.shape[1]} x {truth.shape[0]} pixels; "
                 f"its image has {predicted.shape[1]} x {predicted.shape[0]}"
             )
-        counted = truth != VOID
-        pairs = truth[counted].astype(np.int64) * 256 + predicted[counted]
+        pairs = truth.ravel().astype(np.int64) * 256 + predicted.ravel()
         counts = np.bincount(pairs, minlength=65536).reshape(256, 256)  # (65536,) -> (truth, predicted)
-        unknown = np.flatnonzero(counts[len(self._categories) :].any(axis=1))
+        unknown = np.flatnonzero(counts[len(self._categories) : VOID].any(axis=1))
         if unknown.size:
             raise InvalidMediaError(
                 f"{sample.file} has the label {unknown[0] + len(self._categories)}; accepted: 0 to "
                 f"{len(self._categories) - 1}, and {VOID} for ignored pixels"
             )
         self._confusion += counts
+        self._rank(self._worst, sample, truth, predicted)
+        if len(self._categories) == 2 and not self._confusion[1].any():
+            self._rank(self._worst_binary, sample, np.minimum(truth, 1), predicted)
+
+    def _rank(self, worst: WorstItems, sample: Sample, truth: UInt8, predicted: UInt8) -> None:
+        counted = truth != VOID
+        if wrong := np.count_nonzero(counted & (truth != predicted)):
+            share = wrong / np.count_nonzero(counted)
+            maps = LabelMaps(truth, predicted, self._categories)
+            worst.add(share, Mistake(sample.item_id, f"{share:.1%} of the pixels wrong", sample.media, maps))
 
     def result(self) -> Scores:
-        """Return `miou` and `pixel_acc`, and `iou` for each category in the ground truth."""
-        hits = np.diag(self._confusion)
-        truth, predicted = self._confusion.sum(axis=1), self._confusion.sum(axis=0)
+        """Return `miou` and `pixel_acc`. Each category in the ground truth gets `iou` and its `count` of pixels."""
+        confusion, worst, notes = self._confusion.copy(), self._worst, []
+        has_void = confusion[VOID].any()
+        if confusion.any() and not confusion[1:VOID].any():
+            if has_void and len(self._categories) == 2:
+                confusion[1], worst = confusion[VOID], self._worst_binary
+                notes.append(f"The label maps hold only 0 and {VOID}, so {VOID} was read as {self._categories[1]}.")
+            elif has_void:
+                notes.append(
+                    f"The label maps hold only 0 and {VOID}. Pixels of {VOID} are ignored, so only the background "
+                    "counts and the metrics are meaningless. Store each object's class index in the maps."
+                )
+            else:
+                notes.append("The label maps hold only 0, the background, so the metrics are meaningless.")
+        confusion[VOID] = 0
+        hits = np.diag(confusion)
+        truth, predicted = confusion.sum(axis=1), confusion.sum(axis=0)
         present = np.flatnonzero(truth)
         ious = (hits[present] / (truth + predicted - hits)[present]).tolist()
         metrics = {
             "miou": float(np.mean(ious)) if ious else np.nan,
             "pixel_acc": float(hits.sum() / truth.sum()) if ious else np.nan,
         }
-        names = (self._categories[index] for index in present.tolist())
-        return Scores(metrics, {name: {"iou": iou} for name, iou in zip(names, ious, strict=True)})
+        names = [*self._categories, *map(str, range(len(self._categories), 256))]
+        return Scores(
+            metrics,
+            {names[at]: {"iou": iou, "count": int(truth[at])} for at, iou in zip(present, ious, strict=True)},
+            {names[at]: {names[to]: int(confusion[at, to]) for to in np.flatnonzero(confusion[at])} for at in present},
+            worst=worst.result(),
+            notes=tuple(notes),
+        )
 
 
 def _read_label_map(path: Path) -> UInt8:
     try:
         with Image.open(path, formats=("PNG",)) as image:
-            if image.mode not in ("P", "L"):
-                raise InvalidMediaError(f"{path} is a PNG of mode {image.mode}; accepted: a palette or 8-bit grey PNG")
-            return np.asarray(image)
+            if image.mode in ("P", "L", "1"):
+                return np.asarray(image).astype(np.uint8, copy=False)
+            # OpenCV and NumPy users also save indices in three equal channels, or with 16 bits.
+            values = np.atleast_3d(np.asarray(image))[..., : 1 if image.mode == "LA" else 3]
+            if values.max() > VOID or (values != values[..., :1]).any():
+                raise InvalidMediaError(
+                    f"{path} is a PNG of mode {image.mode} with colors or values above {VOID}; accepted: a palette or "
+                    "grayscale PNG of class indices"
+                )
+            return values[..., 0].astype(np.uint8)
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         if isinstance(error, InvalidMediaError):
             raise
@@ -215,6 +314,7 @@ class EndPointError:
         self._pixels = 0
         self._image_sum = 0.0
         self._images = 0
+        self._worst = WorstItems()
 
     def add(self, sample: Sample, outcome: Outcome) -> None:
         """Count a `Flow`. The truth is the file of a flow.
@@ -242,10 +342,12 @@ class EndPointError:
         self._pixels += errors.size
         self._image_sum += float(errors.mean())
         self._images += 1
+        mean, flows = float(errors.mean()), Flows(np.where(valid, truth, np.float32("nan")), estimated)
+        self._worst.add(mean, Mistake(sample.item_id, f"end-point error {mean:.2f} px", sample.media, flows))
 
     def result(self) -> Scores:
         """Return `epe`, `1px`, `3px`, `5px`, `fl_all` and `per_image_epe`."""
         if not self._images:
             return Scores(dict.fromkeys((*self._NAMES, "per_image_epe"), np.nan), {})
         means = dict(zip(self._NAMES, (self._sums / self._pixels).tolist(), strict=True))
-        return Scores(means | {"per_image_epe": self._image_sum / self._images}, {})
+        return Scores(means | {"per_image_epe": self._image_sum / self._images}, {}, worst=self._worst.result())

@@ -73,10 +73,15 @@ def evaluate(client: Client, dataset: Dataset, on_progress: Callable[[Progress],
         failures=tuple(Failure(*row) for row in run.failures.items()),
         metrics=scores.metrics,
         per_category=scores.per_category,
-        notes=(*dataset.notes, ran_fast) if task.precision is Precision.FAST else dataset.notes,
+        notes=(*scores.notes, *dataset.notes, *([ran_fast] if task.precision is Precision.FAST else [])),
         date=datetime.now(UTC),
         version=zoofleet.__version__,
         duration=time.monotonic() - started,
+        class_matching=scores.matching or dataset.class_matching,
+        confusion=scores.confusion,
+        curves=scores.curves,
+        worst=scores.worst,
+        score_threshold=scores.score_threshold,
     )
 
 

@@ -1,0 +1,75 @@
+"""What an evaluation keeps to show where a model goes wrong."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, Literal, TypeAlias
+
+from zoofleet._values.results import Float32, UInt8
+
+__all__ = ["WORST_COUNT", "Box", "Flows", "LabelMaps", "Media", "Mistake", "WorstItems"]
+
+WORST_COUNT: Final = 12
+
+
+Media: TypeAlias = Path | tuple[Path, Path]
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    """A detection or a missed object, with x0, y0, x1, y1 in pixels."""
+
+    kind: Literal["correct", "false", "missed"]
+    corners: tuple[float, float, float, float]
+    text: str
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LabelMaps:
+    """The true and the predicted label map, uint8 (H, W), and the names of the labels."""
+
+    truth: UInt8
+    predicted: UInt8
+    categories: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Flows:
+    """The true and the estimated flow, float32 (2, H, W). The true flow is NaN where it is unknown."""
+
+    truth: Float32
+    estimated: Float32
+
+
+@dataclass(frozen=True, slots=True)
+class Mistake:
+    """One of the items with the worst results.
+
+    Attributes:
+        item: the item's ID.
+        summary: what went wrong, such as `2 missed, 1 false`.
+        media, evidence: what is drawn. The JSON report has neither.
+    """
+
+    item: str
+    summary: str
+    media: Media | None = field(default=None, compare=False, repr=False)
+    evidence: tuple[Box, ...] | LabelMaps | Flows | None = field(default=None, compare=False, repr=False)
+
+
+class WorstItems:
+    """Keeps the `WORST_COUNT` most severe mistakes. The result does not depend on the order of arrival."""
+
+    def __init__(self) -> None:
+        self._kept: list[tuple[float, Mistake]] = []
+
+    def add(self, severity: float, mistake: Mistake) -> None:
+        """Keep a mistake if it is among the worst so far."""
+        self._kept.append((severity, mistake))
+        self._kept.sort(key=lambda row: (-row[0], row[1].item))
+        del self._kept[WORST_COUNT:]
+
+    def result(self) -> tuple[Mistake, ...]:
+        """Return the mistakes, the worst first."""
+        return tuple(mistake for _, mistake in self._kept)

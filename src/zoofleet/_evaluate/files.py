@@ -1,0 +1,137 @@
+"""Finds a dataset's files, also under the names that annotation tools give them."""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote
+
+from zoofleet._media.discovery import FileKind, discover
+from zoofleet.errors import InvalidArgumentError
+
+_SHOWN: Final = 5
+
+_UPLOAD_PREFIX: Final = re.compile(r"(?<![^/])[0-9a-f]{8}(?:-|__)(?=[^/]+$)")
+"""What Label Studio puts before the name of an uploaded or downloaded file."""
+
+
+def listed(names: Iterable[object]) -> str:
+    """Return the first few names for a message, and the number of the others."""
+    shown = list(names)
+    return ", ".join(map(str, shown[:_SHOWN])) + (f" and {len(shown) - _SHOWN} more" if len(shown) > _SHOWN else "")
+
+
+def media_files(folder: Path, kind: FileKind, suffixes: Collection[str] = ()) -> list[Path]:
+    """Return the files of a kind under a folder, and those with further suffixes.
+
+    Raises:
+        InvalidMediaError: there are none.
+    """
+    inputs = discover([str(folder)])
+    if files := inputs.take(kind, suffixes):
+        return list(map(Path, files))
+    raise inputs.nothing_found([str(folder)], f"{kind}s")
+
+
+def files_with(folder: Path, *suffixes: str) -> list[Path]:
+    """Return the files under a folder that have one of the suffixes and are not hidden."""
+    found = discover([str(folder)]).left
+    return [Path(path) for path, kind in found.items() if kind != FileKind.HIDDEN and path.lower().endswith(suffixes)]
+
+
+def stem_in(path: Path, root: Path) -> str:
+    """Return a file's path under a folder, without its suffix."""
+    return path.relative_to(root).with_suffix("").as_posix()
+
+
+def by_stem(folder: Path, without: Iterable[Path] = (), suffixes: Collection[str] = ()) -> dict[str, list[Path]]:
+    """Return the images under a folder by `stem_in`."""
+    left_out = {path.absolute() for path in without}
+    stems: dict[str, list[Path]] = {}
+    for path in media_files(folder, FileKind.IMAGE, suffixes):
+        if path.absolute() not in left_out:
+            stems.setdefault(stem_in(path, folder), []).append(path)
+    return stems
+
+
+def only(paths: Sequence[Path]) -> Path:
+    """Return the one image of a stem, or raise InvalidArgumentError."""
+    if len(paths) > 1:
+        raise InvalidArgumentError(f"several images have the same name: {listed(paths)}")
+    return paths[0]
+
+
+def images_of(file: Path, root: Path, stems: Mapping[str, list[Path]]) -> list[Path]:
+    """Return the images that are named like an annotation file under `root`."""
+    stem = stem_in(file, root)
+    for name in (stem, _UPLOAD_PREFIX.sub("", unquote(stem))):
+        if name in stems:
+            return stems[name]
+    whole = stems.get(os.path.splitext(stem)[0], [])  # noqa: PTH122 - `a.jpg.xml` for `a.jpg`
+    return [path for path in whole if path.name == file.stem]
+
+
+def locate(name: str, folder: Path, *, shorten: bool) -> Path:
+    """Return the path inside a folder of an image that annotations name. The file may not exist.
+
+    Args:
+        name: a path or URL. One of another machine is matched by the longest tail that exists in the folder.
+        folder: the folder of images.
+        shorten: whether a plain relative path may also be matched by a tail.
+    """
+    if is_plain(name) and not shorten:
+        return Path(name)
+    candidates = [] if Path(name).is_absolute() or ".." in Path(name).parts else [Path(name)]
+    tails = [tail for spelling in _spellings(name) for tail in _tails(spelling)]
+    candidates += tails + [Path(_UPLOAD_PREFIX.sub("", tail.name)) for tail in tails if len(tail.parts) == 1]
+    found = (path for path in candidates if os.path.isfile(folder / path))  # noqa: PTH113 - never raises
+    return next(found, tails[0] if tails else Path())
+
+
+def is_plain(name: str) -> bool:
+    """Return whether a name is a relative path that stays in its folder."""
+    return ".." not in Path(name).parts and not re.search(r"^/|\\|://|^.:/|\?(d|fileuri)=", name)
+
+
+def _spellings(name: str) -> Iterator[str]:
+    """Yield a name, and the path in it if it is a URL, such as Label Studio's `/data/local-files/?d=a%2Fb.jpg`."""
+    if query := re.search(r"\?(d|fileuri)=([^&]*)", name):
+        path = unquote(query[2])
+        if query[1] == "fileuri":
+            with suppress(ValueError):
+                path = base64.urlsafe_b64decode(path).decode()
+        yield path
+        yield path.replace("+", " ")
+    else:
+        yield name
+        yield unquote(name.partition("?")[0])
+
+
+def _tails(name: str) -> list[Path]:
+    parts = [part for part in name.replace("\\", "/").rpartition("../")[2].split("/") if part not in ("", "..")]
+    return [Path(*parts[start:]) for start in range(len(parts))]
+
+
+def read_text(path: Path) -> str:
+    """Return the text of an annotation file in UTF-8, UTF-16, the encoding that XML declares, or Windows-1252.
+
+    Raises:
+        InvalidArgumentError: the file cannot be read.
+    """
+    try:
+        data = path.read_bytes()
+    except OSError as error:
+        raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None
+    encodings = ["utf-16"] if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else ["utf-8-sig"]
+    if declared := re.match(rb"""\s*<\?xml[^>]*encoding=["']([\w-]+)""", data):
+        encodings.append(declared[1].decode())
+    for encoding in encodings:
+        with suppress(UnicodeError, LookupError):
+            return data.decode(encoding)
+    return data.decode("cp1252", "replace")

@@ -1,0 +1,222 @@
+"""Matches a dataset's classes to a model's labels, and says how."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from zoofleet import _catalog
+from zoofleet._catalog import ModelName
+from zoofleet._evaluate.files import listed
+from zoofleet.errors import InvalidArgumentError
+
+_NO_OBJECTS: Final = ("__background__", "N/A")
+"""Names of the labels that a detector does not predict."""
+
+_MIN_AGREEMENT: Final = 0.9
+"""The share of the names in common that must be at the same index, for two lists to count as spellings of one."""
+
+
+class ClassOrder(StrEnum):
+    """How a dataset's classes are matched to a model's labels.
+
+    Attributes:
+        NAME: by name.
+        TEXT: sorted as text, as torchvision's `ImageFolder` does: `0`, `1`, `10`, `2`.
+        NUMBER: sorted by their numbers: `0`, `1`, `2`, `10`. Classes that have IDs are sorted by ID.
+        INDEX: a class's ID, or else its name, is the model's label.
+    """
+
+    NAME = "name"
+    TEXT = "text"
+    NUMBER = "number"
+    INDEX = "index"
+
+
+_HOW: Final = {
+    ClassOrder.NAME: "by name",
+    ClassOrder.TEXT: "in text order",
+    ClassOrder.NUMBER: "in numeric order",
+    ClassOrder.INDEX: "by index",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Matching:
+    """The model's label for each class of a dataset.
+
+    Attributes:
+        order: how they were matched.
+        labels: the label of each class.
+        description: a sentence for the report.
+        notes: warnings.
+    """
+
+    order: ClassOrder
+    labels: Mapping[str, int]
+    description: str
+    notes: tuple[str, ...] = ()
+
+
+def categories_of(model: ModelName) -> tuple[str, ...]:
+    """Return a model's class names by label, or raise InvalidArgumentError if it has none."""
+    if names := _catalog.categories(model):
+        return names
+    raise InvalidArgumentError(f"{model} has no list of categories to compare with")
+
+
+def normalized(name: str) -> str:
+    """Return a category's name for comparison: in lower case, with one space for spaces and underscores."""
+    return re.sub(r"[\s_]+", " ", name).strip().casefold()
+
+
+def finder(categories: Sequence[str]) -> Callable[[str], int | None]:
+    """Return a function that finds a category by its exact name, else by its normalized name if that is unique."""
+    exact, loose = (_unique(names) for names in (categories, list(map(normalized, categories))))
+    return lambda name: exact[name] if name in exact else loose.get(normalized(name))
+
+
+def _unique(names: Sequence[str]) -> Mapping[str, int]:
+    counts = Counter(names)
+    return {name: index for index, name in enumerate(names) if counts[name] == 1}
+
+
+def distinct(categories: Sequence[str]) -> tuple[str, ...]:
+    """Return the names for a report: those that repeat get their label."""
+    counts = Counter(categories)
+    return tuple(name if counts[name] == 1 else f"{name} ({label})" for label, name in enumerate(categories))
+
+
+def object_labels(model: ModelName) -> list[int]:
+    """Return a detector's labels without the background and the gaps of COCO's IDs."""
+    names = categories_of(model)
+    return [label for label, name in enumerate(names) if name not in _NO_OBJECTS and (label or name != "background")]
+
+
+def matched(
+    model: ModelName,
+    what: str,
+    classes: Sequence[str],
+    order: ClassOrder,
+    ids: Mapping[str, int] | None = None,
+    labels: Sequence[int] | None = None,
+) -> Matching:
+    """Match classes in a given way. By name, classes that the model lacks are left out.
+
+    Args:
+        model: the model.
+        what: what the classes are, for messages, such as `folders`.
+        classes: the dataset's classes.
+        order: how to match them.
+        ids: the classes' IDs, if the dataset gives them any.
+        labels: the labels that sorted classes are assigned to. None for all.
+
+    Raises:
+        InvalidArgumentError: the classes cannot be matched in this way.
+    """
+    categories = categories_of(model)
+    found: dict[str, int]
+    if order is ClassOrder.NAME:
+        find = finder(categories)
+        found = {name: label for name in classes if (label := find(name)) is not None}
+    elif order is ClassOrder.INDEX:
+        found = {name: ids[name] if ids else _index(name) for name in classes}
+        if beyond := [name for name, label in found.items() if not 0 <= label < len(categories)]:
+            raise InvalidArgumentError(
+                f"these {what} are not labels of {model}: {listed(beyond)}; accepted: 0 to {len(categories) - 1}"
+            )
+    else:
+        labels = range(len(categories)) if labels is None else labels
+        if len(classes) != len(labels):
+            raise InvalidArgumentError(
+                f"--class-order {order} needs as many {what} as classes; there are {len(classes)}, and {model} has "
+                f"{len(labels)}"
+            )
+        by_number = sorted(classes, key=ids.__getitem__) if ids else sorted(classes, key=_natural)
+        found = dict(zip(sorted(classes) if order is ClassOrder.TEXT else by_number, labels, strict=True))
+    pairs = (f"{name} → {categories[label]}" for name, label in sorted(found.items(), key=lambda row: row[1]))
+    examples = "" if order is ClassOrder.NAME else f": {listed(pairs)}"
+    return Matching(order, found, f"Matched the {what} to the model's classes {_HOW[order]}{examples}.")
+
+
+def _index(name: str) -> int:
+    return int(name) if re.fullmatch(r"[0-9]{1,9}", name) else -1
+
+
+def _natural(name: str) -> tuple[list[str | int], str]:
+    return [int(part) if at % 2 else part for at, part in enumerate(re.split(r"([0-9]{1,18})", name))], name
+
+
+def match_classifier(
+    model: ModelName,
+    what: str,
+    source: object,
+    classes: Sequence[str],
+    order: ClassOrder | None,
+    ids: Mapping[str, int] | None = None,
+    *,
+    are_indices: bool = False,
+) -> list[Matching]:
+    """Return the plausible matchings of a dataset to a classifier: one, or two that only the results can tell apart.
+
+    Args:
+        model, what, classes, ids: as for `matched`.
+        source: where the classes are, for messages.
+        order: the user's choice, if any.
+        are_indices: whether the dataset stores its classes as integers without names.
+
+    Raises:
+        InvalidArgumentError: the classes do not fit the model.
+    """
+    categories = categories_of(model)
+
+    def by(how: ClassOrder) -> Matching:
+        return matched(model, what, classes, how, ids)
+
+    if order not in (None, ClassOrder.NAME):
+        return [by(ClassOrder(order))]
+    named = by(ClassOrder.NAME)
+    unknown = [name for name in classes if name not in named.labels]
+    # Weights that were added without names are called class_0, class_1 and so on, which says nothing about the order.
+    is_unnamed = all(name == f"class_{label}" for label, name in enumerate(categories))
+    is_complete = len(classes) == len(categories)
+    if order is None and are_indices and all(0 <= _index(name) < len(categories) for name in classes):
+        return _different(by(ClassOrder.INDEX), *([] if unknown else [named]))
+    if not unknown and (order or not (is_unnamed and is_complete)):
+        return [named]
+    if order is None and is_complete:
+        agreeing = sum(ids[name] == label for name, label in named.labels.items()) if ids else 0
+        if ids and agreeing >= _MIN_AGREEMENT * len(named.labels):
+            return [_unverified(by(ClassOrder.NUMBER), model, what, unknown, classes)]
+        if is_unnamed or not named.labels:
+            found = _different(by(ClassOrder.TEXT), by(ClassOrder.NUMBER))
+            if model.custom is None:  # published weights were not trained on these folders
+                found = found[-1:]
+            return [_unverified(one, model, what, classes, classes) for one in found]
+    raise InvalidArgumentError(
+        f"{len(unknown)} of {len(classes)} {what} in {source} match no category of {model}: {listed(unknown)}; "
+        f"its {len(categories)} categories are {listed(categories)}; pass --class-order index if they are the model's "
+        "label numbers, or --class-order text or number to match by order, which needs one folder per category"
+    )
+
+
+def _different(first: Matching, *others: Matching) -> list[Matching]:
+    return [first, *(other for other in others if other.labels != first.labels)]
+
+
+def _unverified(
+    found: Matching, model: ModelName, what: str, unknown: Sequence[str], classes: Sequence[str]
+) -> Matching:
+    if len(unknown) == len(classes):
+        fact = f"The {what} and {model} have no class name in common"
+    else:
+        fact = f"{model} has no class named {listed(unknown)}"
+    note = (
+        f"{fact}, so they were matched {_HOW[found.order]}. The metrics are meaningless unless the model was trained "
+        "in that order; --class-order sets it."
+    )
+    return Matching(found.order, found.labels, found.description, (note,))

@@ -1,0 +1,130 @@
+"""Reads YOLO labels, as Darknet, Ultralytics, Roboflow, CVAT, Label Studio and labelImg write them."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from zoofleet._evaluate.coco import CocoCategory, CocoFile, CocoImage
+from zoofleet._evaluate.files import by_stem, images_of, listed, only, read_text
+from zoofleet.errors import InvalidArgumentError
+
+NAME_FILES: Final = ("classes.txt", "*.names", "*.labels", "*.yaml", "*.yml", "notes.json", "classes.json")
+"""Files that may list the classes."""
+
+_MAX_FRACTION: Final = 1.5
+"""Objects may extend past the image, but a larger coordinate is in pixels or percent."""
+
+_MAX_CLASS: Final = 1 << 20
+_FORMAT: Final = "a class number, then x center, y center, width and height, or a polygon, as fractions of the image"
+
+
+def name_files(folder: Path) -> list[Path]:
+    """Return the files with class names that are nearest to a folder of labels: in it, or up to two levels above."""
+    for place in (folder, *folder.absolute().parents[:2]):
+        found = [path for pattern in NAME_FILES for path in sorted(place.glob(pattern)) if path.name[0] != "."]
+        if found := [path for path in found if path.is_file() and _has_names(path)]:
+            return found
+    return []
+
+
+def _has_names(path: Path) -> bool:
+    if path.suffix in (".yaml", ".yml"):
+        return re.search(r"^names *:", read_text(path), re.MULTILINE) is not None
+    return path.name != "notes.json" or '"categories"' in read_text(path)
+
+
+def read_yolo(
+    files: Sequence[Path], root: Path, images: Path, names: Mapping[int, str] | None, *, is_pose: bool
+) -> CocoFile:
+    """Read label files. Coordinates stay fractions of the image, and an image without a file has no objects.
+
+    Args:
+        files: the text files under `root`, each named like its image under `images`.
+        root: the folder of labels.
+        images: the folder of images.
+        names: class names by number. None if there are none; the classes are then named by their numbers.
+        is_pose: whether keypoints are known to follow each box.
+
+    Raises:
+        InvalidArgumentError: a line is malformed, or no file belongs to an image.
+    """
+    stems = by_stem(images)
+    paired: dict[Path, Path] = {}
+    unpaired = []
+    for file in files:
+        if not (found := images_of(file, root, stems)):
+            unpaired.append(file)
+        elif (other := paired.setdefault(only(found), file)) != file:
+            raise InvalidArgumentError(f"{other} and {file} are both labels of {found[0]}")
+    if not paired:
+        raise InvalidArgumentError(f"no YOLO label file in {root} is named like an image in {images}: {listed(files)}")
+    paths = [path for group in stems.values() for path in group]
+    lines = [(at, *line) for at, path in enumerate(paths) if path in paired for line in _lines(paired[path])]
+    is_pose = is_pose or _look_like_poses([values for *_, values in lines])
+    annotations = []
+    for image_id, where, number, values in lines:
+        if names is not None and number not in names:
+            raise InvalidArgumentError(f"{where} has the class {number}, but the class names are for {listed(names)}")
+        ids = {"id": len(annotations) + 1, "image_id": image_id, "category_id": number, "iscrowd": 0}
+        annotations.append(ids | _shape(where, values[:4] if is_pose or len(values) == 5 else values))
+    counts = {
+        "YOLO label files without an image are ignored": unpaired,
+        "Images without a YOLO label file count as having no objects": [path for path in paths if path not in paired],
+        "Keypoints in YOLO labels are ignored": [line[1] for line in lines if is_pose],
+        "A sixth column, such as a score or track ID, is ignored": [line[1] for line in lines if len(line[3]) == 5],
+        "Polygons and oriented boxes count by their upright bounding box": [
+            line[1] for line, row in zip(lines, annotations, strict=True) if "segmentation" in row
+        ],
+    }
+    if names is None:
+        names = {number: str(number) for number in sorted({line[2] for line in lines})}
+    return CocoFile(
+        tuple(CocoImage(at, path.relative_to(images).as_posix(), None, str(at)) for at, path in enumerate(paths)),
+        tuple(CocoCategory(number, name, ()) for number, name in names.items()),
+        tuple(annotations),
+        tuple(f"{note}: {len(found)}, such as {found[0]}." for note, found in counts.items() if found),
+        is_relative=True,
+    )
+
+
+def _lines(file: Path) -> Iterator[tuple[str, int, list[float]]]:
+    """Yield the place, class and coordinates of each distinct line. Ultralytics also drops repeated lines."""
+    seen = set()
+    for at, line in enumerate(read_text(file).splitlines(), start=1):
+        words = line.partition("#")[0].split()
+        if not words:
+            continue
+        try:
+            number, *values = (float(word.replace(",", ".")) for word in words)
+        except ValueError:
+            number, values = math.nan, []
+        where = f"{file}, line {at}"
+        if not (number.is_integer() and 0 <= number < _MAX_CLASS and len(values) >= 4):
+            raise InvalidArgumentError(f"{where} is {line.strip()[:80]!r}; accepted: {_FORMAT}")
+        if (key := (number, *values)) not in seen:
+            seen.add(key)
+            yield where, int(number), values
+
+
+def _look_like_poses(lines: Sequence[Sequence[float]]) -> bool:
+    """Return whether all lines are a box and equally many keypoints of x, y and a visibility of 0, 1 or 2."""
+    lengths = {len(values) for values in lines}
+    if len(lengths) != 1 or min(lengths) < 7 or min(lengths) % 3 != 1:
+        return False
+    return all(visibility in (0, 1, 2) for values in lines for visibility in values[6::3])
+
+
+def _shape(where: str, values: list[float]) -> dict[str, Any]:
+    is_box = len(values) == 4
+    if not all(abs(value) <= _MAX_FRACTION for value in values) or len(values) % 2 or (is_box and min(values[2:]) < 0):
+        raise InvalidArgumentError(f"{where} has the coordinates {listed(values)}; accepted: {_FORMAT}")
+    if is_box:
+        x, y, width, height = values
+        return {"bbox": [x - width / 2, y - height / 2, width, height], "area": width * height}
+    xs, ys = values[::2], values[1::2]
+    width, height = max(xs) - min(xs), max(ys) - min(ys)
+    return {"bbox": [min(xs), min(ys), width, height], "area": width * height, "segmentation": [values]}

@@ -22,7 +22,7 @@ MODEL = "fasterrcnn_mobilenet_v3_large_320_fpn@COCO_V1"
 JOB = Job.from_proto(
     jobs_pb2.Job(
         name=f"jobs/{'3fa8' * 8}",
-        state="SUCCEEDED",
+        state="STATE_SUCCEEDED",
         tenant="default",
         tasks=[vision_pb2.Task(model=MODEL, detect={"tile_size": 640})],
         result_count=1_000_000,
@@ -42,7 +42,7 @@ def rendered(renderable, width: int) -> str:
 
 
 def worker(name: str) -> Worker:
-    proto = fleet_pb2.Worker(name=f"workers/{name}", state="READY")
+    proto = fleet_pb2.Worker(name=f"workers/{name}", state="STATE_READY")
     loaded = (LoadedModel(MODEL, proto.name, 2**27, pinned=False),)
     return dataclasses.replace(
         Worker.from_proto(proto), device="cuda:0 (NVIDIA A100-SXM4-80GB)", item_count=12345678, loaded_models=loaded

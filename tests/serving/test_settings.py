@@ -192,7 +192,7 @@ def test_help_shows_every_setting_and_the_common_ones_first(program: str) -> Non
     output = CliRunner().invoke(_commands, [program, "--help"], env={"COLUMNS": "300"}).output
     output = re.sub(r"\x1b\[[0-9;]*m", "", output)
     settings = settings_of(CONFIGS[program])
-    places = [output.index(f" {each.option} ") for each in settings]
+    places = [output.index(f" {each.option} ", output.index("╭")) for each in settings]
     assert places == sorted(places)
     unwrapped = re.sub(r"[\s│]+", " ", output)
     assert all(

@@ -82,8 +82,8 @@ class JobsCalls(Connection):
     ) -> Job:
         """Queue a job. Once this returns, all of the job is stored, and the client is no longer needed.
 
-        Where the connection breaks, the job is sent again, provided that `items` can be iterated again (a list can, a
-        generator cannot). It goes on after the items that the server has; those are read again, but not sent. The
+        If the connection breaks, the job is sent again, provided that `items` can be iterated again (a list can, a
+        generator cannot). It resumes after the items that the server has; those are read again, but not sent. The
         request id makes sure that the job is queued once.
 
         Args:
@@ -96,17 +96,17 @@ class JobsCalls(Connection):
             tenant: the name that quotas and fairness count the job under, 1 to 63 of a-z, 0-9 and '-'. Empty for
                 `default`.
             priority: -100 to 100. A job runs before all jobs of the same tenant with a lower priority.
-            ttl: seconds that the job is kept after it has finished. None for the server's default, 24 hours unless its
-                operator has set another.
+            ttl: seconds that the job is kept after it has finished. None for the server's default, 24 hours unless
+                configured otherwise.
             deadline: the time, with a time zone, at which the job ends as FAILED if it has not finished. None for
                 never.
             max_error_share: the share of its results, 0 to 1, that may be errors before the job ends as FAILED. None
                 for all.
-            max_item_retries: how often an item runs again whose error may pass, such as a file's server that does not
+            max_item_retries: maximum retries per item after a transient error, such as a server that does not
                 answer, 0 to 100. None for the server's default.
-            request_id: a UUID. A second call with the same one returns the job of the first call, or goes on with its
-                upload where that broke off. None for a new one.
-            output: the folder that the scheduler writes the results to, and how, beside keeping them for
+            request_id: a UUID. A second call with the same one returns the job of the first call, or resumes its
+                upload if that was interrupted. None for a new one.
+            output: the folder that the scheduler writes the results to, and how, as well as keeping them for
                 `read_results`. `wait_output` waits for it. None to write nothing.
             pool: the worker pool that runs the job, which waits while the pool has no workers. Empty for any worker.
                 None for the client's pool.
@@ -349,7 +349,7 @@ class JobsCalls(Connection):
         return Job.from_proto(await self._call(self._jobs.PauseJob, jobs_pb2.PauseJobRequest(name=name)))
 
     async def resume_job(self, name: str) -> Job:
-        """Go on with a paused job. One that is not paused stays as it is.
+        """Resume a paused job. One that is not paused stays as it is.
 
         Args:
             name: the job's name, `jobs/{job}`.
@@ -466,9 +466,9 @@ class JobsCalls(Connection):
         raise UnavailableError(f"watching {name} stopped before the job finished")
 
     async def wait_output(self, name: str, *, timeout: float | None = None) -> Job:
-        """Wait until a job has finished and its output is written or given up, and return the job.
+        """Wait until a job has finished and its output is written or abandoned, and return the job.
 
-        `Job.output.error` says why an output was given up; it is None where all results are written. A job without an
+        `Job.output.error` says why an output was abandoned; it is None if all results are written. A job without an
         output is returned once it has finished.
 
         Args:
@@ -515,9 +515,9 @@ class JobsCalls(Connection):
     async def read_video_results(self, name: str, *, follow: bool = True) -> AsyncGenerator[FrameResults]:
         """Yield the results of a job of `Videos`, frame by frame: those of each video and model in display order.
 
-        They equal those of `analyze_video`, with one task's result in each. Videos and models take turns as workers get
-        on; `FrameResults.video` says which video it is. Where a segment has failed, one of them carries its error in
-        place of all its frames; where a video is damaged, one more comes after its last frame and says so.
+        They equal those of `analyze_video`, with one task's result in each. Videos and models are interleaved in order
+        of completion; `FrameResults.video` says which video it is. If a segment has failed, one of them carries its
+        error in place of all its frames; if a video is damaged, one more comes after its last frame and says so.
 
         Args:
             name: the job's name, `jobs/{job}`.
@@ -525,7 +525,7 @@ class JobsCalls(Connection):
 
         Raises:
             JobNotFoundError: there is no such job, it has expired, or it was deleted in the meantime.
-            FailedPreconditionError: the job has no videos; or it follows objects, for which SciPy must be installed.
+            FailedPreconditionError: the job has no videos; or it tracks objects, for which SciPy must be installed.
             UnavailableError: the server cannot be reached.
         """
         job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name))

@@ -153,11 +153,11 @@ class Detections(_Viewable):
         scores: float32 (N,), 0 to 1.
         labels: int64 (N,), category indices.
         categories: N category names.
-        rles: N masks as COCO's compressed run lengths. None where the model has no masks, or found no objects.
-        keypoints: float32 (N, K, 3), x, y in absolute pixels and visibility. None where the model has no keypoints.
-        keypoint_scores: float32 (N, K), logits. None where the model has no keypoints.
-        keypoint_names: K names. Empty where the model has no keypoints.
-        track_ids: int64 (N,), the track of each object in its video, from 1; 0 where it has none yet. None where
+        rles: N masks as COCO's compressed run lengths. None if the model has no masks, or found no objects.
+        keypoints: float32 (N, K, 3), x, y in absolute pixels and visibility. None if the model has no keypoints.
+        keypoint_scores: float32 (N, K), logits. None if the model has no keypoints.
+        keypoint_names: K names. Empty if the model has no keypoints.
+        track_ids: int64 (N,), the track of each object in its video, from 1; 0 if it has none yet. None if
             nothing is tracked.
         counts: the events and totals of the task's lines and zones. None if it has none.
         crops: N results of the task's `crop_task`, one for each box. None without such a task.
@@ -203,7 +203,7 @@ class Detections(_Viewable):
 
     @property
     def masks(self) -> Bool | None:
-        """The masks as bool (N, H, W), decoded anew at each access. None where `rles` is None."""
+        """The masks as bool (N, H, W), decoded anew at each access. None if `rles` is None."""
         if self.rles is None:
             return None
         height, width = self.image_size
@@ -349,7 +349,7 @@ class Result(_Viewable):
         item_id: the item's id.
         model: the model that ran, with its weights resolved: `resnet50@IMAGENET1K_V2`.
         outcome: the result, or the error that stands in its place.
-        duration: seconds from the item's arrival at the worker to its result. 0 where the item never got there.
+        duration: seconds from the item's arrival at the worker to its result. 0 if the item never got there.
         precision: what the model ran at: the name of a value of the enum `Precision`, such as `PRECISION_EXACT`.
         source: in a job, the item's location, such as its file's URI. Empty if unknown. Of a video, only the last
             frame's results have it.
@@ -374,7 +374,7 @@ class Result(_Viewable):
 
     @property
     def error(self) -> ZoofleetError | None:
-        """The error. None where the item succeeded."""
+        """The error. None if the item succeeded."""
         return self.outcome if isinstance(self.outcome, ZoofleetError) else None
 
     @classmethod

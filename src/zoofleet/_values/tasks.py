@@ -28,7 +28,7 @@ __all__ = [
 
 
 class Precision(Enum):
-    """How closely results must follow the reference."""
+    """The numerical tolerance of results, relative to the float32 reference."""
 
     EXACT = vision_pb2.PRECISION_EXACT
     """float32 throughout, equal to the reference within float32 rounding."""
@@ -37,16 +37,16 @@ class Precision(Enum):
 
 
 class MaskEncoding(Enum):
-    """How the masks of detections travel. Both are exact; `Detections` gives the same masks for both."""
+    """The wire encoding of detection masks. Both are exact; `Detections` gives the same masks for both."""
 
     COCO_RLE = vision_pb2.MASK_ENCODING_COCO_RLE
     """COCO's compressed run lengths, as pycocotools reads them; the server's default."""
     PNG = vision_pb2.MASK_ENCODING_PNG
-    """A PNG of 1 bit a pixel for each mask: smaller where masks have many short runs."""
+    """A PNG of 1 bit a pixel for each mask: smaller if masks have many short runs."""
 
 
 class FlowEncoding(Enum):
-    """How a flow field travels, which decides how exact it is and how many bytes it takes."""
+    """The wire encoding of a flow field, which determines its precision and size."""
 
     FLOAT16 = vision_pb2.FLOW_ENCODING_FLOAT16
     """16-bit floating point, 4 bytes a pixel: 11 significant bits, up to 65504 pixels; the server's default."""
@@ -62,8 +62,8 @@ class Task:
 
     Attributes:
         model: `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`.
-        precision: how closely results must follow the reference. None for the operator's choice, which is
-            `Precision.EXACT` unless they changed it. Every kind of task has it, as a keyword.
+        precision: the numerical tolerance of results. None for the server default, which is
+            `Precision.EXACT` unless configured otherwise. Every kind of task has it, as a keyword.
         model_name: in the tasks of a job or stream, the name of custom weights, such as `resnet18@parts`. `model` is
             then their digest. The scheduler sets it.
     """
@@ -95,7 +95,7 @@ class Task:
 
     @staticmethod
     def from_proto(proto: vision_pb2.Task) -> Task:
-        """Make one from the message of the same name: of the class for its options, a plain `Task` where it has none.
+        """Make one from the message of the same name: of the class for its options, a plain `Task` if it has none.
 
         Raises:
             DataLossError: the precision or an option has a value that this version does not know.
@@ -167,7 +167,7 @@ class Detect(Task):
         score_threshold: lowest score of a detection that is returned, 0 to 1. None for the server's default, 0.5.
         max_detections: number of detections to return at most, best first, 1 to 1000. None for the server's default,
             100. With tiles it is 1000 by default, and up to 10000 unless there is a `crop_task`.
-        mask_encoding: how masks travel; the result is the same. None for the server's default, `COCO_RLE`.
+        mask_encoding: the wire encoding of masks; the result is the same. None for the server's default, `COCO_RLE`.
         categories: the names of the categories to return, filtered before `max_detections`. None or empty for all.
         tile_size: also detect in square tiles of this many pixels, 64 to 4096, to find small objects. None for no
             tiles.
@@ -221,7 +221,7 @@ class EstimateFlow(Task):
     Attributes:
         model: `builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `raft_small`.
         num_flow_updates: number of times that the model refines the flow, 1 to 32. None for the server's default, 12.
-        flow_encoding: how the flow travels, which decides how exact it is. None for the server's default, `FLOAT16`.
+        flow_encoding: the flow's wire encoding, which sets its precision. None for the server's default, `FLOAT16`.
     """
 
     kind: ClassVar = TaskKind.ESTIMATE_FLOW

@@ -161,7 +161,7 @@ class LoadedModel(message.Message):
     pinned: builtins.bool
     """Whether it stays until unpinned."""
     item_milliseconds: builtins.float
-    """Device time that an item takes of late, however many share a batch. 0 where none has run, and outside of heartbeats."""
+    """Device time that an item takes of late, however many share a batch. 0 if none has run, and outside of heartbeats."""
     tenant: builtins.str
     """The owner of custom weights; empty for the catalog's. Other tenants do not see this message."""
     @builtins.property
@@ -227,7 +227,7 @@ class Plan(message.Message):
     DEVIATION_FIELD_NUMBER: builtins.int
     MESSAGE_FIELD_NUMBER: builtins.int
     name: builtins.str
-    """Such as `compiled bfloat16`; `eager float32` where that is the fastest, and until another one is ready."""
+    """Such as `compiled bfloat16`; `eager float32` if that is the fastest, and until another one is ready."""
     precision: vision_pb2.Precision.ValueType
     """What its results say."""
     state: Plan.State.ValueType
@@ -239,7 +239,7 @@ class Plan(message.Message):
     deviation: builtins.float
     """1 minus the cosine of its raw outputs and those of `PRECISION_EXACT`, the largest of the test images."""
     message: builtins.str
-    """What an operator should know: which plans failed, and why."""
+    """Which plans failed, and why."""
     @builtins.property
     def shape_class(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
         """The class of inputs: the number of frames of clips. Empty for models whose inputs are all of one class."""
@@ -272,11 +272,11 @@ class ListModelsRequest(message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     TASK_KIND_FIELD_NUMBER: builtins.int
     page_size: builtins.int
-    """Most models to return. At most 1000; 200 where 0."""
+    """Maximum models to return. At most 1000; 200 if 0."""
     page_token: builtins.str
     """From the response before; empty for the first page."""
     task_kind: TaskKind.ValueType
-    """Only models of this kind, all where unspecified."""
+    """Only models of this kind, all if unspecified."""
     def __init__(
         self,
         *,
@@ -348,7 +348,7 @@ class LoadModelRequest(message.Message):
     model: builtins.str
     """As in `Task.model`."""
     worker: builtins.str
-    """`workers/{worker}`; the one with the most room where empty."""
+    """`workers/{worker}`; the one with the most free memory if empty."""
     pin: builtins.bool
     """Pins it at once."""
     def __init__(
@@ -397,7 +397,7 @@ class UnloadModelRequest(message.Message):
     model: builtins.str
     """As in `Task.model`."""
     worker: builtins.str
-    """`workers/{worker}`; all where empty."""
+    """`workers/{worker}`; all if empty."""
     def __init__(
         self,
         *,

@@ -30,7 +30,7 @@ class ModelsStub(object):
 
     Served by the scheduler for the whole fleet, and by every worker for itself: there `worker` may be left out.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -72,7 +72,7 @@ class ModelsServicer(object):
 
     Served by the scheduler for the whole fleet, and by every worker for itself: there `worker` may be left out.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -100,7 +100,7 @@ class ModelsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def LoadModel(self, request, context):
-        """Loads a model on a worker, or on the one with the most room, and answers once it is ready.
+        """Loads a model on a worker, or on the one with the most free memory, and answers once it is ready.
 
         Status codes:
         INVALID_ARGUMENT     a malformed name
@@ -125,7 +125,7 @@ class ModelsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PinModel(self, request, context):
-        """Keeps a loaded model from being unloaded to make room, or lets it go again.
+        """Pins a loaded model, so that it is not evicted, or unpins it.
 
         Status codes:
         INVALID_ARGUMENT     a malformed name
@@ -176,7 +176,7 @@ class Models(object):
 
     Served by the scheduler for the whole fleet, and by every worker for itself: there `worker` may be left out.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -322,7 +322,7 @@ class WeightsStub(object):
     Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
     `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    Status codes common to all methods: UNAVAILABLE, Redis or the blob store cannot be reached;
     PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
     """
 
@@ -365,7 +365,7 @@ class WeightsServicer(object):
     Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
     `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    Status codes common to all methods: UNAVAILABLE, Redis or the blob store cannot be reached;
     PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
     """
 
@@ -477,7 +477,7 @@ class Weights(object):
     Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
     `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    Status codes common to all methods: UNAVAILABLE, Redis or the blob store cannot be reached;
     PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
     """
 

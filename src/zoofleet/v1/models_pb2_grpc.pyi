@@ -31,7 +31,7 @@ class ModelsStub:
 
     Served by the scheduler for the whole fleet, and by every worker for itself: there `worker` may be left out.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -55,7 +55,7 @@ class ModelsStub:
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     LoadModel: _grpc.UnaryUnaryMultiCallable[_models_pb2.LoadModelRequest, _models_pb2.LoadModelResponse]
-    """Loads a model on a worker, or on the one with the most room, and answers once it is ready.
+    """Loads a model on a worker, or on the one with the most free memory, and answers once it is ready.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
@@ -72,7 +72,7 @@ class ModelsStub:
       FAILED_PRECONDITION  it is pinned
     """
     PinModel: _grpc.UnaryUnaryMultiCallable[_models_pb2.PinModelRequest, _models_pb2.PinModelResponse]
-    """Keeps a loaded model from being unloaded to make room, or lets it go again.
+    """Pins a loaded model, so that it is not evicted, or unpins it.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
@@ -85,7 +85,7 @@ class ModelsAsyncStub(ModelsStub):
 
     Served by the scheduler for the whole fleet, and by every worker for itself: there `worker` may be left out.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -106,7 +106,7 @@ class ModelsAsyncStub(ModelsStub):
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     LoadModel: _aio.UnaryUnaryMultiCallable[_models_pb2.LoadModelRequest, _models_pb2.LoadModelResponse]  # type: ignore[assignment]
-    """Loads a model on a worker, or on the one with the most room, and answers once it is ready.
+    """Loads a model on a worker, or on the one with the most free memory, and answers once it is ready.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
@@ -123,7 +123,7 @@ class ModelsAsyncStub(ModelsStub):
       FAILED_PRECONDITION  it is pinned
     """
     PinModel: _aio.UnaryUnaryMultiCallable[_models_pb2.PinModelRequest, _models_pb2.PinModelResponse]  # type: ignore[assignment]
-    """Keeps a loaded model from being unloaded to make room, or lets it go again.
+    """Pins a loaded model, so that it is not evicted, or unpins it.
 
     Status codes:
       INVALID_ARGUMENT     a malformed name
@@ -135,7 +135,7 @@ class ModelsServicer(metaclass=_abc_1.ABCMeta):
 
     Served by the scheduler for the whole fleet, and by every worker for itself: there `worker` may be left out.
 
-    Status codes of every method, beside its own: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
+    Status codes common to all methods: UNAVAILABLE, the fleet's state cannot be reached; INTERNAL, a fault of
     the server.
     """
 
@@ -172,7 +172,7 @@ class ModelsServicer(metaclass=_abc_1.ABCMeta):
         request: _models_pb2.LoadModelRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_models_pb2.LoadModelResponse, _abc.Awaitable[_models_pb2.LoadModelResponse]]:
-        """Loads a model on a worker, or on the one with the most room, and answers once it is ready.
+        """Loads a model on a worker, or on the one with the most free memory, and answers once it is ready.
 
         Status codes:
           INVALID_ARGUMENT     a malformed name
@@ -201,7 +201,7 @@ class ModelsServicer(metaclass=_abc_1.ABCMeta):
         request: _models_pb2.PinModelRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_models_pb2.PinModelResponse, _abc.Awaitable[_models_pb2.PinModelResponse]]:
-        """Keeps a loaded model from being unloaded to make room, or lets it go again.
+        """Pins a loaded model, so that it is not evicted, or unpins it.
 
         Status codes:
           INVALID_ARGUMENT     a malformed name
@@ -216,7 +216,7 @@ class WeightsStub:
     Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
     `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    Status codes common to all methods: UNAVAILABLE, Redis or the blob store cannot be reached;
     PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
     """
 
@@ -278,7 +278,7 @@ class WeightsAsyncStub(WeightsStub):
     Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
     `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    Status codes common to all methods: UNAVAILABLE, Redis or the blob store cannot be reached;
     PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
     """
 
@@ -336,7 +336,7 @@ class WeightsServicer(metaclass=_abc_1.ABCMeta):
     Once added as `resnet18@parts`, they can be a `Task.model`. The scheduler resolves that name to
     `resnet18@sha256:DIGEST` when a job or stream begins; jobs and results carry the resolved name.
 
-    Status codes of every method, beside its own: UNAVAILABLE, Redis or the blob store cannot be reached;
+    Status codes common to all methods: UNAVAILABLE, Redis or the blob store cannot be reached;
     PERMISSION_DENIED, `tenant` is not the caller's; INTERNAL, a fault of the server.
     """
 

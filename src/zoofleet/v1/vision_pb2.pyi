@@ -32,26 +32,26 @@ class _Precision:
 class _PrecisionEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[_Precision.ValueType], builtins.type):
     DESCRIPTOR: descriptor.EnumDescriptor
     PRECISION_UNSPECIFIED: _Precision.ValueType  # 0
-    """The operator's choice: EXACT unless they changed it."""
+    """The server default: EXACT unless configured otherwise."""
     PRECISION_EXACT: _Precision.ValueType  # 1
     """float32 throughout; equal to the reference within float32 rounding."""
     PRECISION_FAST: _Precision.ValueType  # 2
     """Whatever was found to be fast on the device and to give nearly the same, such as bfloat16 with folded batch
     normalisation. Large JPEGs and video frames are decoded at a reduced size. Other results say EXACT while nothing
-    faster has been found yet, or where nothing is.
+    faster has been found yet, or if nothing is.
     """
 
 class Precision(_Precision, metaclass=_PrecisionEnumTypeWrapper):
-    """How closely results must follow the reference."""
+    """The numerical tolerance of results, relative to the float32 reference."""
 
 PRECISION_UNSPECIFIED: Precision.ValueType  # 0
-"""The operator's choice: EXACT unless they changed it."""
+"""The server default: EXACT unless configured otherwise."""
 PRECISION_EXACT: Precision.ValueType  # 1
 """float32 throughout; equal to the reference within float32 rounding."""
 PRECISION_FAST: Precision.ValueType  # 2
 """Whatever was found to be fast on the device and to give nearly the same, such as bfloat16 with folded batch
 normalisation. Large JPEGs and video frames are decoded at a reduced size. Other results say EXACT while nothing
-faster has been found yet, or where nothing is.
+faster has been found yet, or if nothing is.
 """
 
 class _MaskEncoding:
@@ -156,7 +156,7 @@ class Task(message.Message):
     model: builtins.str
     """`builder`, `builder@MEMBER`, `builder@DEFAULT` or `builder@random`, such as `resnet50@IMAGENET1K_V2`."""
     precision: Precision.ValueType
-    """The operator's choice where unspecified, which is EXACT unless they changed it."""
+    """If unspecified, the server default: EXACT unless configured otherwise."""
     extended: builtins.bool
     """Output only. Set if the task has options that need a worker with `serves_extended_tasks`. Send a job with
     such options as `JobSpec.strict_job`.
@@ -229,7 +229,7 @@ class ClassifyOptions(message.Message):
     EMBED_FIELD_NUMBER: builtins.int
     NORMALIZE_FIELD_NUMBER: builtins.int
     top_k: builtins.int
-    """Number of categories to return, best first. 1 to 1000; 5 where 0."""
+    """Number of categories to return, best first. 1 to 1000; 5 if 0."""
     embed: builtins.bool
     """Also returns `Classification.embedding`."""
     normalize: builtins.bool
@@ -277,11 +277,11 @@ class DetectOptions(message.Message):
     CROP_TASK_FIELD_NUMBER: builtins.int
     CROP_MARGIN_FIELD_NUMBER: builtins.int
     score_threshold: builtins.float
-    """Leaves out detections whose score is below this. 0 to 1; 0.5 where unset."""
+    """Leaves out detections whose score is below this. 0 to 1; 0.5 if unset."""
     max_detections: builtins.int
-    """Most detections per image, best first. 1 to 1000; 100 where 0."""
+    """Maximum detections per image, best first. 1 to 1000; 100 if 0."""
     mask_encoding: MaskEncoding.ValueType
-    """How masks travel. COCO_RLE where unspecified."""
+    """The wire encoding of masks. COCO_RLE if unspecified."""
     tile_size: builtins.int
     """Also detects in square tiles of this size in pixels, and merges the detections. 64 to 4096; no tiles if 0.
     An image may have at most 4096 tiles. With tiles, `max_detections` defaults to 1000, and may be up to 10000
@@ -337,9 +337,9 @@ class ClassifyClipOptions(message.Message):
     EMBED_FIELD_NUMBER: builtins.int
     NORMALIZE_FIELD_NUMBER: builtins.int
     top_k: builtins.int
-    """Number of categories to return, best first. 1 to 1000; 5 where 0."""
+    """Number of categories to return, best first. 1 to 1000; 5 if 0."""
     num_frames: builtins.int
-    """Frames sampled from the clip, spread evenly over its whole length. 1 to 64; 16 where 0."""
+    """Frames sampled from the clip, spread evenly over its whole length. 1 to 64; 16 if 0."""
     embed: builtins.bool
     """Also returns `Classification.embedding`."""
     normalize: builtins.bool
@@ -367,9 +367,9 @@ class EstimateFlowOptions(message.Message):
     NUM_FLOW_UPDATES_FIELD_NUMBER: builtins.int
     FLOW_ENCODING_FIELD_NUMBER: builtins.int
     num_flow_updates: builtins.int
-    """Refinements of the flow. 1 to 32; 12 where 0."""
+    """Refinements of the flow. 1 to 32; 12 if 0."""
     flow_encoding: FlowEncoding.ValueType
-    """How the flow travels. FLOAT16 where unspecified."""
+    """The wire encoding of the flow. FLOAT16 if unspecified."""
     def __init__(
         self,
         *,
@@ -396,26 +396,26 @@ class Item(message.Message):
     OVERSIZED_BYTES_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     item_id: builtins.str
-    """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal where empty."""
+    """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal if empty."""
     traceparent: builtins.str
     """W3C's trace context that the stages of this item's run are written into, as in the header of this name. Empty for
     none. Items of a job keep none: the scheduler gives one to the first item of each chunk.
     """
     tenant: builtins.str
-    """Whose item it is, which decides what its `uri` may be. Schedulers tell workers; what a client says counts for nothing."""
+    """The item's tenant, which determines the allowed URIs. Set by schedulers; ignored if set by a client."""
     oversized_bytes: builtins.int
     """In a job, instead of `media`: the size of files that the client did not send because they exceed
     `UploadLimits.max_item_bytes`. The item's results are the error for an oversized item.
     """
     @builtins.property
     def media(self) -> containers.RepeatedCompositeFieldContainer[Media]:
-        """One image, two images for optical flow, or one encoded video for clip classification. Where the task has `video`, one
+        """One image, two images for optical flow, or one encoded video for clip classification. If the task has `video`, one
         `segment`.
         """
 
     @builtins.property
     def deadline(self) -> timestamp_pb2.Timestamp:
-        """The item does not run after this; its result is then DEADLINE_EXCEEDED. Never where unset."""
+        """The item does not run after this; its result is then DEADLINE_EXCEEDED. Never if unset."""
 
     @builtins.property
     def source(self) -> Source:
@@ -546,9 +546,9 @@ class Media(message.Message):
     URI_FIELD_NUMBER: builtins.int
     SEGMENT_FIELD_NUMBER: builtins.int
     data: builtins.bytes
-    """The encoded bytes: JPEG, PNG, WebP, BMP, GIF, TIFF for images; what FFmpeg reads for videos."""
+    """The encoded bytes: JPEG, PNG, WebP, BMP, GIF, TIFF, AVIF, HEIC for images; what FFmpeg reads for videos."""
     uri: builtins.str
-    """Where a worker reads them from. The operator allows prefixes; none by default."""
+    """Where a worker reads them from. Needs an allowed prefix; none by default."""
     @builtins.property
     def segment(self) -> VideoSegment:
         """A run of the frames of a long video."""
@@ -613,7 +613,7 @@ class VideoSegment(message.Message):
 
     @builtins.property
     def error(self) -> status_pb2.Status:
-        """What is wrong with the video after these frames, unset where nothing is."""
+        """What is wrong with the video after these frames, unset if nothing is."""
 
     def __init__(
         self,
@@ -657,7 +657,7 @@ class VideoCodec(message.Message):
     name: builtins.str
     """Such as `h264`."""
     tag: builtins.str
-    """The container's four characters for the codec, such as `avc1`. Empty where it has none."""
+    """The container's four characters for the codec, such as `avc1`. Empty if it has none."""
     extradata: builtins.bytes
     """What the decoder must know before the first packet, such as parameter sets."""
     width: builtins.int
@@ -665,15 +665,15 @@ class VideoCodec(message.Message):
     height: builtins.int
     """Height in pixels, before any rotation."""
     pixel_format: builtins.str
-    """Such as `yuv420p`. Empty where only the decoder knows."""
+    """Such as `yuv420p`. Empty if only the decoder knows."""
     bits_per_pixel: builtins.int
-    """Bits of a pixel in the packets. 0 where the codec fixes them."""
+    """Bits of a pixel in the packets. 0 if the codec fixes them."""
     reorder_depth: builtins.int
-    """Most frames that the decoder holds back to bring them into order."""
+    """Maximum frames that the decoder holds back to bring them into order."""
     matrix: builtins.int
-    """The matrix that made the video's colours of red, green and blue, by its number in ITU-T H.273. 2 where unknown."""
+    """The matrix that made the video's colours of red, green and blue, by its number in ITU-T H.273. 2 if unknown."""
     color_range: builtins.int
-    """1 for limited, 2 for full range. 0 where unknown."""
+    """1 for limited, 2 for full range. 0 if unknown."""
     rotation: builtins.int
     """Degrees by which frames are turned to stand upright, counter-clockwise."""
     mirrored: builtins.bool
@@ -722,11 +722,11 @@ class VideoPacket(message.Message):
     data: builtins.bytes
     """Its bytes."""
     pts: builtins.int
-    """When its frame is shown, in ticks of the container. Unset where it does not say."""
+    """When its frame is shown, in ticks of the container. Unset if it does not say."""
     dts: builtins.int
     """When it is decoded, in the same ticks."""
     is_key: builtins.bool
-    """Whether decoding can begin with it. Packets before it are then left out where no task takes what they give."""
+    """Whether decoding can begin with it. Packets before it are then left out if no task takes what they give."""
     def __init__(
         self,
         *,
@@ -814,7 +814,7 @@ class Part(message.Message):
 
 @typing.final
 class ItemBatch(message.Message):
-    """Small items that travel together, since a message costs more than a small item does.
+    """Small items that are sent together, since a message costs more than a small item does.
 
     Only for a server that has answered with a `batch` in the same stream, which servers before this message never do.
     """
@@ -839,7 +839,7 @@ class ItemBatch(message.Message):
 
 @typing.final
 class ResultBatch(message.Message):
-    """Small results that travel together, each as if it came alone and in the order of the batch."""
+    """Small results that are sent together, each as if it came alone and in the order of the batch."""
 
     DESCRIPTOR: descriptor.Descriptor
 
@@ -965,14 +965,14 @@ class SegmentResults(message.Message):
     ERROR_FIELD_NUMBER: builtins.int
     @builtins.property
     def frames(self) -> containers.RepeatedCompositeFieldContainer[FrameResults]:
-        """The frames that the task has taken, in display order, each with one result, or with none where its clip goes on. No
-        tracks are set: whoever reads the segments in order follows the objects. Detections come down to a score of 0.1 for
-        that where `VideoTaskOptions.track` is set.
+        """The frames that the task has taken, in display order, each with one result, or with none if its clip continues. No
+        tracks are set: whoever reads the segments in order tracks the objects. Detections come down to a score of 0.1 for
+        that if `VideoTaskOptions.track` is set.
         """
 
     @builtins.property
     def error(self) -> status_pb2.Status:
-        """Why there are no more of them, or what is wrong with the video after them. Unset where all is well."""
+        """Why there are no more of them, or what is wrong with the video after them. Unset if all is well."""
 
     def __init__(
         self,
@@ -1104,11 +1104,11 @@ class Detections(message.Message):
 
     @builtins.property
     def masks(self) -> containers.RepeatedCompositeFieldContainer[Mask]:
-        """A mask for each object, empty where the model has none."""
+        """A mask for each object, empty if the model has none."""
 
     @builtins.property
     def keypoints(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
-        """x, y, visibility of each keypoint of each object in absolute pixels, empty where the model has none."""
+        """x, y, visibility of each keypoint of each object in absolute pixels, empty if the model has none."""
 
     @builtins.property
     def keypoint_scores(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
@@ -1120,7 +1120,7 @@ class Detections(message.Message):
 
     @builtins.property
     def track_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
-        """The track of each object in its video, from 1; 0 where it has none yet. Empty where nothing is tracked."""
+        """The track of each object in its video, from 1; 0 if it has none yet. Empty if nothing is tracked."""
 
     @builtins.property
     def crops(self) -> containers.RepeatedCompositeFieldContainer[Classification]:
@@ -1741,16 +1741,16 @@ class VideoHeader(message.Message):
     URI_FIELD_NUMBER: builtins.int
     LIVE_FIELD_NUMBER: builtins.int
     frame_step: builtins.int
-    """Analyses every `frame_step`-th frame, the first one always. 1 where 0."""
+    """Analyses every `frame_step`-th frame, the first one always. 1 if 0."""
     max_frames: builtins.int
-    """Stops after so many analysed frames. All where 0."""
+    """Stops after so many analysed frames. All if 0."""
     resume_after: builtins.int
-    """Goes on with a video that was analysed before with the same header: leaves out the results of this frame and of those
+    """Resumes a video that was analysed before with the same header: leaves out the results of this frame and of those
     before it.
     """
     uri: builtins.str
-    """Where the worker reads the video from, in place of its bytes. The operator allows prefixes; none by default. An
-    `rtsp` or `rtsps` URI is that of a live source, which needs `live`; where it is lost, the worker connects again. With
+    """Where the worker reads the video from, in place of its bytes. Needs an allowed prefix; none by default. An
+    `rtsp` or `rtsps` URI is that of a live source, which needs `live`; if it is lost, the worker connects again. With
     `live`, an `http` or `https` URI is a Motion JPEG camera, whose loss ends the call with UNAVAILABLE.
     """
     @builtins.property
@@ -1761,7 +1761,7 @@ class VideoHeader(message.Message):
 
     @builtins.property
     def task_options(self) -> containers.RepeatedCompositeFieldContainer[VideoTaskOptions]:
-        """What each task does in the video, one for each task in their order. Empty where all take every `frame_step`-th frame."""
+        """What each task does in the video, one for each task in their order. Empty if all take every `frame_step`-th frame."""
 
     @builtins.property
     def live(self) -> LiveOptions:
@@ -1803,8 +1803,8 @@ class LiveOptions(message.Message):
     """The name of a login in the worker's `camera_secrets_file`, in place of a login in `VideoHeader.uri`."""
     @builtins.property
     def max_delay(self) -> duration_pb2.Duration:
-        """How long after a frame's arrival its results may come. Where the models cannot follow, the oldest frames are dropped;
-        where one frame alone takes them longer, they get one at a time. 0.05 to 60 s; 1 s where unset.
+        """How long after a frame's arrival its results may come. If the models cannot keep up, the oldest frames are dropped;
+        if one frame alone takes them longer, they get one at a time. 0.05 to 60 s; 1 s if unset.
         """
 
     @builtins.property
@@ -1874,16 +1874,16 @@ class VideoTaskOptions(message.Message):
     frame_step: builtins.int
     """Every `frame_step`-th frame, the first one always. 1 or more."""
     frames_per_second: builtins.float
-    """So many frames a second of the video's time, the first one always. More than 0; all where the video has fewer."""
+    """So many frames a second of the video's time, the first one always. More than 0; all if the video has fewer."""
     key_frames: builtins.bool
     """Frames that can be decoded without others. False is every frame."""
     clip_stride: builtins.int
-    """For clip classification: frames taken from the start of one clip to that of the next. `num_frames` where 0, which
+    """For clip classification: frames taken from the start of one clip to that of the next. `num_frames` if 0, which
     has clips follow each other without an overlap.
     """
     track: builtins.bool
-    """For detection: follows objects from frame to frame, and gives them `Detections.track_ids`. Detections below the
-    task's `score_threshold` come along where they continue a track.
+    """For detection: tracks objects across frames, and gives them `Detections.track_ids`. Detections below the
+    task's `score_threshold` come along if they continue a track.
     """
     @builtins.property
     def lines(self) -> containers.RepeatedCompositeFieldContainer[Line]:
@@ -2152,7 +2152,7 @@ class AnalyzeVideoRequest(message.Message):
     HEADER_FIELD_NUMBER: builtins.int
     DATA_FIELD_NUMBER: builtins.int
     data: builtins.bytes
-    """The next run of the encoded video's bytes, at most 2 MiB. None where the header has a `uri`."""
+    """The next run of the encoded video's bytes, at most 2 MiB. None if the header has a `uri`."""
     @builtins.property
     def header(self) -> VideoHeader:
         """First."""
@@ -2232,9 +2232,9 @@ class VideoInfo(message.Message):
     height: builtins.int
     """Height in pixels."""
     frame_rate: builtins.float
-    """Average frames a second, 0 where unknown."""
+    """Average frames a second, 0 if unknown."""
     frame_count: builtins.int
-    """Number of frames, 0 where unknown."""
+    """Number of frames, 0 if unknown."""
     time_base_numerator: builtins.int
     """The seconds of a tick of the container's times are this over `time_base_denominator`."""
     time_base_denominator: builtins.int
@@ -2281,13 +2281,13 @@ class FrameResults(message.Message):
     frame_index: builtins.int
     """Position in the video, from 0, in display order; counts frames that were not analysed too."""
     ticks: builtins.int
-    """Presentation time as the container has it, in ticks. Unset where it has none."""
+    """Presentation time as the container has it, in ticks. Unset if it has none."""
     key_frame: builtins.bool
     """Whether the frame can be decoded without others."""
     dropped_frame_count: builtins.int
     """Of a live source: frames dropped between the results before these and this frame."""
     reconnection_count: builtins.int
-    """Of a live source: how often it was lost and found again before this frame. `frame_index` and `pts` go on."""
+    """Of a live source: the number of reconnections before this frame. `frame_index` and `pts` continue."""
     preview: builtins.bytes
     """Of a live source, as `LiveOptions.preview_interval` requests: the annotated frame as a JPEG of up to 640 x 640 pixels."""
     @builtins.property
@@ -2351,7 +2351,7 @@ class VideoSummary(message.Message):
     """Of a live source: frames dropped in all."""
     @builtins.property
     def error(self) -> status_pb2.Status:
-        """Why it ended before the video did, unset where it did not."""
+        """Why it ended before the video did, unset if it did not."""
 
     def __init__(
         self,

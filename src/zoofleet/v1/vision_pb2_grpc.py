@@ -36,17 +36,17 @@ class VisionStub(object):
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
 
     A client that sets `accepts_batches` in its first request gets its results in batches, one or more at a time as they
-    are ready; from the first batch on it may send items in batches too. Where either side does not know batches, items
-    and results travel one by one.
+    are ready; from the first batch on it may send items in batches too. If either side does not know batches, items
+    and results are sent one by one.
 
     Status codes of every method (the whole stream fails):
     INVALID_ARGUMENT     the first message is no task, a later one is no item, or the model is of another kind
     NOT_FOUND            no such model or weight set
     RESOURCE_EXHAUSTED   the queue is full or the model does not fit into the memory budget; a
     `google.rpc.RetryInfo` says when to try again
-    UNAVAILABLE          no worker, the worker is draining or went away, or published weights cannot be fetched
+    UNAVAILABLE          no worker, the worker is draining or unavailable, or published weights cannot be fetched
     UNIMPLEMENTED        the option is not served by this version
-    CANCELLED            the client went away
+    CANCELLED            the client disconnected
     INTERNAL             a fault of the server; its log has the details
     """
 
@@ -109,17 +109,17 @@ class VisionServicer(object):
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
 
     A client that sets `accepts_batches` in its first request gets its results in batches, one or more at a time as they
-    are ready; from the first batch on it may send items in batches too. Where either side does not know batches, items
-    and results travel one by one.
+    are ready; from the first batch on it may send items in batches too. If either side does not know batches, items
+    and results are sent one by one.
 
     Status codes of every method (the whole stream fails):
     INVALID_ARGUMENT     the first message is no task, a later one is no item, or the model is of another kind
     NOT_FOUND            no such model or weight set
     RESOURCE_EXHAUSTED   the queue is full or the model does not fit into the memory budget; a
     `google.rpc.RetryInfo` says when to try again
-    UNAVAILABLE          no worker, the worker is draining or went away, or published weights cannot be fetched
+    UNAVAILABLE          no worker, the worker is draining or unavailable, or published weights cannot be fetched
     UNIMPLEMENTED        the option is not served by this version
-    CANCELLED            the client went away
+    CANCELLED            the client disconnected
     INTERNAL             a fault of the server; its log has the details
     """
 
@@ -138,7 +138,7 @@ class VisionServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Detect(self, request_iterator, context):
-        """Finds objects: boxes, with masks and keypoints where the model has them.
+        """Finds objects: boxes, with masks and keypoints if the model has them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -176,7 +176,7 @@ class VisionServicer(object):
     def CancelItems(self, request, context):
         """Drops items of a stream that need not run any more: those that have not begun to run get a CANCELLED result.
 
-        Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens where the
+        Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens if the
         stream has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -186,8 +186,8 @@ class VisionServicer(object):
     def CutVideo(self, request, context):
         """Cuts the video at a URI into segments, which are the items of a job of videos, in the order of their frames.
 
-        Served by workers only, for the scheduler, which reads jobs' manifests. Where the video cannot be read, or not to its
-        end, the last item says so. UNAVAILABLE: the worker is draining; another one may go on.
+        Served by workers only, for the scheduler, which reads jobs' manifests. If the video cannot be read, or not to its
+        end, the last item says so. UNAVAILABLE: the worker is draining; another one can resume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -255,17 +255,17 @@ class Vision(object):
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
 
     A client that sets `accepts_batches` in its first request gets its results in batches, one or more at a time as they
-    are ready; from the first batch on it may send items in batches too. Where either side does not know batches, items
-    and results travel one by one.
+    are ready; from the first batch on it may send items in batches too. If either side does not know batches, items
+    and results are sent one by one.
 
     Status codes of every method (the whole stream fails):
     INVALID_ARGUMENT     the first message is no task, a later one is no item, or the model is of another kind
     NOT_FOUND            no such model or weight set
     RESOURCE_EXHAUSTED   the queue is full or the model does not fit into the memory budget; a
     `google.rpc.RetryInfo` says when to try again
-    UNAVAILABLE          no worker, the worker is draining or went away, or published weights cannot be fetched
+    UNAVAILABLE          no worker, the worker is draining or unavailable, or published weights cannot be fetched
     UNIMPLEMENTED        the option is not served by this version
-    CANCELLED            the client went away
+    CANCELLED            the client disconnected
     INTERNAL             a fault of the server; its log has the details
     """
 

@@ -40,17 +40,17 @@ class VisionStub:
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
 
     A client that sets `accepts_batches` in its first request gets its results in batches, one or more at a time as they
-    are ready; from the first batch on it may send items in batches too. Where either side does not know batches, items
-    and results travel one by one.
+    are ready; from the first batch on it may send items in batches too. If either side does not know batches, items
+    and results are sent one by one.
 
     Status codes of every method (the whole stream fails):
       INVALID_ARGUMENT     the first message is no task, a later one is no item, or the model is of another kind
       NOT_FOUND            no such model or weight set
       RESOURCE_EXHAUSTED   the queue is full or the model does not fit into the memory budget; a
                            `google.rpc.RetryInfo` says when to try again
-      UNAVAILABLE          no worker, the worker is draining or went away, or published weights cannot be fetched
+      UNAVAILABLE          no worker, the worker is draining or unavailable, or published weights cannot be fetched
       UNIMPLEMENTED        the option is not served by this version
-      CANCELLED            the client went away
+      CANCELLED            the client disconnected
       INTERNAL             a fault of the server; its log has the details
     """
 
@@ -63,7 +63,7 @@ class VisionStub:
     Segment: _grpc.StreamStreamMultiCallable[_vision_pb2.SegmentRequest, _vision_pb2.SegmentResponse]
     """Labels each pixel of an image."""
     Detect: _grpc.StreamStreamMultiCallable[_vision_pb2.DetectRequest, _vision_pb2.DetectResponse]
-    """Finds objects: boxes, with masks and keypoints where the model has them."""
+    """Finds objects: boxes, with masks and keypoints if the model has them."""
     ClassifyClip: _grpc.StreamStreamMultiCallable[_vision_pb2.ClassifyClipRequest, _vision_pb2.ClassifyClipResponse]
     """Ranks a video clip's categories."""
     EstimateFlow: _grpc.StreamStreamMultiCallable[_vision_pb2.EstimateFlowRequest, _vision_pb2.EstimateFlowResponse]
@@ -82,14 +82,14 @@ class VisionStub:
     CancelItems: _grpc.UnaryUnaryMultiCallable[_vision_pb2.CancelItemsRequest, _vision_pb2.CancelItemsResponse]
     """Drops items of a stream that need not run any more: those that have not begun to run get a CANCELLED result.
 
-    Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens where the
+    Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens if the
     stream has ended.
     """
     CutVideo: _grpc.UnaryStreamMultiCallable[_vision_pb2.CutVideoRequest, _vision_pb2.CutVideoResponse]
     """Cuts the video at a URI into segments, which are the items of a job of videos, in the order of their frames.
 
-    Served by workers only, for the scheduler, which reads jobs' manifests. Where the video cannot be read, or not to its
-    end, the last item says so. UNAVAILABLE: the worker is draining; another one may go on.
+    Served by workers only, for the scheduler, which reads jobs' manifests. If the video cannot be read, or not to its
+    end, the last item says so. UNAVAILABLE: the worker is draining; another one can resume.
     """
 
 @_typing.type_check_only
@@ -104,17 +104,17 @@ class VisionAsyncStub(VisionStub):
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
 
     A client that sets `accepts_batches` in its first request gets its results in batches, one or more at a time as they
-    are ready; from the first batch on it may send items in batches too. Where either side does not know batches, items
-    and results travel one by one.
+    are ready; from the first batch on it may send items in batches too. If either side does not know batches, items
+    and results are sent one by one.
 
     Status codes of every method (the whole stream fails):
       INVALID_ARGUMENT     the first message is no task, a later one is no item, or the model is of another kind
       NOT_FOUND            no such model or weight set
       RESOURCE_EXHAUSTED   the queue is full or the model does not fit into the memory budget; a
                            `google.rpc.RetryInfo` says when to try again
-      UNAVAILABLE          no worker, the worker is draining or went away, or published weights cannot be fetched
+      UNAVAILABLE          no worker, the worker is draining or unavailable, or published weights cannot be fetched
       UNIMPLEMENTED        the option is not served by this version
-      CANCELLED            the client went away
+      CANCELLED            the client disconnected
       INTERNAL             a fault of the server; its log has the details
     """
 
@@ -124,7 +124,7 @@ class VisionAsyncStub(VisionStub):
     Segment: _aio.StreamStreamMultiCallable[_vision_pb2.SegmentRequest, _vision_pb2.SegmentResponse]  # type: ignore[assignment]
     """Labels each pixel of an image."""
     Detect: _aio.StreamStreamMultiCallable[_vision_pb2.DetectRequest, _vision_pb2.DetectResponse]  # type: ignore[assignment]
-    """Finds objects: boxes, with masks and keypoints where the model has them."""
+    """Finds objects: boxes, with masks and keypoints if the model has them."""
     ClassifyClip: _aio.StreamStreamMultiCallable[_vision_pb2.ClassifyClipRequest, _vision_pb2.ClassifyClipResponse]  # type: ignore[assignment]
     """Ranks a video clip's categories."""
     EstimateFlow: _aio.StreamStreamMultiCallable[_vision_pb2.EstimateFlowRequest, _vision_pb2.EstimateFlowResponse]  # type: ignore[assignment]
@@ -143,14 +143,14 @@ class VisionAsyncStub(VisionStub):
     CancelItems: _aio.UnaryUnaryMultiCallable[_vision_pb2.CancelItemsRequest, _vision_pb2.CancelItemsResponse]  # type: ignore[assignment]
     """Drops items of a stream that need not run any more: those that have not begun to run get a CANCELLED result.
 
-    Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens where the
+    Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens if the
     stream has ended.
     """
     CutVideo: _aio.UnaryStreamMultiCallable[_vision_pb2.CutVideoRequest, _vision_pb2.CutVideoResponse]  # type: ignore[assignment]
     """Cuts the video at a URI into segments, which are the items of a job of videos, in the order of their frames.
 
-    Served by workers only, for the scheduler, which reads jobs' manifests. Where the video cannot be read, or not to its
-    end, the last item says so. UNAVAILABLE: the worker is draining; another one may go on.
+    Served by workers only, for the scheduler, which reads jobs' manifests. If the video cannot be read, or not to its
+    end, the last item says so. UNAVAILABLE: the worker is draining; another one can resume.
     """
 
 class VisionServicer(metaclass=_abc_1.ABCMeta):
@@ -164,17 +164,17 @@ class VisionServicer(metaclass=_abc_1.ABCMeta):
     The server may stop reading until earlier items are answered; a client must therefore read while it writes.
 
     A client that sets `accepts_batches` in its first request gets its results in batches, one or more at a time as they
-    are ready; from the first batch on it may send items in batches too. Where either side does not know batches, items
-    and results travel one by one.
+    are ready; from the first batch on it may send items in batches too. If either side does not know batches, items
+    and results are sent one by one.
 
     Status codes of every method (the whole stream fails):
       INVALID_ARGUMENT     the first message is no task, a later one is no item, or the model is of another kind
       NOT_FOUND            no such model or weight set
       RESOURCE_EXHAUSTED   the queue is full or the model does not fit into the memory budget; a
                            `google.rpc.RetryInfo` says when to try again
-      UNAVAILABLE          no worker, the worker is draining or went away, or published weights cannot be fetched
+      UNAVAILABLE          no worker, the worker is draining or unavailable, or published weights cannot be fetched
       UNIMPLEMENTED        the option is not served by this version
-      CANCELLED            the client went away
+      CANCELLED            the client disconnected
       INTERNAL             a fault of the server; its log has the details
     """
 
@@ -200,7 +200,7 @@ class VisionServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_vision_pb2.DetectRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_vision_pb2.DetectResponse], _abc.AsyncIterator[_vision_pb2.DetectResponse]]:
-        """Finds objects: boxes, with masks and keypoints where the model has them."""
+        """Finds objects: boxes, with masks and keypoints if the model has them."""
 
     @_abc_1.abstractmethod
     def ClassifyClip(
@@ -243,7 +243,7 @@ class VisionServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_vision_pb2.CancelItemsResponse, _abc.Awaitable[_vision_pb2.CancelItemsResponse]]:
         """Drops items of a stream that need not run any more: those that have not begun to run get a CANCELLED result.
 
-        Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens where the
+        Served by workers only, for the scheduler, which sends items of several jobs on one stream. Nothing happens if the
         stream has ended.
         """
 
@@ -255,8 +255,8 @@ class VisionServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_vision_pb2.CutVideoResponse], _abc.AsyncIterator[_vision_pb2.CutVideoResponse]]:
         """Cuts the video at a URI into segments, which are the items of a job of videos, in the order of their frames.
 
-        Served by workers only, for the scheduler, which reads jobs' manifests. Where the video cannot be read, or not to its
-        end, the last item says so. UNAVAILABLE: the worker is draining; another one may go on.
+        Served by workers only, for the scheduler, which reads jobs' manifests. If the video cannot be read, or not to its
+        end, the last item says so. UNAVAILABLE: the worker is draining; another one can resume.
         """
 
 def add_VisionServicer_to_server(servicer: VisionServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,5 +1,5 @@
 # Each target calls a script in scripts/; CI runs the same ones.
-.PHONY: install demo test test-all test-kubernetes chaos check fix bench bench-scaling bench-autoscaling bench-kernels bench-detection bench-queue bench-video simulate build-cuda clean
+.PHONY: install demo test test-all test-kubernetes chaos check fix bench build-cuda clean
 
 install:
 	scripts/install
@@ -26,29 +26,9 @@ check: install
 fix: install
 	scripts/check --fix
 
+# Without PHOTOS=FOLDER, prints the saved results. `scripts/bench list` names the other benchmarks.
 bench: install
-	scripts/bench
-
-bench-scaling: install
-	scripts/bench scaling
-
-bench-autoscaling: install
-	scripts/bench autoscaling
-
-bench-kernels: install
-	scripts/bench kernels
-
-bench-detection: install
-	scripts/bench detection
-
-bench-queue: install
-	scripts/bench queue
-
-bench-video: install
-	scripts/bench video
-
-simulate: install
-	scripts/bench simulate
+	scripts/bench headline $(if $(PHOTOS),'$(PHOTOS)')
 
 build-cuda: install
 	scripts/build-cuda

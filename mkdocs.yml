@@ -89,7 +89,6 @@ nav:
   - Benchmarks:
       - Benchmarks: benchmarks.md
       - Scale: scale.md
-      - Benchmark tables: benchmark-tables.md
   - Reference:
       - CLI: cli.md
       - Settings: settings.md

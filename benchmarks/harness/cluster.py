@@ -22,11 +22,10 @@ from zoofleet._local.redis_server import RedisServer
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """A scheduler with its workers: its address, the client of it, and the processes by role."""
+    """A scheduler with its workers: its address and a client."""
 
     address: str
     client: AsyncClient
-    roles: Mapping[str, Sequence[psutil.Process]]
 
 
 def free_port() -> int:
@@ -61,22 +60,19 @@ async def cluster(folder: Path, workers: int, threads: int) -> AsyncIterator[Clu
     with ExitStack() as stack:
         redis = stack.enter_context(RedisServer(folder / "redis"))
         address = f"127.0.0.1:{free_port()}"
-        roles = {"client": [psutil.Process()], "redis-server": [psutil.Process(redis.pid)]}
         zoofleet = [sys.executable, "-m", "zoofleet"]
-        # EXACT stays eager, like the baselines that it is compared with.
+        # EXACT stays eager, so that no plan search changes the speed during a measurement.
         environment = {"OMP_NUM_THREADS": str(threads), "ZOOFLEET_EXACT_ENGINE": "eager"}
         command = [*zoofleet, "scheduler", "--address", address, "--redis-url", redis.url]
-        roles["scheduler"] = [stack.enter_context(process(folder / "scheduler.log", command, environment))]
+        stack.enter_context(process(folder / "scheduler.log", command, environment))
         for number in range(workers):
             counts = ("--threads", str(threads), "--decode-threads", str(threads), "--device", "cpu")
             command = [*zoofleet, "worker", "--scheduler", address, "--name", f"worker-{number}", *counts]
             log = folder / f"worker-{number}.log"
-            roles[f"worker {number}" if workers > 1 else "worker"] = [
-                stack.enter_context(process(log, command, environment))
-            ]
+            stack.enter_context(process(log, command, environment))
         async with AsyncClient(address, retry_timeout=0) as client:
             await client.wait_ready(60)
             async with asyncio.timeout(120):
                 while len([worker async for worker in client.list_workers()]) < workers:  # noqa: ASYNC110 - of another process
                     await asyncio.sleep(0.2)
-            yield Cluster(address, client, roles)
+            yield Cluster(address, client)

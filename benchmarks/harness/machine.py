@@ -1,12 +1,10 @@
-"""What a benchmark runs on, and what its processes take."""
+"""What a benchmark runs on."""
 
 from __future__ import annotations
 
 import os
 import platform
 import subprocess
-import threading
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -65,43 +63,3 @@ def _commit() -> str:
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
     return commit + ("+" if changed.strip() else "")
-
-
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """What the processes of a role took: CPU seconds during the measurement, and peak resident bytes."""
-
-    cpu_seconds: float
-    peak_bytes: int
-
-
-class Sampler:
-    """Samples CPU time and resident memory of processes by role until closed. Pages that they share count for each."""
-
-    def __init__(self, roles: Mapping[str, Sequence[psutil.Process]]) -> None:
-        self._roles = roles
-        self._peak = dict.fromkeys(roles, 0)
-        self._before = {role: _cpu_seconds(processes) for role, processes in roles.items()}
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def _run(self) -> None:
-        is_over = False
-        while not is_over:
-            is_over = self._stop.wait(0.25)  # seldom, since it takes the CPU from those whom it measures
-            for role, processes in self._roles.items():
-                self._peak[role] = max(self._peak[role], sum(process.memory_info().rss for process in processes))
-
-    def close(self) -> dict[str, Usage]:
-        """Stop, and return what each role took meanwhile."""
-        self._stop.set()
-        self._thread.join()
-        return {
-            role: Usage(_cpu_seconds(processes) - self._before[role], self._peak[role])
-            for role, processes in self._roles.items()
-        }
-
-
-def _cpu_seconds(processes: Sequence[psutil.Process]) -> float:
-    return sum(times.user + times.system for times in (process.cpu_times() for process in processes))

@@ -2,7 +2,7 @@
 
 Each model is searched in a process of its own, and its row is written at once: a run that was ended goes on where it
 was. Rows of the same machine and torch are skipped, unless they are named, or failed and `--again` is given.
-The table in docs/benchmark-tables.md is drawn from the file.
+The table in docs/benchmarks.md is drawn from the file.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from zoofleet.worker.runtime.plan import EXACT, PlanState
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "docs" / "data" / "plans.json"
-PAGE = ROOT / "docs" / "benchmark-tables.md"
+PAGE = ROOT / "docs" / "benchmarks.md"
 BEGIN, END = "<!-- plans: begin -->", "<!-- plans: end -->"
 
 LIMIT_SECONDS = 3600.0

@@ -4,7 +4,7 @@ The queue's code, its scripts and the redis-server are real, and so is the rule 
 Workers are not: each has the device for as long as the model takes by the table below. Their time is virtual, so that
 an hour takes minutes. The costs are those of Redis alone: the microseconds that its statistics have for a script. All
 jobs but the late ones are there from the start; then the fleet works for a number of chunks, not to the end. Last
-comes a small tenant, whose jobs run alone and then beside a tenant that floods the queue. `make simulate` runs it.
+comes a small tenant, whose jobs run alone and then beside a tenant that floods the queue. Run `scripts/bench simulate`.
 """
 
 from __future__ import annotations

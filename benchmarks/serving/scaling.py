@@ -1,10 +1,7 @@
-"""Measures two workers of one thread beside one of them, in one run: calls at once, one stream, and a bulk job.
+"""Compares two single-threaded workers with one, for concurrent calls, one stream and a bulk job.
 
-Both clusters run all the time and take turns; each has a Redis and a scheduler of its own. Two workers get twice the
-images of one, so that beginning and end, where not all of them have work, weigh the same; the whole turn counts. Beside
-them stands the machine's own limit: two plain in-process loops of one thread at once, beside one. The model is heavy
-and the JPEGs are small: what decoding and the services take runs on the idle core beside one worker, and has no core of
-its own beside two. Prints what it ran on. `make bench-scaling` runs it.
+Both clusters stay up and are measured alternately. Two workers get twice as many images, so that ramp-up weighs the
+same. The model is heavy and the JPEGs are small, because decoding has an idle core next to one worker but not two.
 """
 
 from __future__ import annotations
@@ -12,98 +9,58 @@ from __future__ import annotations
 import argparse
 import asyncio
 import tempfile
-from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Final
 
-import numpy as np
-from benchmarks.harness.cluster import cluster
+from benchmarks.harness.cluster import Cluster, cluster
 from benchmarks.harness.machine import Machine
 from benchmarks.harness.media import make_images
-from benchmarks.serving.contestants import CALLS, LoopProcess, Setup, Zoofleet, take_turn
 
-from zoofleet._values.tasks import Precision
+from zoofleet import Classify
+from zoofleet._bench.load import Load, run
+from zoofleet._bench.senders import Calls, Jobs, Streams
 
-WAYS = {"calls": f"{CALLS} calls at once", "stream": "one stream", "bulk": "bulk job"}
-LOOP_IMAGES = 32
-"""Images of a loop's turn: two batches."""
-
-
-async def limit(loops: Sequence[LoopProcess]) -> list[float]:
-    """Images per second of one loop alone, and of all at once."""
-    rates = []
-    for together in (loops[:1], loops):
-        for one in together:
-            one.tell("serial", LOOP_IMAGES)
-        rates.append(sum([LOOP_IMAGES / float(await one.answer()) for one in together]))
-    return rates
+CALLS, STREAM, JOB = "32 concurrent calls", "One stream", "Bulk job"
+TIMEOUT: Final = 3600.0
 
 
-async def measure(
-    folder: Path, arguments: argparse.Namespace
-) -> tuple[list[list[float]], dict[str, list[list[dict[str, Any]]]]]:
-    """The loops' rates, one and two, and the clusters' records, one and two workers, by way: a list for each round."""
-    images = folder / "images"
-    images.mkdir()
-    encoded = [image.read_bytes() for image in make_images(images, 2 * arguments.images, (256, 256))]
-    size = sum(map(len, encoded)) / len(encoded) / 1024
-    print(f"{arguments.images} JPEGs of 256 x 256 a worker, {size:.0f} KiB on average; {arguments.model}", flush=True)
-    setup = Setup(arguments.model, Precision.EXACT, images, encoded, 1, folder)
-    limits: list[list[float]] = []
-    records: dict[str, list[list[dict[str, Any]]]] = defaultdict(list)
-    with ExitStack() as stack:
-        loops = [LoopProcess(setup, stack, 1) for _ in range(2)]
-        for one in loops:
-            await one.answer()
-        async with cluster(folder / "one", 1, 1) as first, cluster(folder / "two", 2, 1) as second:
-            clusters = [Zoofleet(setup, first), Zoofleet(setup, second)]
-            for warm in clusters:
-                await warm.start()
-                await warm.turn("calls", CALLS)
-            for _ in range(arguments.rounds):
-                limits.append(await limit(loops))
-                print(f"  loops: {limits[-1][0]:.2f}, {limits[-1][1]:.2f} images/s", flush=True)
-                for way, name in WAYS.items():
-                    pair = [
-                        (await take_turn(one, way, workers * arguments.images))[1]
-                        for workers, one in enumerate(clusters, 1)
-                    ]
-                    records[name].append(pair)
-                    print(f"  {name}: {pair[0]['rate']:.2f}, {pair[1]['rate']:.2f} images/s", flush=True)
-    return limits, records
+async def rate(target: Cluster, way: str, task: Classify, files: Sequence[bytes], count: int) -> float:
+    """Run `count` images, and return the images per second."""
+    sender, concurrency, requests = {
+        CALLS: (Calls(target.client, task, files), 32, count),
+        STREAM: (Streams(target.client, task, files, 1), 64, count),
+        JOB: (Jobs(target.client, task, files, count), 1, 1),
+    }[way]
+    load = Load(concurrency=concurrency, count=requests, duration=TIMEOUT, warmup=0.0, timeout=TIMEOUT)
+    summary = await run(sender, load)
+    if summary.error_count or summary.item_count != count:
+        raise SystemExit(f"{way}: {summary.item_count} results for {count} images, {summary.codes}")
+    return summary.throughput
 
 
-def report(limits: list[list[float]], records: dict[str, list[list[dict[str, Any]]]], model: str) -> None:
-    """Print the figures as Markdown tables."""
-    print(f"\nOn: {Machine.here()}\nModel: {model}, float32, one thread a worker, {len(limits)} rounds\n")
-    print("| images/s | one worker | two workers | ratio | of the limit |\n| --- | --- | --- | --- | --- |")
-    alone, together = np.mean(limits, axis=0)
-    print(f"| in-process loops: the limit | {alone:.2f} | {together:.2f} | {together / alone:.2f} | |")
-    for name, rounds in records.items():
-        one, two = (float(np.mean([pair[k]["rate"] for pair in rounds])) for k in range(2))
-        share = two / one / (together / alone)
-        print(f"| {name} | {one:.2f} | {two:.2f} | {two / one:.2f} | {share:.0%} |")
-    print("\n| CPU ms per image | client | redis-server | scheduler | each worker |\n| --- | --- | --- | --- | --- |")
-    for name, rounds in records.items():
-        for k, workers in enumerate(("one worker", "two workers")):
-            each = [pair[k]["cpu_ms"] for pair in rounds]
-            cpu = {role: float(np.mean([one[role] for one in each])) for role in each[0]}
-            worked = " + ".join(f"{value:.1f}" for role, value in cpu.items() if role.startswith("worker"))
-            services = " | ".join(f"{cpu[role]:.1f}" for role in ("client", "redis-server", "scheduler"))
-            print(f"| {name}, {workers} | {services} | {worked} |")
+async def measure(folder: Path, model: str, images: int) -> None:
+    files = [image.read_bytes() for image in make_images(folder, 2 * images, (256, 256))]
+    task = Classify(model)
+    async with cluster(folder / "one", 1, 1) as one, cluster(folder / "two", 2, 1) as two:
+        for each in (one, two):
+            for worker in [worker async for worker in each.client.list_workers()]:
+                await each.client.load_model(model, worker=worker.name)
+            await rate(each, CALLS, task, files, 32)
+        print("| Images/s | One worker | Two workers | Ratio |\n|---|--:|--:|--:|")
+        for way in (CALLS, STREAM, JOB):
+            alone, both = await rate(one, way, task, files, images), await rate(two, way, task, files, 2 * images)
+            print(f"| {way} | {alone:.2f} | {both:.2f} | {both / alone:.2f} |", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--model", default="vit_b_16@random")
-    parser.add_argument("--images", type=int, default=128, help="for each worker")
-    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--model", default="vit_b_16@random", help="a classifier")
+    parser.add_argument("--images", type=int, default=128, help="per worker")
     arguments = parser.parse_args()
+    print(f"On: {Machine.here()}\nModel: {arguments.model}\n")
     with tempfile.TemporaryDirectory(prefix="zoofleet-bench-") as name:
-        limits, records = asyncio.run(measure(Path(name), arguments))
-    report(limits, records, arguments.model)
+        asyncio.run(measure(Path(name), arguments.model, arguments.images))
 
 
 if __name__ == "__main__":

@@ -141,7 +141,7 @@ def threads(device: torch.device) -> str:
         try:
             for _ in range(50):
                 equal(nms(boxes.to(device), scores.to(device), 0.5), expected, "nms")
-        except Exception as error:  # noqa: BLE001 - the main thread tells it
+        except Exception as error:
             errors.append(error)
 
     workers = [threading.Thread(target=run) for _ in range(2)]
@@ -338,7 +338,7 @@ def main() -> int:
             verdict = f"ok       {checks[name](device)}"
         except Skipped as reason:
             verdict = f"skipped  {reason}"
-        except Exception as error:  # noqa: BLE001 - the other checks go on
+        except Exception as error:
             failures += 1
             verdict = f"FAILED   {type(error).__name__}: {error}"
         print(f"{name:10} {time.perf_counter() - started:6.1f} s  {verdict}", flush=True)

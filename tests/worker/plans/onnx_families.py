@@ -75,7 +75,7 @@ def main() -> None:
             print(name, ", ".join(f"{path} {error:.2g}" for path, error in errors.items()), flush=True)
             if max(errors.values()) > 1:
                 failed.append(name)
-        except Exception as error:  # noqa: BLE001 - the other builders are still worth checking
+        except Exception as error:
             print(name, f"{type(error).__name__}: {error}"[:1500], flush=True)
             failed.append(name)
     print(f"{len(names) - len(failed)} of {len(names)} are within the tolerance of EXACT")

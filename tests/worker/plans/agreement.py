@@ -1,4 +1,4 @@
-"""Measures what FAST does to answers, through a cluster. Run it with `scripts/bench agreement`.
+"""Checks what FAST does to answers, through a cluster: `python -m tests.worker.plans.agreement`.
 
 Classifiers answer the same drawn scenes at both precisions. The weight sets of `demo/weights` are evaluated at both on
 scenes that they were not trained on. It fails where top-1 agrees on less than 99 %, or a metric is worse by over 0.005.

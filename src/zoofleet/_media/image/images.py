@@ -16,7 +16,7 @@ from PIL import ExifTags, Image, ImageFile, UnidentifiedImageError
 
 from zoofleet._media.image import tiffs
 from zoofleet._media.image.array_image import ArrayImage
-from zoofleet._media.image.jpegs import END_MARKER, lacks_only_end_marker, may_have_orientation
+from zoofleet._media.image.jpegs import ends_in_video, may_have_orientation, with_end_marker
 from zoofleet._media.image.pixels import from_samples, orientation_of, to_rgb, upright
 from zoofleet._media.image.quiet import quiet_pillow
 from zoofleet._media.image.reduction import original_size, reduction_factor, set_original_size
@@ -118,13 +118,15 @@ def _load(data: bytes, max_pixels: int, min_side: int | None = None) -> tuple[Im
         if min_side is not None and image.draft(None, (min_side, min_side)):  # only JPEG has drafts
             _as_reduced(image, height, width, 1)
         layout = image.tile[0].args if image.format == "PNG" and image.tile else None
+        is_jpeg = image.format in ("JPEG", "MPO")
         try:
+            if is_jpeg and ends_in_video(data):  # Pillow would take the video for missing pixels
+                raise OSError("the file is truncated before its appended video")
             image.load()
         except OSError:
-            is_open_ended = image.format in ("JPEG", "MPO") and not data.endswith(END_MARKER)
-            if is_open_ended and lacks_only_end_marker(data, cmyk=image.mode == "CMYK"):
+            if is_jpeg and (repaired := with_end_marker(data, cmyk=image.mode == "CMYK")):
                 image.close()
-                return _load(data + END_MARKER, max_pixels, min_side)
+                return _load(repaired, max_pixels, min_side)
             raise
         if layout in ("RGB;16B", "RGBA;16B"):
             return _deep_png(image, data), orientation_of(image)

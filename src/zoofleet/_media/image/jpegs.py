@@ -7,12 +7,18 @@ from typing import Final
 
 import simplejpeg
 
-__all__ = ["END_MARKER", "lacks_only_end_marker", "may_have_orientation"]
+__all__ = ["ends_in_video", "may_have_orientation", "with_end_marker"]
 
-END_MARKER: Final = b"\xff\xd9"
+_END_MARKER: Final = b"\xff\xd9"
 
 _SEGMENT: Final = re.compile(rb"\xff([\xc0-\xcf\xda-\xfe])")
 """A marker that is followed by a length (ITU-T T.81, table B.1). Compressed data contains none."""
+
+_SCAN_END: Final = re.compile(rb"\xff[^\0\xd0-\xd7\xff]")
+"""Any marker but a restart. Appended data looks like compressed data up to there."""
+
+_VIDEO: Final = re.compile(rb"\0\0[\0\1].ftyp|\0\0\0\x08wide", re.DOTALL)
+"""The first box of an MP4 or QuickTime video."""
 
 _HUFFMAN_FRAMES: Final = b"\xc0\xc1\xc2"
 _SCAN: Final = b"\xda"
@@ -29,26 +35,42 @@ def may_have_orientation(data: bytes) -> bool:
     return True
 
 
-def lacks_only_end_marker(data: bytes, *, cmyk: bool) -> bool:
-    """Return whether a JPEG that ends early still contains all of its pixels.
+def ends_in_video(data: bytes) -> bool:
+    """Return whether a video follows a JPEG's pixels in place of its end marker, as in some motion photos."""
+    return (b"ftyp" in data or b"\x08wide" in data) and _VIDEO.match(data, _last_scan(data)[0]) is not None
+
+
+def with_end_marker(data: bytes, *, cmyk: bool) -> bytes | None:
+    """Return a JPEG that lacks only its end marker with that marker, or None if pixels are missing.
 
     Args:
-        data: the file.
+        data: the file. A video in place of the marker is removed.
         cmyk: whether the file has four channels.
     """
+    end, is_complete = _last_scan(data)
+    if not is_complete or data.startswith(_END_MARKER, end):
+        return None
+    repaired = data[:end] + _END_MARKER
     try:
         # Strict decoding fails if a scan runs out of data. The smallest scale reads as much, in far less memory.
-        simplejpeg.decode_jpeg(data + END_MARKER, "CMYK" if cmyk else "RGB", min_height=1, min_width=1, strict=True)
-    except ValueError:
-        return False
-    return _has_all_scans(data)
+        simplejpeg.decode_jpeg(repaired, "CMYK" if cmyk else "RGB", min_height=1, min_width=1, strict=True)
+    except ValueError as error:
+        # Phones put padding or their own fields before the video.
+        if not (_VIDEO.match(data, end) and "extraneous bytes before marker 0xd9" in str(error)):
+            return None
+    return repaired
 
 
-def _has_all_scans(data: bytes) -> bool:
-    """Return whether every coefficient has its last bit. A progressive file that ends between scans decodes blurred."""
+def _last_scan(data: bytes) -> tuple[int, bool]:
+    """Return where the last scan's data ends, and whether all scans are there.
+
+    They are once every coefficient has its last bit. A progressive file that ends between scans decodes blurred.
+    """
     missing: set[tuple[int, int]] | None = None
     position = 0
-    while found := _SEGMENT.search(data, position):
+    while missing != set():
+        if not (found := _SEGMENT.search(data, position)):
+            return len(data), False
         start = found.end()
         position = start + int.from_bytes(data[start : start + 2])
         body = data[start + 2 : position]
@@ -56,4 +78,7 @@ def _has_all_scans(data: bytes) -> bool:
             missing = {(component, index) for component in body[6::3] for index in range(64)}
         elif found[1] == _SCAN and missing and len(body) > 3 and not body[-1] & 0x0F:
             missing -= {(component, index) for component in body[1:-3:2] for index in range(body[-3], body[-2] + 1)}
-    return missing == set()
+    marker = _SCAN_END.search(data, position)
+    end = marker.start() if marker else len(data)
+    video = _VIDEO.search(data, position, end + 8)
+    return video.start() if video else end, True

@@ -29,6 +29,14 @@ def test_frames_are_evenly_spaced(kind):
     assert [frame.pts for frame in found] == pytest.approx([index / 25 for index in range(40)])
 
 
+@pytest.mark.parametrize("name", ["copied-h264.avi", "copied-mpeg4.avi"])
+def test_the_last_frames_of_an_mp4_that_ffmpeg_copied_into_avi_keep_their_times(name):
+    data = (INPUTS / name).read_bytes()
+    expected = pytest.approx([index / 25 for index in range(10)])
+    assert [frame.pts for frame in frames(data)] == expected
+    assert read_index(io.BytesIO(data)).seconds.tolist() == expected
+
+
 @pytest.mark.parametrize(("container", "codec"), [("h264", "libx264"), ("hevc", "libx265")])
 def test_a_raw_stream_has_the_rate_that_it_states(container, codec):
     buffer = io.BytesIO()

@@ -141,6 +141,20 @@ def remuxed_without_pts(container):
     return buffer.getvalue()
 
 
+def copied_into_avi(codec, **options):
+    """An MP4 copied as by `ffmpeg -c copy`, which pads the AVI to 600 frames per second."""
+    buffer = io.BytesIO()
+    with av.open(io.BytesIO(video("mp4", codec, options=options))) as source, av.open(buffer, "w", "avi") as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        stream.time_base = Fraction(1, 600)
+        packets = [packet for packet in source.demux() if packet.size]
+        first = packets[0].dts
+        for packet in packets:
+            packet.pts, packet.dts, packet.stream = packet.pts - first, packet.dts - first, stream
+            target.mux(packet)
+    return buffer.getvalue()
+
+
 def paletted():
     """An uncompressed AVI whose colors are in the container's palette."""
     buffer = io.BytesIO()
@@ -163,6 +177,8 @@ UNUSUAL_KINDS = {
     "mov, png": partial(video, "mov", "png", pixels="rgb24"),
     "mp4, no pts": partial(remuxed_without_pts, "mp4"),
     "avi, padded rate": partial(remuxed_without_pts, "avi"),
+    "avi, copied mpeg4 b-frames": partial(copied_into_avi, "mpeg4", bf="2"),
+    "avi, copied mpeg2 b-frames": partial(copied_into_avi, "mpeg2video", bf="2"),
     "mp4, two edits": partial(edited, (3, 20), (15, 20)),
     "mp4, mirrored": partial(video, "mp4", "libx264", options=_H264, rotation=90, hflip=True),
     "webm, hlg": partial(video, "webm", "libvpx-vp9", options=_VP9, transfer=18),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from itertools import pairwise
 from typing import Any, Final, cast
 
 from av.container import Container
@@ -54,6 +55,11 @@ class Timeline:
         self._max_gap = MAX_GAP_SECONDS / time_base
         # Only MPEG streams and the like can be concatenated. In other containers a gap is a real pause.
         self._closes_gaps = has_flag(stream.container, Flags.ts_discont)
+        self._is_avi = stream.container.format.name == "avi"
+        self._first_dts: list[int] = []
+        self._is_padded = False
+        """Whether an AVI fills a higher rate with empty frames, as when it was copied from an MP4. FFmpeg then guesses
+        the pts of the final frames from a duration that omits those."""
         self._highest_pts: int | None = None
         self._is_reordered = False
         self._uses_dts = False
@@ -69,11 +75,17 @@ class Timeline:
     @property
     def may_lack_pts(self) -> bool:
         """Whether the codec may reorder frames although no timestamp so far does, as with B-frames in AVI."""
-        return self._context.has_b_frames and not self._is_reordered
+        return self._context.has_b_frames and (self._is_padded or not self._is_reordered)
 
     def observe(self, packet: Packet[Any]) -> None:
         """Record the timestamp of the next packet."""
         self.has_jumped = False
+        if self._is_avi and len(self._first_dts) < 3 and packet.dts is not None:
+            self._first_dts.append(packet.dts)
+            # One longer step is only a dropped frame.
+            shortest = min((later - earlier for earlier, later in pairwise(self._first_dts)), default=1)
+            self._is_padded = shortest > 1
+            self._default_duration = Fraction(max(shortest, 1))
         if packet.pts is None or packet.is_discard:
             return
         step = 1 if self._highest_pts is None else packet.pts - self._highest_pts
@@ -94,7 +106,7 @@ class Timeline:
         if not self._uses_dts and self.may_lack_pts and frame.pict_type == PictureType.B:
             self._uses_dts = True  # the pts are in decoding order
             self._offset = None if self._dts is None else self._position - self._dts
-        timestamp = frame.dts if self._uses_dts else frame.pts
+        timestamp = frame.dts if self._uses_dts or (self._is_padded and frame.dts is None) else frame.pts
         position = self._position + self._duration * (index - self._index)
         if timestamp is not None:
             if self._start is None:
@@ -106,11 +118,11 @@ class Timeline:
             self._start = self._seconds(position)
         else:
             position = max(position, self._position)
-        if self._uses_dts and index > self._index:
+        if (self._uses_dts or self._is_padded) and index > self._index:
             # The final frames have no dts, and AVI's durations omit the empty frames that pad its rate.
             self._duration = Fraction(position - self._position, index - self._index) or self._default_duration
         else:
-            self._duration = frame.duration if frame.duration > 0 else self._default_duration
+            self._duration = frame.duration if frame.duration > 0 and not self._is_padded else self._default_duration
         self._index, self._position, self._dts = index, position, frame.dts
         return self._seconds(position) - self._start
 

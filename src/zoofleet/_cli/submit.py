@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from enum import Enum
 from glob import has_magic
 from importlib.util import find_spec
@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, escape, progress, stderr, stdout
+from zoofleet._cli.console import counted, escape, stderr, stdout
 from zoofleet._cli.options import (
     Address,
     Categories,
@@ -41,29 +41,16 @@ from zoofleet._cli.options import (
     is_uri,
     to_uri,
 )
+from zoofleet._cli.queueing import Run, queue_jobs
 from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
 from zoofleet._cli.tasks import in_videos, regions_of, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
-from zoofleet.errors import (
-    NotFoundError,
-    PermissionDeniedError,
-    ResourceExhaustedError,
-    UnimplementedError,
-    ZoofleetError,
-)
 
 if TYPE_CHECKING:
-    from zoofleet import Client, Job, Line, Task, Videos, VideoTask, Zone
-    from zoofleet._cli.inputs import Selection
+    from zoofleet import Client, Line, Zone
     from zoofleet._cli.results.output import ResultWriter
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
-
-_UPLOAD_BYTES: Final = 8 << 20
-"""Above this size, a cluster that can read the files in place does so. An upload can cost more than the model."""
-
-_DETACHED_UPLOAD_BYTES: Final = 1 << 30
-"""The same with --detach, where a copy lets users remove their files: half of a tenant's default quota."""
 
 
 class _FlowEncoding(Enum):
@@ -263,9 +250,9 @@ def submit(
             if manifest:
                 uri = to_uri(manifest)
                 listed = Manifest(uri, (to_uri(f"{out}/"),) if uri.startswith("file:") else ())
-                runs = [_Run(client.create_job(listed, video_tasks if of_videos else tasks, **options))]
+                runs = [Run(client.create_job(listed, video_tasks if of_videos else tasks, **options))]
             else:
-                runs = _queue(client, found, tasks, video_tasks, options, detach=detach)
+                runs = queue_jobs(client, found, tasks, video_tasks, options, detach=detach)
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
             raise typer.Exit(130) from None
@@ -295,105 +282,7 @@ def _refuse_lists(paths: Sequence[str]) -> None:
             )
 
 
-@dataclass(frozen=True, slots=True)
-class _Run:
-    """A queued job.
-
-    Attributes:
-        job: the job.
-        unsent: the id and the error of each item that failed before the upload.
-        videos: the job's videos, if they are on this machine.
-        manifest: the manifest that was written for the job, if any.
-    """
-
-    job: Job
-    unsent: Sequence[tuple[str, str]] = ()
-    videos: Videos | None = None
-    manifest: Path | None = None
-
-
-def _queue(
-    client: Client,
-    found: Selection,
-    tasks: list[Task],
-    video_tasks: list[VideoTask],
-    options: dict[str, Any],
-    *,
-    detach: bool,
-) -> list[_Run]:
-    """Queue a job for the items and one for the videos: both or neither."""
-    runs: list[_Run] = []
-    try:
-        if found.items:
-            in_place = _queue_in_place(client, found, tasks, options, detach=detach)
-            runs.append(in_place or _upload(client, found, tasks, options))
-        if found.videos:
-            output = options["output"]
-            if runs and output is not None:  # a folder holds one job's output; dataset readers ignore names with `_`
-                options = options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
-            runs.append(_upload_videos(client, found.videos, video_tasks, options))
-    except BaseException:
-        for run in runs:
-            with suppress(ZoofleetError):
-                client.cancel_job(run.job.name)
-        raise
-    return [replace(runs[0], unsent=[*found.failures, *runs[0].unsent]), *runs[1:]]
-
-
-def _queue_in_place(
-    client: Client, found: Selection, tasks: list[Task], options: dict[str, Any], *, detach: bool
-) -> _Run | None:
-    """Queue a large job from a manifest of the files. None if the job is small or the cluster cannot read them."""
-    from zoofleet import Manifest
-    from zoofleet._cli.inputs import is_larger, write_manifest
-
-    if not is_larger(found.items, _DETACHED_UPLOAD_BYTES if detach else _UPLOAD_BYTES):
-        return None
-    try:
-        if not client.get_upload_limits().reads_local_files:
-            return None
-        manifest = write_manifest(found.items)
-    except (UnimplementedError, OSError):
-        return None
-    try:
-        job = client.create_job(Manifest(manifest.as_uri()), tasks, **options)
-    except ZoofleetError as error:
-        manifest.unlink()
-        if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
-            return None
-        raise
-    stderr().print("The cluster reads the files in place; do not move them until the job has finished.", soft_wrap=True)
-    return _Run(job, manifest=manifest)
-
-
-def _upload(client: Client, found: Selection, tasks: list[Task], options: dict[str, Any]) -> _Run:
-    from zoofleet._cli.inputs import Upload
-
-    with progress() as bars:
-        bar = Bar(bars, "Sending", len(found.items), "items")
-        upload = Upload(found.items, lambda count, errors: bar.show(count, errors=errors))
-        try:
-            return _Run(client.create_job(upload, tasks, **options), upload.failures)
-        except ResourceExhaustedError:
-            stderr().print("If the cluster can read the files, pass their folder or bucket with --manifest instead.")
-            raise
-        except ZoofleetError:
-            print_failures(upload.failures)  # they explain a job without items
-            raise
-
-
-def _upload_videos(client: Client, paths: list[str], tasks: list[VideoTask], options: dict[str, Any]) -> _Run:
-    from zoofleet import Videos
-
-    videos = Videos(paths)
-    with progress() as bars:
-        bar = Bar(bars, "Sending", len(paths), "videos")
-        job = client.create_job(videos, tasks, **options)
-        bar.show(len(paths))
-    return _Run(job, videos=videos)
-
-
-def _detach(run: _Run) -> bool:
+def _detach(run: Run) -> bool:
     """Print a job's name, and return whether all of its items were queued."""
     stdout().print(run.job.name)
     stderr().print(f"Queued. Collect it with [bold]zoofleet jobs results {run.job.name} --follow --out DIR[/].")
@@ -403,7 +292,7 @@ def _detach(run: _Run) -> bool:
 
 
 def _follow(
-    client: Client, run: _Run, writer: ResultWriter | None, regions: Sequence[Line | Zone], *, annotate: bool
+    client: Client, run: Run, writer: ResultWriter | None, regions: Sequence[Line | Zone], *, annotate: bool
 ) -> bool:
     """Follow a job to its end, and return whether everything succeeded. Without a writer, the job has an output."""
     from zoofleet._cli.results.collect import await_output, collect, collect_videos

@@ -248,7 +248,7 @@ def test_masks_travel_as_asked_for(server: Server, photos: Path) -> None:
         (["submit", ".", "-m", "resnet50", "--score-threshold", "0.5"], 2, "none of the models is a detector"),
         (["submit", ".", "-m", "resnet50", "--max-detections", "5"], 2, "none of the models is a detector"),
         (["submit", ".", "-m", "resnet50", "--mask-encoding", "png"], 2, "none of the models is a detector"),
-        (["submit", ".", "-m", "resnet50", "--flow-encoding", "flo"], 2, "none of the models estimates it"),
+        (["submit", ".", "-m", "resnet50", "--flow-encoding", "flo"], 2, "none of the models is an optical flow model"),
         (["submit", __file__, "-m", "raft_small", "-m", "resnet50"], 2, "need separate jobs"),
         (["submit", "missing", "-m", "resnet50"], 1, "error: 'missing' does not exist"),
         (["submit", __file__, "-m", "resnet50"], 1, "no Zoofleet server answers at 127.0.0.1:1; start one with"),

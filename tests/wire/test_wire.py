@@ -10,9 +10,10 @@ from zoofleet import _catalog, errors
 from zoofleet._catalog import ModelName
 from zoofleet._wire import names, pages
 from zoofleet._wire.backoff import backoff
-from zoofleet._wire.kinds import EnumOption, TaskKind, kind_of
+from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
+from zoofleet._wire.task_options import VIDEO_OPTIONS
 from zoofleet.v1 import models_pb2, vision_pb2
 
 
@@ -78,13 +79,12 @@ def test_a_kind_fits_the_contract() -> None:
         assert methods[kind.method].input_type is kind.request.DESCRIPTOR
         assert methods[kind.method].output_type is kind.response.DESCRIPTOR
         options = task.fields_by_name[kind.field].message_type
-        without_default = {"categories", "tile_size", "tile_overlap", "crop_task", "crop_margin"}
         assert options is not None
-        assert {option.name for option in kind.options} == {*options.fields_by_name} - without_default
+        assert {option.name for option in kind.options} == {*options.fields_by_name}
         for option in kind.options:
-            option.check(option.default)
-            if isinstance(option, EnumOption):
-                assert option.enum.DESCRIPTOR is options.fields_by_name[option.name].enum_type
+            if enum := options.fields_by_name[option.name].enum_type:
+                assert list(map(option.enum_name, option.choices)) == [value.name for value in enum.values[1:]]
+    assert {option.name for option in VIDEO_OPTIONS} == {*vision_pb2.VideoTaskOptions.DESCRIPTOR.fields_by_name}
     assert {option.name for option in task.oneofs_by_name["options"].fields} == {kind.field for kind in TaskKind}
 
 

@@ -17,8 +17,9 @@ import numpy.typing as npt
 from zoofleet._catalog import ModelName
 from zoofleet._serving.model_api.inference_tensors import Tensor, inputs_of, outputs_of
 from zoofleet._wire import kinds
-from zoofleet._wire.kinds import EnumOption, NumberOption, TaskKind, kind_of
+from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, item_too_large
+from zoofleet._wire.task_options import PRECISION
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.inference import open_inference_pb2 as pb
 from zoofleet.v1 import vision_pb2
@@ -142,22 +143,22 @@ def _task(model: ModelName, given: dict[str, Any]) -> vision_pb2.Task:
     task = vision_pb2.Task(model=str(model))
     options = getattr(task, kind.field)
     options.SetInParent()
-    enums = {option.name: option.enum for option in kind.options if isinstance(option, EnumOption)}
-    enums["precision"] = vision_pb2.Precision
-    enums.pop("flow_encoding", None)  # a flow is a tensor here
-    accepted = {"precision", "timeout", *enums, *(o.name for o in kind.options if isinstance(o, NumberOption))}
+    # Tiles and crops have no tensors here, and a flow has no encoding.
+    plain = [option for option in kind.options if option.default is not None and not option.requires]
+    enums = {option.name: option for option in (PRECISION, *plain) if option.choices and option.name != "flow_encoding"}
+    accepted = {"precision", "timeout", *enums, *(option.name for option in plain if option.limits)}
     for name, value in given.items():
         if name not in accepted:
             listed = ", ".join(sorted(accepted))
             raise InvalidArgumentError(f"parameter {name[:80]!r} for {model}; accepted: {listed}", name[:80])
         try:
             if name in enums:
-                value = enums[name].Value(f"{name}_{value}".upper())
+                value = enums[name].enum_name(str(value))
             elif isinstance(value, bool):
                 raise TypeError("a boolean")
             setattr(task if name == "precision" else options, name, value)
         except (TypeError, ValueError):
-            names = [text.removeprefix(f"{name.upper()}_") for text in enums[name].keys()[1:]] if name in enums else []
+            names = [text.upper().replace("-", "_") for text in enums[name].choices] if name in enums else []
             listed = ", ".join(names) or "a number"
             raise InvalidArgumentError(f"parameter {name!r} is {value!r:.80}; accepted: {listed}", name) from None
     return task

@@ -9,16 +9,17 @@ import signal
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from zoofleet._bench.modes import Arrivals, Mode
 from zoofleet._cli.connection import unreachable
 from zoofleet._cli.console import escape, printable, stderr, stdout, table
-from zoofleet._cli.options import Address, PrecisionOption, complete_model
-from zoofleet._cli.tasks import tasks_of
+from zoofleet._cli.options import Address, complete_model, warn_unused
+from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.task_options import TASK_OPTIONS
 from zoofleet.errors import UnavailableError
 
 if TYPE_CHECKING:
@@ -41,7 +42,9 @@ def _size(text: str) -> str:
     return text
 
 
+@takes_task_options(TASK_OPTIONS)
 def bench(
+    context: typer.Context,
     model: Annotated[
         str,
         typer.Option(
@@ -96,11 +99,11 @@ def bench(
     ] = 30.0,
     streams: Annotated[int, typer.Option(min=1, help="With --mode stream: number of streams.")] = 1,
     job_items: Annotated[int, typer.Option(min=1, help="With --mode jobs: items per job.")] = 100,
-    precision: PrecisionOption = None,
     json_file: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Write all measurements to this JSON file.")
     ] = None,
     address: Address = DEFAULT_ADDRESS,
+    **options: Any,
 ) -> None:
     """Put load on a running cluster, and print throughput and latencies.
 
@@ -117,7 +120,15 @@ def bench(
     """
     from zoofleet._bench.load import Load
 
-    (task,) = tasks_of([model], precision)
+    (task,) = tasks_of([model], options)
+    for name, is_used, reason in (
+        ("size", not paths, "with files"),
+        ("arrivals", rate is not None, "without --rate"),
+        ("streams", mode is Mode.STREAM, "without --mode stream"),
+        ("job_items", mode is Mode.JOBS, "without --mode jobs"),
+    ):
+        if not is_used:
+            warn_unused(context, reason, name)
     if json_file is not None and not json_file.parent.is_dir():
         raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is not a folder")
     load = Load(

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
-from zoofleet._cli.options import Address, PrecisionOption, complete_model
+from zoofleet._cli.options import Address, complete_model
+from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.task_options import TASK_OPTIONS
 
 if TYPE_CHECKING:
     from zoofleet._evaluate import Dataset, Evaluation, Progress
@@ -22,6 +24,7 @@ _SHOWN_CLASSES = 20
 _DATASET = "Dataset"
 
 
+@takes_task_options((option for option in TASK_OPTIONS if option.measured), shows_defaults=False)
 def evaluate(
     model: Annotated[
         str,
@@ -75,11 +78,8 @@ def evaluate(
     limit: Annotated[
         int | None, typer.Option(min=1, help="Evaluate only N items, evenly spaced over the dataset.", metavar="N")
     ] = None,
-    num_flow_updates: Annotated[
-        int | None, typer.Option(min=1, max=32, help="Number of optical flow refinement iterations. 12 by default.")
-    ] = None,
-    precision: PrecisionOption = None,
     address: Address = DEFAULT_ADDRESS,
+    **options: Any,
 ) -> None:
     """Measure the accuracy of a model on annotated images or clips, through the cluster.
 
@@ -88,14 +88,12 @@ def evaluate(
 
     The exit code is 1 if some items failed; the metrics exclude them.
     """
-    from zoofleet import Precision
     from zoofleet._evaluate import Evaluation, open_dataset, require_matplotlib, require_task, save_plots
-    from zoofleet._wire.kinds import TaskKind, kind_of
+    from zoofleet._wire.kinds import kind_of
 
     name = resolved(model, address)
     kind = kind_of(name)
-    if num_flow_updates is not None and kind is not TaskKind.ESTIMATE_FLOW:
-        raise typer.BadParameter(f"--num-flow-updates is for optical flow; {model} has the task {kind.field!r}")
+    (task,) = tasks_of([model], options)
     if json_file is not None and not json_file.parent.is_dir():
         raise typer.BadParameter(f"--json {json_file}: {json_file.parent} is not a folder")
     if plots is not None:
@@ -113,8 +111,7 @@ def evaluate(
         class_order=class_order,
         annotation_format=annotation_format,
         categories=categories,
-        num_flow_updates=num_flow_updates,
-        precision=Precision[precision.name] if precision else None,
+        **{option: getattr(task, option) for option in options if options[option] is not None},
     )
     evaluation = _run(dataset, address)
     _print(evaluation, before)

@@ -8,17 +8,24 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from glob import has_magic
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
 import typer
 
 from zoofleet import ClassifyClip, EstimateFlow, Item, Task
+from zoofleet._cli.console import counted
+from zoofleet._cli.options import is_uri
+from zoofleet._cli.results.video_jobs import names_videos
 from zoofleet._client.items import item_ids
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
 from zoofleet._wire.sources import LocalSources
+
+_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 
 _FILE_OVERHEAD: Final = 4096
 """Bytes that each file counts beyond its size, so that very many tiny files are a large upload too."""
@@ -36,19 +43,29 @@ class Selection:
         videos: the videos to analyze frame by frame.
         failures: the path and the error of each folder or unidentified file that cannot be read.
         skipped: the summary lines for all other files.
+        manifest_has_videos: whether there is a manifest instead, whose items are analyzed frame by frame.
     """
 
     items: dict[str, tuple[str, ...]]
     videos: list[str]
     failures: list[tuple[str, str]]
     skipped: list[str]
+    manifest_has_videos: bool = False
 
 
-def select(paths: Sequence[str], tasks: Sequence[Task], outputs: Sequence[Path], *, sampled: bool) -> Selection:
-    """Sort the files behind paths into items, videos and skipped files.
+def are_clips(tasks: Sequence[Task]) -> bool:
+    """Return whether all tasks classify clips."""
+    return all(isinstance(task, ClassifyClip) for task in tasks)
+
+
+def choose(
+    paths: Sequence[str], manifest: str, tasks: Sequence[Task], outputs: Sequence[Path], *, sampled: bool
+) -> Selection:
+    """Decide what a command runs on: a manifest, or the items and videos behind paths.
 
     Args:
         paths: files, folders and globs.
+        manifest: the manifest's path or URI, in place of `paths`.
         tasks: the tasks to run.
         outputs: the folders that the command writes to.
         sampled: whether a frame option was given. Named files are then videos, and no video is a single clip.
@@ -58,6 +75,31 @@ def select(paths: Sequence[str], tasks: Sequence[Task], outputs: Sequence[Path],
         MediaNotFoundError: a path does not exist.
         InvalidMediaError: there is no file for these models.
     """
+    if bool(paths) == bool(manifest):
+        raise typer.BadParameter("pass either files or --manifest")
+    if manifest:
+        if not (is_uri(manifest) or has_magic(manifest) or Path(manifest).expanduser().exists()):
+            raise typer.BadParameter(f"--manifest {manifest!r} does not exist")
+        return Selection({}, [], [], [], sampled or (names_videos(manifest) and not are_clips(tasks)))
+    _refuse_lists(paths)
+    found = _select(paths, tasks, outputs, sampled=sampled)
+    if found.items and found.videos and find_spec("av") is None:
+        note = f"skipped {counted(len(found.videos), 'video')}: they need PyAV; run pip install '.[video]' in a clone"
+        return replace(found, videos=[], skipped=[note, *found.skipped])
+    return found
+
+
+def _refuse_lists(paths: Sequence[str]) -> None:
+    """Raise BadParameter if the paths are meant for `--manifest`. Lists among other files are just sidecars."""
+    only_lists = all(Path(path).suffix.lower() in _LISTS and not Path(path).is_dir() for path in paths)
+    for path in paths:
+        if only_lists or is_uri(path):
+            raise typer.BadParameter(
+                f"{path!r} is not a local image or video; to read items from it, use --manifest {path}"
+            )
+
+
+def _select(paths: Sequence[str], tasks: Sequence[Task], outputs: Sequence[Path], *, sampled: bool) -> Selection:
     clips = {isinstance(task, ClassifyClip) for task in tasks}
     flows = {isinstance(task, EstimateFlow) for task in tasks}
     as_clips = clips == {True} and not sampled

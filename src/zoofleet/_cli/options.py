@@ -9,20 +9,17 @@ from __future__ import annotations
 import os
 import re
 from datetime import datetime
-from enum import Enum
 from glob import has_magic
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 from urllib.parse import quote
 
 import typer
 
 from zoofleet._cli.connection import connect
+from zoofleet._cli.console import stderr
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet.errors import InvalidArgumentError, NotFoundError
-
-if TYPE_CHECKING:
-    pass
 
 Address: TypeAlias = Annotated[
     str,
@@ -58,78 +55,15 @@ Models: TypeAlias = Annotated[
     ),
 ]
 Pool: TypeAlias = Annotated[str, typer.Option(metavar="NAME", help="Run only on workers of this pool.")]
-TopK: TypeAlias = Annotated[
-    int | None, typer.Option(min=1, max=1000, help="Number of categories to return. 5 by default.")
-]
-Embed: TypeAlias = Annotated[
-    bool | None, typer.Option("--embed", help="Add each classifier's embedding, the input of its last layer.")
-]
-Normalize: TypeAlias = Annotated[
-    bool | None, typer.Option("--normalize", help="Scale embeddings to unit length. Requires --embed.")
-]
-ScoreThreshold: TypeAlias = Annotated[
-    float | None, typer.Option(min=0, max=1, help="Minimum detection score. 0.5 by default.")
-]
-MaxDetections: TypeAlias = Annotated[
-    int | None,
-    typer.Option(
-        min=1,
-        max=10_000,
-        help="Maximum detections per image, highest scores first. 100 by default and at most 1000; ten times as many "
-        "with --tile-size.",
-    ),
-]
-Categories: TypeAlias = Annotated[
-    list[str] | None,
-    typer.Option("--category", metavar="NAME", help="Detect only this category, such as person. Repeatable."),
-]
-TileSize: TypeAlias = Annotated[
-    int | None,
-    typer.Option(min=64, max=4096, metavar="PIXELS", help="Also detect in tiles of this size, to find small objects."),
-]
-TileOverlap: TypeAlias = Annotated[
-    float | None, typer.Option(min=0, max=0.75, help="Minimum overlap of tiles, as a fraction. 0.2 by default.")
-]
-CropModel: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME",
-        autocompletion=complete_model,
-        help="Run this classifier on each detected box. --top-k, --embed and --normalize apply to it.",
-    ),
-]
-CropMargin: TypeAlias = Annotated[
-    float | None, typer.Option(min=0, max=2, help="Enlarge each crop on every side by this fraction of its box.")
-]
-FrameStep: TypeAlias = Annotated[
-    int, typer.Option(min=1, help="Analyze every Nth frame of a video, starting with the first.", metavar="N")
-]
-FramesPerSecond: TypeAlias = Annotated[
-    float | None,
-    typer.Option(min=0.001, max=1000, help="Analyze N frames per second of video.", metavar="N"),
-]
-KeyFrames: TypeAlias = Annotated[bool, typer.Option("--key-frames", help="Analyze only key frames, which is faster.")]
-Track: TypeAlias = Annotated[
-    bool,
-    typer.Option("--track", help="Track objects across frames: each detection gets a track ID."),
-]
-Lines: TypeAlias = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--line",
-        metavar="NAME=X,Y,X,Y",
-        help="Count objects that cross a line, given in fractions of the frame: door=0,0.5,1,0.5. Repeatable; "
-        "implies --track.",
-    ),
-]
-Zones: TypeAlias = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--zone",
-        metavar="NAME=X,Y,...",
-        help="Count objects in a polygon and time their stay: left=0,0,0.5,0,0.5,1,0,1. Repeatable; implies --track.",
-    ),
-]
+
+
+def warn_unused(context: typer.Context, reason: str, *names: str) -> None:
+    """Warn about each of these parameters that is on the command line. Releases accepted them, so they are no error."""
+    for parameter in context.command.params:
+        source = context.get_parameter_source(parameter.name or "")
+        if parameter.name in names and source is not None and source.name == "COMMANDLINE":
+            flag = max(parameter.opts, key=len)
+            stderr().print(f"warning: {flag} has no effect {reason}", markup=False, style="yellow", soft_wrap=True)
 
 
 def _resolve_job(context: typer.Context, name: str) -> str:
@@ -153,23 +87,6 @@ JobName: TypeAlias = Annotated[
         metavar="NAME",
         help="The job: [bold]jobs/ID[/], the ID alone, or at least its first 4 characters.",
         callback=_resolve_job,
-    ),
-]
-
-
-class PrecisionName(Enum):
-    """The members of `Precision` by name, which help must not load."""
-
-    EXACT = "exact"
-    FAST = "fast"
-
-
-PrecisionOption: TypeAlias = Annotated[
-    PrecisionName | None,
-    typer.Option(
-        "--precision",
-        help="Numerical precision: exact matches the float32 reference; fast uses the fastest optimized variant "
-        "within tolerance. Default: the server's setting.",
     ),
 ]
 

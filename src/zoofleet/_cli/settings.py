@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import typer
 from rich.markup import escape
@@ -13,24 +13,29 @@ from zoofleet._serving.settings import Setting, Settings, settings_of
 
 _C = TypeVar("_C", bound=Settings)
 _F = TypeVar("_F", bound=Callable[..., None])
+_KEYWORD: Final = inspect.Parameter.KEYWORD_ONLY
 
 
 def takes(config: type[Settings]) -> Callable[[_F], _F]:
     """Make a decorator that gives a command an option for each setting, in the place of its `**options`."""
 
-    def decorate(command: _F) -> _F:
-        signature = inspect.signature(command, eval_str=True)
-        own = [each for each in signature.parameters.values() if each.kind is not inspect.Parameter.VAR_KEYWORD]
-        derived = [_parameter(each) for each in settings_of(config)]
-        # typer reads the signature.
-        command.__signature__ = signature.replace(parameters=[*derived, *own])  # type: ignore[attr-defined]
-        return command
-
-    return decorate
+    return lambda command: with_options(command, before={each.name: _annotation(each) for each in settings_of(config)})
 
 
-def _parameter(setting: Setting) -> inspect.Parameter:
-    """Make the parameter of a command from which typer makes the option; its value is None where none is given."""
+def with_options(command: _F, before: Mapping[str, Any] = {}, after: Mapping[str, Any] = {}) -> _F:
+    """Replace a command's `**options` by annotated options around its own. Each is None unless it is given."""
+    signature = inspect.signature(command, eval_str=True)
+    own = [each for each in signature.parameters.values() if each.kind is not inspect.Parameter.VAR_KEYWORD]
+    first, last = (
+        [inspect.Parameter(name, _KEYWORD, default=None, annotation=annotation) for name, annotation in added.items()]
+        for added in (before, after)
+    )
+    parameters = [each.replace(kind=_KEYWORD) for each in (*first, *own, *last)]
+    command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]  # typer reads it
+    return command
+
+
+def _annotation(setting: Setting) -> Any:
     default = escape(setting.default_text())
     option = typer.Option(
         setting.option,
@@ -42,12 +47,7 @@ def _parameter(setting: Setting) -> inspect.Parameter:
     )
     kind: Any = list[str] if setting.has_several else str  # `settings_from` makes the value, and names it in errors
     kind = bool if setting.kind is bool else kind
-    return inspect.Parameter(
-        setting.name,
-        inspect.Parameter.KEYWORD_ONLY,
-        default=None,
-        annotation=Annotated[kind | None, option],
-    )
+    return Annotated[kind | None, option]
 
 
 def written_as(context: typer.Context, setting: Setting) -> str:

@@ -15,8 +15,9 @@ from zoofleet._cli import options as shared
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, printable, stderr, stdout
 from zoofleet._cli.stream_views import describe, record_lines, stream_table
-from zoofleet._cli.tasks import in_videos, tasks_of
+from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
 app = typer.Typer(no_args_is_help=True, help="Run cameras on the cluster, without a client attached.")
@@ -39,6 +40,7 @@ def _duration(text: str) -> timedelta:
 
 
 @app.command()
+@takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
 def add(
     context: typer.Context,
     name: Name,
@@ -52,23 +54,6 @@ def add(
     secret: Annotated[
         str, typer.Option(metavar="NAME", help="Log in with this secret from the workers' --camera-secrets-file.")
     ] = "",
-    frame_step: shared.FrameStep = 1,
-    frames_per_second: shared.FramesPerSecond = None,
-    key_frames: shared.KeyFrames = False,
-    track: shared.Track = False,
-    lines: shared.Lines = None,
-    zones: shared.Zones = None,
-    categories: shared.Categories = None,
-    score_threshold: shared.ScoreThreshold = None,
-    max_detections: shared.MaxDetections = None,
-    tile_size: shared.TileSize = None,
-    tile_overlap: shared.TileOverlap = None,
-    crop_model: shared.CropModel = None,
-    crop_margin: shared.CropMargin = None,
-    top_k: shared.TopK = None,
-    embed: shared.Embed = None,
-    normalize: shared.Normalize = None,
-    precision: shared.PrecisionOption = None,
     max_delay: Annotated[
         float, typer.Option(min=0.05, max=60, metavar="SECONDS", help="Drop frames that would be later than this.")
     ] = 1.0,
@@ -96,24 +81,14 @@ def add(
     tenant: Tenant = "",
     replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the stream exists.")] = False,
     address: shared.Address = DEFAULT_ADDRESS,
+    **options: Any,
 ) -> None:
     """Add a camera. It runs until it is paused or removed."""
     from zoofleet import OutputFormat, StreamOutput, Webhook
 
-    tasks = tasks_of(
-        model,
-        precision,
-        top_k=top_k,
-        embed=embed,
-        normalize=normalize,
-        score_threshold=score_threshold,
-        max_detections=max_detections,
-        categories=categories or None,
-        tile_size=tile_size,
-        tile_overlap=tile_overlap,
-        crop_model=crop_model,
-        crop_margin=crop_margin,
-    )
+    tasks = in_videos(tasks_of(model, options), options)
+    if not webhook and context.obj is None:  # a file may have a default secret for its cameras with a webhook
+        shared.warn_unused(context, "without --webhook", "webhook_secret")
     output = None
     if output_uri:
         output_as = OutputFormat[(output_format or _Format.JSONL).name]
@@ -123,9 +98,7 @@ def add(
     settings: dict[str, Any] = {
         "name": name,
         "source": source,
-        "tasks": in_videos(
-            tasks, frame_step, frames_per_second, key_frames=key_frames, track=track, lines=lines, zones=zones
-        ),
+        "tasks": tasks,
         "secret": secret,
         "max_delay": max_delay,
         "retention": retention,

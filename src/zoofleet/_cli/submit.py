@@ -4,68 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
-from dataclasses import replace
 from enum import Enum
-from glob import has_magic
-from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import unquote
 
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import counted, escape, stderr, stdout
+from zoofleet._cli.console import escape, stderr, stdout
 from zoofleet._cli.options import (
     Address,
-    Categories,
-    CropMargin,
-    CropModel,
-    Embed,
-    FramesPerSecond,
-    FrameStep,
-    KeyFrames,
-    Lines,
-    MaxDetections,
     Models,
-    Normalize,
     Pool,
-    PrecisionOption,
-    ScoreThreshold,
-    TileOverlap,
-    TileSize,
-    TopK,
-    Track,
-    Zones,
     deadline_at,
-    is_uri,
     to_uri,
+    warn_unused,
 )
 from zoofleet._cli.queueing import Run, queue_jobs
 from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
-from zoofleet._cli.tasks import in_videos, regions_of, tasks_of
+from zoofleet._cli.tasks import given_of, in_videos, regions_of, takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 
 if TYPE_CHECKING:
     from zoofleet import Client, Line, Zone
     from zoofleet._cli.results.output import ResultWriter
-
-_LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
-
-
-class _FlowEncoding(Enum):
-    """The members of `FlowEncoding` by name, which help must not load."""
-
-    FLOAT16 = "float16"
-    FLO = "flo"
-    KITTI_PNG = "kitti-png"
-
-
-class _MaskEncoding(Enum):
-    """The members of `MaskEncoding` by name."""
-
-    COCO_RLE = "coco-rle"
-    PNG = "png"
 
 
 class _OutputFormat(Enum):
@@ -76,6 +40,7 @@ class _OutputFormat(Enum):
     COCO = "coco"
 
 
+@takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
 def submit(
     context: typer.Context,
     model: Models,
@@ -99,33 +64,6 @@ def submit(
             "--output-uri. Repeatable. If it is also --out, new results are merged into it.",
         ),
     ] = None,
-    top_k: TopK = None,
-    embed: Embed = None,
-    normalize: Normalize = None,
-    score_threshold: ScoreThreshold = None,
-    max_detections: MaxDetections = None,
-    categories: Categories = None,
-    tile_size: TileSize = None,
-    tile_overlap: TileOverlap = None,
-    crop_model: CropModel = None,
-    crop_margin: CropMargin = None,
-    mask_encoding: Annotated[
-        _MaskEncoding | None,
-        typer.Option(help="Wire format of masks: coco-rle (default) or png. Both are lossless."),
-    ] = None,
-    flow_encoding: Annotated[
-        _FlowEncoding | None,
-        typer.Option(
-            help="Wire format of optical flow: float16 (default), flo (exact, twice the size) or kitti-png (1/64 px)."
-        ),
-    ] = None,
-    precision: PrecisionOption = None,
-    frame_step: FrameStep = 1,
-    frames_per_second: FramesPerSecond = None,
-    key_frames: KeyFrames = False,
-    track: Track = False,
-    lines: Lines = None,
-    zones: Zones = None,
     tenant: Annotated[str, typer.Option(help="Tenant whose quotas the job counts against.")] = "",
     priority: Annotated[
         int, typer.Option(min=-100, max=100, help="Jobs with a higher priority run first within a tenant.")
@@ -162,6 +100,7 @@ def submit(
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
     pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
+    **options: Any,
 ) -> None:
     """Run models on files as a durable job, and write the results to a folder.
 
@@ -183,34 +122,13 @@ def submit(
     The exit code is 1 if any item failed or the job ended early, and 130 after
     Ctrl-C, which leaves the job running.
     """
-    from zoofleet import ClassifyClip, FlowEncoding, Manifest, MaskEncoding, Output, OutputFormat
-    from zoofleet._cli.inputs import Selection, select
+    from zoofleet import Manifest, Output, OutputFormat
+    from zoofleet._cli.inputs import are_clips, choose
     from zoofleet._cli.results.merged_results import open_merged
     from zoofleet._cli.results.output import ResultWriter
-    from zoofleet._cli.results.video_jobs import names_videos
 
-    if bool(paths) == bool(manifest):
-        raise typer.BadParameter("pass either files or --manifest")
-    _refuse_lists(paths or ())
-    if manifest and not is_uri(manifest) and not (has_magic(manifest) or Path(manifest).expanduser().exists()):
-        raise typer.BadParameter(f"--manifest {manifest!r} does not exist")
-    tasks = tasks_of(
-        model,
-        precision,
-        top_k=top_k,
-        embed=embed,
-        normalize=normalize,
-        score_threshold=score_threshold,
-        max_detections=max_detections,
-        categories=categories,
-        tile_size=tile_size,
-        tile_overlap=tile_overlap,
-        crop_model=crop_model,
-        crop_margin=crop_margin,
-        mask_encoding=MaskEncoding[mask_encoding.name] if mask_encoding else None,
-        flow_encoding=FlowEncoding[flow_encoding.name] if flow_encoding else None,
-    )
-    options: dict[str, Any] = {
+    tasks = tasks_of(model, options)
+    job_options: dict[str, Any] = {
         "tenant": tenant,
         "priority": priority,
         "output": Output(to_uri(output_uri), OutputFormat[output_format.name]) if output_uri else None,
@@ -219,23 +137,17 @@ def submit(
         "max_item_retries": retries,
         "skip_done": skip_done or (),
     }
-    sources = map(
-        context.get_parameter_source, ("frame_step", "frames_per_second", "key_frames", "track", "lines", "zones")
-    )
-    sampled = any(source is not None and source.name != "DEFAULT" for source in sources)
-    as_clips = all(isinstance(task, ClassifyClip) for task in tasks)
     earlier = [_local_path(each) for each in skip_done or ()]
     outputs = [out, *earlier, *([_local_path(output_uri)] if output_uri else [])]
-    found = select(paths, tasks, outputs, sampled=sampled) if paths else Selection({}, [], [], [])
-    if found.items and found.videos and find_spec("av") is None:
-        note = f"skipped {counted(len(found.videos), 'video')}: they need PyAV; run pip install '.[video]' in a clone"
-        found = replace(found, videos=[], skipped=[note, *found.skipped])
-    of_videos = bool(found.videos) or (bool(manifest) and (sampled or (names_videos(manifest) and not as_clips)))
-    if manifest and of_videos and annotate:
+    found = choose(paths or (), manifest, tasks, outputs, sampled=bool(given_of(options, VIDEO_OPTIONS)))
+    if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
-    video_tasks = in_videos(
-        tasks, frame_step, frames_per_second, key_frames=key_frames, track=track, lines=lines, zones=zones
-    )
+    video_tasks = in_videos(tasks, options)
+    if not output_uri:
+        warn_unused(context, "without --output-uri; --out gets JSON Lines", "output_format")
+    if output_uri or detach:
+        unused = ("out", "annotate") if annotate else ("out",)
+        warn_unused(context, "with --output-uri" if output_uri else "with --detach", *unused)
 
     def picture_of(item_id: str) -> Path | None:
         return Path(found.items[item_id][0]) if item_id in found.items else None
@@ -243,16 +155,18 @@ def submit(
     with connect(address, pool=pool) as client, ExitStack() as stack:
         writer = None
         if not detach and not output_uri:  # locked first, so that a second run queues nothing
-            draws = (not embed if annotate is None else annotate) and not as_clips
+            draws = (not options["embed"] if annotate is None else annotate) and not are_clips(tasks)
             merged = open_merged(out, earlier)
             writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items, merged)))
         try:
             if manifest:
                 uri = to_uri(manifest)
                 listed = Manifest(uri, (to_uri(f"{out}/"),) if uri.startswith("file:") else ())
-                runs = [Run(client.create_job(listed, video_tasks if of_videos else tasks, **options))]
+                runs = [
+                    Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))
+                ]
             else:
-                runs = queue_jobs(client, found, tasks, video_tasks, options, detach=detach)
+                runs = queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
             raise typer.Exit(130) from None
@@ -270,16 +184,6 @@ def submit(
 
 def _local_path(text: str) -> Path:
     return Path(unquote(text.removeprefix("file://")) if text.startswith("file://") else text).expanduser()
-
-
-def _refuse_lists(paths: Sequence[str]) -> None:
-    """Raise BadParameter if the paths are meant for `--manifest`. Lists among other files are just sidecars."""
-    only_lists = all(Path(path).suffix.lower() in _LISTS and not Path(path).is_dir() for path in paths)
-    for path in paths:
-        if only_lists or is_uri(path):
-            raise typer.BadParameter(
-                f"{path!r} is not a local image or video; to read items from it, use --manifest {path}"
-            )
 
 
 def _detach(run: Run) -> bool:

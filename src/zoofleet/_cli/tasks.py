@@ -1,77 +1,85 @@
-"""Builds tasks from the models and options on the command line."""
+"""Gives commands the flags of task options, and builds tasks from their values."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
 import typer
 
-from zoofleet._cli.options import PrecisionName
+from zoofleet._cli.options import complete_model
+from zoofleet._cli.settings import with_options
+from zoofleet._wire import task_options
+from zoofleet._wire.task_options import FRAME_RULES, OPTIONS, PRECISION, TASK_OPTIONS, VIDEO_OPTIONS, Option
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
     from zoofleet import Line, Task, VideoTask, Zone
 
-_OPTION_USES: Final = {
-    "top_k": "classification; none of the models is a classifier",
-    "embed": "classification; none of the models is a classifier",
-    "normalize": "classification; none of the models is a classifier",
-    "score_threshold": "detection; none of the models is a detector",
-    "max_detections": "detection; none of the models is a detector",
-    "mask_encoding": "detection; none of the models is a detector",
-    "categories": "detection; none of the models is a detector",
-    "tile_size": "detection; none of the models is a detector",
-    "tile_overlap": "detection; none of the models is a detector",
-    "crop_task": "detection; none of the models is a detector",
-    "crop_margin": "detection; none of the models is a detector",
-    "flow_encoding": "optical flow; none of the models estimates it",
+_F = TypeVar("_F", bound=Callable[..., None])
+
+_KINDS: Final = {
+    "classify": ("Classification", "classification"),
+    "detect": ("Detection", "detection"),
+    "segment": ("Segmentation", "segmentation"),
+    "classify_clip": ("Clips and flow", "clips"),
+    "estimate_flow": ("Clips and flow", "optical flow"),
 }
-
-_FLAGS: Final = {"categories": "--category", "crop_task": "--crop-model"}
-"""The flags that are not named as their options."""
-
-_REQUIRED: Final = {"normalize": "embed", "tile_overlap": "tile_size", "crop_margin": "crop_task"}
+"""The help panel of each kind's options, and their purpose in errors."""
 
 
-def tasks_of(
-    models: Sequence[str], precision: PrecisionName | None = None, *, crop_model: str | None = None, **options: Any
-) -> list[Task]:
-    """Return a task for each model, with those of the options that its kind of task has.
+def takes_task_options(options: Iterable[Option], *, shows_defaults: bool = True) -> Callable[[_F], _F]:
+    """Return a decorator that replaces a command's `**options` by `--precision` and a flag for each option."""
+    flags = {option.name: _annotation(option, shows_defaults) for option in (PRECISION, *options)}
+    return lambda command: with_options(command, after=flags)
 
-    Args:
-        models: the models' names.
-        precision: the precision of all tasks. None for the operator's choice.
-        crop_model: the classifier that detectors run on their boxes. It takes the options of classification.
-        options: options of any kind of task by name, such as `top_k`. None where the user has not given one.
+
+def _annotation(option: Option, shows_default: bool) -> Any:
+    notes = [option.help]
+    notes += [f"Default: {option.default}."] if shows_default and option.default is not None else []
+    notes += [f"Requires {OPTIONS[option.requires].flag}."] if option.requires else []
+    notes += ["Repeatable."] if option.type is list else []
+    low, high = option.limits or (None, None)
+    flag = typer.Option(
+        option.flag,
+        help=" ".join(notes),
+        min=low,
+        max=high and high * (task_options.TILED_DETECTIONS if option.name == "max_detections" else 1),
+        metavar=option.metavar,
+        autocompletion=complete_model if option.name == "crop_task" else None,
+        rich_help_panel="Video" if option in VIDEO_OPTIONS else _KINDS[option.kinds[0]][0] if option.kinds else None,
+    )
+    kind: Any = Literal[option.choices] if option.choices else list[str] if option.type is list else option.type
+    return Annotated[kind | None, flag]
+
+
+def given_of(values: Mapping[str, Any], options: Iterable[Option]) -> dict[str, Any]:
+    """Return the values that the user has given for some options."""
+    return {each.name: values[each.name] for each in options if values.get(each.name) not in (None, [])}
+
+
+def tasks_of(models: Sequence[str], values: Mapping[str, Any]) -> list[Task]:
+    """Return a task for each model, with those of a command's `**options` that its kind has.
 
     Raises:
-        BadParameter: a model, weight set or category is unknown, or none of the models has an option that was given.
+        BadParameter: a model, weight set or category is unknown, or an option would have no effect.
     """
     from zoofleet._catalog import ModelName
-    from zoofleet._values.tasks import TASK_CLASSES, Precision, option_names
+    from zoofleet._values.tasks import ENUMS, TASK_CLASSES
     from zoofleet._wire.kinds import kind_of, resolve
 
-    wanted = Precision[precision.name] if precision else None
-    given = {name: value for name, value in options.items() if value is not None}
-    used: set[str] = set()
+    given = given_of(values, (PRECISION, *TASK_OPTIONS))
+    given |= {name: ENUMS[name][given[name].upper().replace("-", "_")] for name in given.keys() & ENUMS.keys()}
 
     def task_of(model: str) -> Task:
-        cls = TASK_CLASSES[kind_of(ModelName.parse(model))]
-        values = {name: given[name] for name in option_names(cls) if name in given}
-        used.update(values)
-        return cls(model, precision=wanted, **values)
+        kind = kind_of(ModelName.parse(model))
+        return TASK_CLASSES[kind](model, **_for_kind(given, kind.field))
 
     try:
-        if crop_model is not None:
-            given["crop_task"] = task_of(crop_model)
+        if "crop_task" in given:
+            given["crop_task"] = task_of(given.pop("crop_task"))
         tasks = [task_of(model) for model in models]
-        for name in given:
-            if name in _REQUIRED and _REQUIRED[name] not in given:
-                raise typer.BadParameter(f"{_flag(name)} requires {_flag(_REQUIRED[name])}")
-            if name not in used:
-                raise typer.BadParameter(f"{_flag(name)} is for {_OPTION_USES[name]}")
+        _check_effect(given, [*map(_kind, tasks), *(["classify"] if "crop_task" in given else [])])
         for task in tasks:
             resolve(task.to_proto())
     except ZoofleetError as error:
@@ -79,46 +87,48 @@ def tasks_of(
     return tasks
 
 
-def _flag(option: str) -> str:
-    return _FLAGS.get(option, f"--{option.replace('_', '-')}")
-
-
-def in_videos(
-    tasks: Sequence[Task],
-    frame_step: int,
-    frames_per_second: float | None,
-    *,
-    key_frames: bool,
-    track: bool,
-    lines: Sequence[str] | None = None,
-    zones: Sequence[str] | None = None,
-) -> list[VideoTask]:
-    """Return tasks with what each does in a video, by the options of the same names.
+def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTask]:
+    """Return tasks with what each does in a video, from a command's `**options`.
 
     Raises:
-        BadParameter: the options contradict each other, a line or zone is not valid, or there is nothing to track.
+        BadParameter: the options contradict each other or would have no effect, or a line or zone is invalid.
     """
-    from zoofleet import Detect, Line, VideoTask, Zone
+    from zoofleet import Line, VideoTask, Zone
     from zoofleet._wire.regions import check_regions
 
-    if (frame_step != 1) + (frames_per_second is not None) + key_frames > 1:
+    given = given_of(values, VIDEO_OPTIONS)
+    if given.get("frame_step") == 1:
+        del given["frame_step"]
+    if len(given_of(given, FRAME_RULES)) > 1:
         raise typer.BadParameter("pass only one of --frame-step, --frames-per-second and --key-frames")
-    if (track or lines or zones) and not any(isinstance(task, Detect) for task in tasks):
-        option = "--line" if lines else "--zone" if zones else "--track"
-        raise typer.BadParameter(f"{option} is for detection; none of the models is a detector")
-    sampled = [
-        VideoTask(task, frame_step=frame_step, frames_per_second=frames_per_second, key_frames=key_frames)
-        for task in tasks
-    ]
+    _check_effect(given, list(map(_kind, tasks)))
     try:
-        parsed_lines, parsed_zones = list(map(Line.parse, lines or ())), list(map(Zone.parse, zones or ()))
-        for place, each in enumerate(sampled):
-            if isinstance(each.task, Detect):
-                sampled[place] = replace(each, track=track, lines=parsed_lines, zones=parsed_zones)
-                check_regions(sampled[place].to_proto())
+        given["lines"] = [Line.parse(text) for text in given.get("lines", ())]
+        given["zones"] = [Zone.parse(text) for text in given.get("zones", ())]
+        sampled = [VideoTask(task, **_for_kind(given, _kind(task))) for task in tasks]
+        for task in sampled:
+            check_regions(task.to_proto())
     except (ZoofleetError, ValueError) as error:
         raise typer.BadParameter(str(error)) from None
     return sampled
+
+
+def _kind(task: Task) -> str:
+    return task.kind.field if task.kind else ""
+
+
+def _for_kind(given: Mapping[str, Any], kind: str) -> dict[str, Any]:
+    return {name: value for name, value in given.items() if OPTIONS[name].applies_to(kind)}
+
+
+def _check_effect(given: Mapping[str, Any], kinds: Sequence[str]) -> None:
+    """Raise BadParameter if an option lacks its prerequisite, or applies to none of these kinds of task."""
+    for option in map(OPTIONS.__getitem__, given):
+        if option.requires and option.requires not in given:
+            raise typer.BadParameter(f"{option.flag} requires {OPTIONS[option.requires].flag}")
+        if not any(map(option.applies_to, kinds)):
+            purpose, noun = _KINDS[option.kinds[0]][1], task_options.MODEL_NOUNS[option.kinds[0]]
+            raise typer.BadParameter(f"{option.flag} is for {purpose}; none of the models is {noun}")
 
 
 def regions_of(tasks: Sequence[VideoTask]) -> list[Line | Zone]:

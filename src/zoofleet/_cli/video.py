@@ -6,7 +6,7 @@ import math
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -15,30 +15,15 @@ from zoofleet._cli.console import Bar, escape, progress, stdout
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.options import (
     Address,
-    Categories,
-    CropMargin,
-    CropModel,
-    Embed,
-    FramesPerSecond,
-    FrameStep,
-    KeyFrames,
-    Lines,
-    MaxDetections,
     Models,
-    Normalize,
     Pool,
-    PrecisionOption,
-    ScoreThreshold,
-    TileOverlap,
-    TileSize,
-    TopK,
-    Track,
-    Zones,
+    warn_unused,
 )
 from zoofleet._cli.results.annotated_video import AnnotatedVideo
-from zoofleet._cli.tasks import in_videos, regions_of, tasks_of
+from zoofleet._cli.tasks import in_videos, regions_of, takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 from zoofleet.errors import ZoofleetError
 
 if TYPE_CHECKING:
@@ -47,7 +32,9 @@ if TYPE_CHECKING:
     from zoofleet._client.video_analysis import VideoSource
 
 
+@takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
 def video(
+    context: typer.Context,
     source: Annotated[
         str,
         typer.Argument(
@@ -60,12 +47,6 @@ def video(
     out: Annotated[
         Path, typer.Option("--out", "-o", help="Output folder for the results and the annotated video.")
     ] = Path("out"),
-    frame_step: FrameStep = 1,
-    frames_per_second: FramesPerSecond = None,
-    key_frames: KeyFrames = False,
-    track: Track = False,
-    lines: Lines = None,
-    zones: Zones = None,
     max_frames: Annotated[
         int, typer.Option(min=0, help="Stop after N analyzed frames; 0 for no limit.", metavar="N")
     ] = 0,
@@ -77,22 +58,12 @@ def video(
     ] = False,
     max_delay: Annotated[
         float,
-        typer.Option(min=0.05, max=60, help="Maximum latency of live results, in seconds.", metavar="SECONDS"),
+        typer.Option(min=0.05, max=60, help="Latency target of live results, in seconds.", metavar="SECONDS"),
     ] = 1.0,
-    precision: PrecisionOption = None,
-    top_k: TopK = None,
-    embed: Embed = None,
-    normalize: Normalize = None,
-    score_threshold: ScoreThreshold = None,
-    max_detections: MaxDetections = None,
-    categories: Categories = None,
-    tile_size: TileSize = None,
-    tile_overlap: TileOverlap = None,
-    crop_model: CropModel = None,
-    crop_margin: CropMargin = None,
     annotate: Annotated[bool, typer.Option(help="Write an annotated video (local files only).")] = True,
     pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
+    **options: Any,
 ) -> None:
     """Run models on the frames of a video, and write the results to a folder.
 
@@ -106,29 +77,12 @@ def video(
 
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))
-    tasks = in_videos(
-        tasks_of(
-            model,
-            precision,
-            top_k=top_k,
-            embed=embed,
-            normalize=normalize,
-            score_threshold=score_threshold,
-            max_detections=max_detections,
-            categories=categories,
-            tile_size=tile_size,
-            tile_overlap=tile_overlap,
-            crop_model=crop_model,
-            crop_margin=crop_margin,
-        ),
-        frame_step,
-        frames_per_second,
-        key_frames=key_frames,
-        track=track,
-        lines=lines,
-        zones=zones,
-    )
+    tasks = in_videos(tasks_of(model, options), options)
     file = video if isinstance(video, Path) and video.is_file() else None  # a pipe can be read only once
+    if not live:
+        warn_unused(context, "without --live", "max_delay")
+    if annotate and (live or file is None):
+        warn_unused(context, "on a live source, a URI or a pipe", "annotate")
     with ExitStack() as stack:
         records = stack.enter_context(open_results(out, names, live=live))
         picture = records.path.with_suffix(".mp4")

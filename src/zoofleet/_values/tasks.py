@@ -105,7 +105,7 @@ class Task:
         if cls is None or cls.kind is None:
             return Task(proto.model, precision=precision, model_name=proto.model_name)
         given = {field.name: value for field, value in getattr(proto, cls.kind.field).ListFields()}
-        for name, enum in _ENUMS.items():
+        for name, enum in ENUMS.items():
             if name in given:
                 given[name] = member(enum, given[name])
         if "crop_task" in given:
@@ -114,7 +114,11 @@ class Task:
         return cls(proto.model, precision=precision, model_name=proto.model_name, **options)
 
 
-_ENUMS: Final[Mapping[str, type[Enum]]] = {"mask_encoding": MaskEncoding, "flow_encoding": FlowEncoding}
+ENUMS: Final[Mapping[str, type[Enum]]] = {
+    "precision": Precision,
+    "mask_encoding": MaskEncoding,
+    "flow_encoding": FlowEncoding,
+}
 """The options whose values are an enum's."""
 
 

@@ -6,10 +6,11 @@ A new kind is a member here beside its messages in `protos/`, a dataclass in `_v
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Sequence
+from dataclasses import replace
 from enum import Enum
-from typing import Any, Final, Self
+from functools import cached_property
+from typing import Any, Final, Self, cast
 
 from zoofleet._catalog import ModelName, categories
 from zoofleet._catalog.labels import labels_of
@@ -17,71 +18,9 @@ from zoofleet._wire.levels import EXTENDED, check_known, level_of, raise_level
 from zoofleet._wire.limits import MAX_CROPS, MAX_TASKS
 from zoofleet._wire.regions import check_regions
 from zoofleet._wire.sampling import rule
+from zoofleet._wire.task_options import MODEL_NOUNS, OPTIONS, TASK_OPTIONS, TILED_DETECTIONS, Option
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import models_pb2, vision_pb2
-
-
-@dataclass(frozen=True, slots=True)
-class NumberOption:
-    """An option whose value is a number.
-
-    Attributes:
-        name: its field in the kind's options.
-        default: the value where a client leaves it out.
-        low: the least value accepted.
-        high: the largest value accepted.
-    """
-
-    name: str
-    default: float
-    low: float
-    high: float
-
-    def check(self, value: float) -> None:
-        """Raise InvalidArgumentError unless the value is in range."""
-        if not self.low <= value <= self.high:  # NaN is out of range too
-            raise InvalidArgumentError(f"{self.name} is {value:g}; accepted: {self.low:g} to {self.high:g}", self.name)
-
-
-@dataclass(frozen=True, slots=True)
-class EnumOption:
-    """An option whose value is one of an enum of the contract.
-
-    Attributes:
-        name: its field in the kind's options.
-        default: the value where a client leaves it out.
-        enum: the enum.
-    """
-
-    name: str
-    default: int
-    enum: Any
-
-    def check(self, value: int) -> None:
-        """Raise InvalidArgumentError unless the enum has the value."""
-        if value not in self.enum.values():
-            raise InvalidArgumentError(f"{self.name} is {value}; accepted: {', '.join(self.enum.keys())}", self.name)
-
-
-@dataclass(frozen=True, slots=True)
-class FlagOption:
-    """An option that is off unless a client sets it.
-
-    Attributes:
-        name: its field in the kind's options.
-    """
-
-    name: str
-    default: bool = False
-
-    def check(self, value: bool) -> None:
-        """Accept either value."""
-
-
-_TOP_K: Final = NumberOption("top_k", 5, 1, 1000)
-_EMBEDDING: Final = (FlagOption("embed"), FlagOption("normalize"))
-_TILING: Final = (NumberOption("tile_size", 0, 64, 4096), NumberOption("tile_overlap", 0.2, 0, 0.75))
-_CROP_MARGIN: Final = NumberOption("crop_margin", 0, 0, 2)
 
 
 class TaskKind(Enum):
@@ -90,66 +29,24 @@ class TaskKind(Enum):
     Attributes:
         method: name of its method in `Vision`, such as `ClassifyClip`.
         catalog_tasks: the `task` of the builders in the catalog that serve it.
-        options: its options that have defaults. Detection also has categories, tiles and crops.
         media_count: how many media one of its items has.
     """
 
-    CLASSIFY = (
-        models_pb2.TASK_KIND_CLASSIFY,
-        "Classify",
-        ("classification", "quantization"),
-        (_TOP_K, *_EMBEDDING),
-    )
-    SEGMENT = (
-        models_pb2.TASK_KIND_SEGMENT,
-        "Segment",
-        ("segmentation",),
-    )
-    DETECT = (
-        models_pb2.TASK_KIND_DETECT,
-        "Detect",
-        ("detection",),
-        (
-            EnumOption("mask_encoding", vision_pb2.MASK_ENCODING_COCO_RLE, vision_pb2.MaskEncoding),
-            NumberOption("score_threshold", 0.5, 0, 1),
-            NumberOption("max_detections", 100, 1, 1000),
-        ),
-    )
-    CLASSIFY_CLIP = (
-        models_pb2.TASK_KIND_CLASSIFY_CLIP,
-        "ClassifyClip",
-        ("video",),
-        (_TOP_K, NumberOption("num_frames", 16, 1, 64), *_EMBEDDING),
-    )
-    ESTIMATE_FLOW = (
-        models_pb2.TASK_KIND_ESTIMATE_FLOW,
-        "EstimateFlow",
-        ("optical_flow",),
-        (
-            EnumOption("flow_encoding", vision_pb2.FLOW_ENCODING_FLOAT16, vision_pb2.FlowEncoding),
-            NumberOption("num_flow_updates", 12, 1, 32),
-        ),
-        2,
-    )
+    CLASSIFY = (models_pb2.TASK_KIND_CLASSIFY, "Classify", ("classification", "quantization"))
+    SEGMENT = (models_pb2.TASK_KIND_SEGMENT, "Segment", ("segmentation",))
+    DETECT = (models_pb2.TASK_KIND_DETECT, "Detect", ("detection",))
+    CLASSIFY_CLIP = (models_pb2.TASK_KIND_CLASSIFY_CLIP, "ClassifyClip", ("video",))
+    ESTIMATE_FLOW = (models_pb2.TASK_KIND_ESTIMATE_FLOW, "EstimateFlow", ("optical_flow",), 2)
 
     method: str
     catalog_tasks: tuple[str, ...]
-    options: tuple[NumberOption | EnumOption | FlagOption, ...]
     media_count: int
 
-    def __new__(
-        cls,
-        value: int,
-        method: str,
-        catalog_tasks: tuple[str, ...],
-        options: tuple[NumberOption | EnumOption | FlagOption, ...] = (),
-        media_count: int = 1,
-    ) -> Self:
+    def __new__(cls, value: int, method: str, catalog_tasks: tuple[str, ...], media_count: int = 1) -> Self:
         kind = object.__new__(cls)
         kind._value_ = value
         kind.method = method
         kind.catalog_tasks = catalog_tasks
-        kind.options = options
         kind.media_count = media_count
         return kind
 
@@ -157,6 +54,11 @@ class TaskKind(Enum):
     def field(self) -> str:
         """Name of its field in `Task.options`, such as `classify_clip`."""
         return self.name.lower()
+
+    @cached_property
+    def options(self) -> tuple[Option, ...]:
+        """Its rows of `TASK_OPTIONS`."""
+        return tuple(option for option in TASK_OPTIONS if option.applies_to(self.field))
 
     @property
     def path(self) -> str:
@@ -215,13 +117,7 @@ def resolve(
     options = getattr(resolved, kind.field)
     options.SetInParent()
     options.CopyFrom(getattr(task, kind.field))
-    set_names = {field.name for field, _ in options.ListFields()}
-    for option in _detection_options(options) if kind is TaskKind.DETECT else kind.options:
-        if option.name not in set_names:
-            setattr(options, option.name, option.default)
-        option.check(getattr(options, option.name))
-    if "normalize" in set_names and "embed" not in set_names:
-        raise InvalidArgumentError("normalize is set without embed; accepted: both, or embed alone", "normalize")
+    _resolve_options(options, kind)
     if kind is TaskKind.DETECT:
         _resolve_detection(resolved, model)
     if task.HasField("video"):
@@ -234,18 +130,27 @@ def resolve(
     return resolved, model, kind
 
 
-def _detection_options(given: vision_pb2.DetectOptions) -> list[NumberOption | EnumOption | FlagOption]:
-    """Return the options that apply to a detection task, some of which come with tiles or crops."""
-    options = {option.name: option for option in TaskKind.DETECT.options}
-    has_crops = given.HasField("crop_task")
-    if given.tile_size:
-        most = NumberOption("max_detections", 1000, 1, MAX_CROPS if has_crops else 10_000)
-        options |= {option.name: option for option in (most, *_TILING)}
-    elif given.HasField("tile_overlap"):
-        raise InvalidArgumentError("tile_overlap is set without tile_size; set both or neither", "tile_overlap")
-    if given.crop_margin and not has_crops:
-        raise InvalidArgumentError("crop_margin is set without crop_task; set both or neither", "crop_margin")
-    return [*options.values(), _CROP_MARGIN]
+def _resolve_options(options: Any, kind: TaskKind) -> None:
+    """Check the options of a task against the table, and fill in its defaults."""
+    given = {field.name: value for field, value in options.ListFields()}
+    for row in kind.options:
+        option = _tiled(row, given) if row.name == "max_detections" and "tile_size" in given else row
+        if option.requires and option.requires not in given:
+            if option.name in given:
+                raise InvalidArgumentError(
+                    f"{option.name} is set without {option.requires}; set both, or leave {option.name} out", option.name
+                )
+        elif option.name in given:
+            option.check(given[option.name])
+        elif option.default is not None:
+            setattr(options, option.name, option.enum_name(option.default) if option.choices else option.default)
+
+
+def _tiled(max_detections: Option, given: Container[str]) -> Option:
+    """Return the row of `max_detections` for a task with tiles."""
+    low, high = cast(tuple[int, int], max_detections.limits)
+    limits = low, MAX_CROPS if "crop_task" in given else high * TILED_DETECTIONS
+    return replace(max_detections, default=max_detections.default * TILED_DETECTIONS, limits=limits)
 
 
 def _resolve_detection(task: vision_pb2.Task, model: ModelName) -> None:
@@ -267,10 +172,9 @@ def _resolve_detection(task: vision_pb2.Task, model: ModelName) -> None:
 def check_video(options: vision_pb2.VideoTaskOptions, model: ModelName, kind: TaskKind) -> None:
     """Raise InvalidArgumentError where what a task is to do in a video does not fit it, or a number is out of range."""
     rule(options)
-    if options.clip_stride and kind is not TaskKind.CLASSIFY_CLIP:
-        raise InvalidArgumentError(f"clip_stride is {options.clip_stride} for {model}, which is not a video model")
-    if options.track and kind is not TaskKind.DETECT:
-        raise InvalidArgumentError(f"track is set for {model}, which is not a detector")
+    for field, _ in options.ListFields():
+        if not (option := OPTIONS[field.name]).applies_to(kind.field):
+            raise InvalidArgumentError(f"{field.name} is set for {model}, which is not {MODEL_NOUNS[option.kinds[0]]}")
     check_regions(options)
 
 

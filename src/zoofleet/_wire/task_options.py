@@ -1,0 +1,130 @@
+"""The options of tasks. Commands and the camera file get their flags from this table, and servers their checks.
+
+It imports no protobuf, so that help appears at once. CONTRIBUTING.md lists the steps for a new option.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zoofleet.errors import InvalidArgumentError
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """An option of a task.
+
+    Attributes:
+        name: its field in the messages and dataclasses.
+        kinds: the kinds of task that have it, as in `TaskKind.field`. Empty for all.
+        type: the type of its flag: bool, int, float, str, or list for a repeatable string.
+        help: the flag's help, without the default and the prerequisite.
+        limits: the minimum and maximum of a number.
+        choices: the values of an enum, in lowercase and with dashes.
+        default: what servers fill in. None leaves the field unset, which a new option needs for its feature level.
+        requires: the option without which it has no effect.
+        flag: its flag, if that is not its name.
+        metavar: the name of the flag's value.
+        measured: whether it can change a model's accuracy, so that `evaluate` has it.
+    """
+
+    name: str
+    kinds: tuple[str, ...]
+    type: type
+    help: str
+    limits: tuple[float, float | None] | None = None
+    choices: tuple[str, ...] = ()
+    default: Any = None
+    requires: str = ""
+    flag: str = ""
+    metavar: str | None = None
+    measured: bool = True
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "flag", self.flag or f"--{self.name.replace('_', '-')}")
+
+    def applies_to(self, kind: str) -> bool:
+        """Return whether tasks of a kind have it."""
+        return not self.kinds or kind in self.kinds
+
+    def enum_name(self, choice: str) -> str:
+        """Return the name of a choice in the gRPC API, such as `MASK_ENCODING_PNG`."""
+        return f"{self.name}_{choice}".upper().replace("-", "_")
+
+    def check(self, value: Any) -> None:
+        """Raise InvalidArgumentError if a number is out of range or NaN."""
+        if self.limits is not None:
+            low, high = self.limits
+            if not low <= value <= (value if high is None else high):
+                accepted = f"{low:g} or more" if high is None else f"{low:g} to {high:g}"
+                raise InvalidArgumentError(f"{self.name} is {value:g}; accepted: {accepted}", self.name)
+
+
+_RANK, _CLIP, _DETECT, _FLOW = ("classify", "classify_clip"), ("classify_clip",), ("detect",), ("estimate_flow",)
+
+# fmt: off
+TASK_OPTIONS: Final = (
+    Option("top_k", _RANK, int, "Number of categories to return.", (1, 1000), default=5, measured=False),
+    Option("embed", _RANK, bool, "Add the embedding, the input of the last layer.", measured=False),
+    Option("normalize", _RANK, bool, "Scale embeddings to unit length.", requires="embed", measured=False),
+    Option("score_threshold", _DETECT, float, "Minimum detection score.", (0, 1), default=0.5),
+    Option("max_detections", _DETECT, int, "Maximum detections per image; ten times the default and limit with tiles.",
+           (1, 1000), default=100),
+    Option("categories", _DETECT, list, "Detect only this category, such as person.",
+           flag="--category", metavar="NAME", measured=False),
+    Option("tile_size", _DETECT, int, "Also detect in tiles of this size, to find small objects.",
+           (64, 4096), metavar="PIXELS"),
+    Option("tile_overlap", _DETECT, float, "Minimum overlap of tiles, as a fraction.",
+           (0, 0.75), default=0.2, requires="tile_size"),
+    Option("crop_task", _DETECT, str, "Run this classifier on each box. The classification options apply to it.",
+           flag="--crop-model", metavar="NAME", measured=False),
+    Option("crop_margin", _DETECT, float, "Enlarge each crop on every side by this fraction of its box.",
+           (0, 2), requires="crop_task", measured=False),
+    Option("mask_encoding", _DETECT, str, "Wire encoding of masks. Both are lossless.",
+           choices=("coco-rle", "png"), default="coco-rle", measured=False),
+    Option("num_frames", _CLIP, int, "Frames per clip.", (1, 64), default=16),
+    Option("num_flow_updates", _FLOW, int, "Number of optical flow refinement iterations.", (1, 32), default=12),
+    Option("flow_encoding", _FLOW, str, "Wire encoding of flow: flo is exact, kitti-png has steps of 1/64 pixel.",
+           choices=("float16", "flo", "kitti-png"), default="float16", measured=False),
+)
+"""The fields of the messages in `Task.options`."""
+
+FRAME_RULES: Final = (
+    Option("frame_step", (), int, "Analyze every Nth frame, starting with the first.", (1, None), metavar="N"),
+    Option("frames_per_second", (), float, "Analyze N frames per second of video.", (0.001, 1000), metavar="N"),
+    Option("key_frames", (), bool, "Analyze only key frames, which is faster."),
+)
+"""The options that select frames. They exclude each other, and `sampling.rule` checks them."""
+
+VIDEO_OPTIONS: Final = (
+    *FRAME_RULES,
+    Option("clip_stride", _CLIP, int, "Start a clip every N analyzed frames. By default, clips do not overlap.",
+           (1, None), metavar="N"),
+    Option("track", _DETECT, bool, "Track objects across frames: each detection gets a track ID."),
+    Option("lines", _DETECT, list, "Track objects and count those that cross a line, given in fractions of the frame: "
+           "door=0,0.5,1,0.5.", flag="--line", metavar="NAME=X,Y,X,Y"),
+    Option("zones", _DETECT, list, "Track objects, count those in a polygon and time their stay: "
+           "left=0,0,0.5,0,0.5,1,0,1.", flag="--zone", metavar="NAME=X,Y,..."),
+)
+"""The fields of `VideoTaskOptions`."""
+
+PRECISION: Final = Option(
+    "precision", (), str, "Numerical precision: exact matches the float32 reference; fast uses the fastest variant "
+    "within tolerance. Default: the server's setting.", choices=("exact", "fast"),
+)
+# fmt: on
+
+OPTIONS: Final = {option.name: option for option in (PRECISION, *TASK_OPTIONS, *VIDEO_OPTIONS)}
+
+TILED_DETECTIONS: Final = 10
+"""The factor by which tiles raise the default and the limit of `max_detections`."""
+
+MODEL_NOUNS: Final = {
+    "classify": "a classifier",
+    "classify_clip": "a video model",
+    "detect": "a detector",
+    "segment": "a segmentation model",
+    "estimate_flow": "an optical flow model",
+}
+"""What errors call a model of each kind."""

@@ -100,7 +100,8 @@ async def _serve_items(
     if (found := kinds.kind_of(model)) is not kind:
         raise InvalidArgumentError(f"{model} is served by {found.method}, not {kind.method}")
     first = request.SerializeToString()
-    await SpreadStream(router, kind, model, first, context, level=level_of(request.task)).run(requests)
+    with weights.keeping([request.task]):
+        await SpreadStream(router, kind, model, first, context, level=level_of(request.task)).run(requests)
 
 
 async def _analyze_video(
@@ -116,7 +117,7 @@ async def _analyze_video(
     models = await _complete(request.header.tasks, weights, precision)
     worker = router.choose(models, level=level_of(request.header), pool=pool_of(context.invocation_metadata()))
     first = request.SerializeToString()
-    with router.share(worker) as share:
+    with router.share(worker) as share, weights.keeping(request.header.tasks):
         share.add(_VIDEO_ITEMS)
         path, timeout = f"/{VISION}/AnalyzeVideo", context.time_remaining()
         metadata = worker_metadata(context.invocation_metadata())

@@ -1,7 +1,7 @@
 """The registry of custom weights: tenants' names and records in Redis, and the files in the blob store.
 
 A name points at a digest. Jobs, queues and workers see only the digest, which covers the tenant, so tenants never
-collide. Weights are deleted once no name, unfinished job, stream or dead letter refers to them.
+collide. Weights are deleted once no name, open call, unfinished job, stream or dead letter refers to them.
 """
 
 from __future__ import annotations
@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import re
 import secrets
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final
 
-from zoofleet._catalog import ModelName
+from zoofleet._catalog import DIGEST_DIGITS, ModelName
 from zoofleet._catalog.custom import check_format
 from zoofleet._catalog.labels import labels_of
 from zoofleet._wire.levels import raise_level, weights_level
@@ -40,6 +42,8 @@ _log: Final = logging.getLogger(__name__)
 _PART_BYTES: Final = 8 * 1024 * 1024
 """Weights are stored in files of this size, so that a scheduler never holds a whole model. Part of the format."""
 
+_DIGEST: Final = re.compile(rb"@sha256:([0-9a-f]{%d})" % DIGEST_DIGITS)
+
 _MAX_NAMES: Final = 1000
 _PAGE: Final = 500
 _SUGGESTIONS: Final = 10
@@ -58,6 +62,7 @@ class WeightsRegistry:
         self._store = store
         self._blobs = blobs
         self._config = config
+        self._in_calls: Counter[str] = Counter()
 
     async def get(self, model: ModelName, tenant: str, *, any_tenant: bool = False) -> models_pb2.CustomWeights:
         """Return custom weights by a tenant's name for them, or by digest.
@@ -90,6 +95,17 @@ class WeightsRegistry:
                 raise_level(task, weights_level(weights.format))
                 task.model, task.model_name = weights.pinned_model, weights.model or task.model_name
                 task.category_ids[:] = weights.category_ids
+
+    @contextmanager
+    def keeping(self, tasks: Sequence[vision_pb2.Task]) -> Iterator[None]:
+        """Keep the custom weights of pinned tasks from being deleted while a call uses them."""
+        models = (model for task in tasks for model in (task.model, task.detect.crop_task.model) if model)
+        digests = Counter(digest for model in models if (digest := ModelName.parse(model).digest))
+        self._in_calls += digests
+        try:
+            yield
+        finally:
+            self._in_calls -= digests
 
     async def names(self, tenant: str) -> dict[str, str]:
         """Return a tenant's digests by name."""
@@ -191,36 +207,46 @@ class WeightsRegistry:
             if not self._blobs.is_open:
                 continue
             with suppress(ZoofleetError):  # the archiver logs outages of Redis and the blob store
-                taken = await self._store.run("take", "unnamed_weights", _PAGE, grace, grace)
-                for digest, score in zip(taken[::2], taken[1::2], strict=True):
-                    if not await self._is_used(digest):
-                        _log.info("deleting the custom weights %s, which nothing refers to", digest.decode())
-                        await self._store.run("drop_weights", digest, score)
+                if self._in_calls:
+                    await self._store.run("keep_weights", *self._in_calls)
+                if self._store.is_settled:  # after an outage, other schedulers have yet to report their calls
+                    await self._drop_unused(await self._store.run("take", "unnamed_weights", _PAGE, grace, grace))
                 if taken := await self._store.run("take", "weights_trash", _PAGE, grace, grace):
                     for folder in taken[::2]:
                         await self._blobs.delete_weights(folder.decode())
                     await self._store.run("done", "weights_trash", *taken)
 
-    async def _is_used(self, digest: bytes) -> bool:
-        """Return whether an unfinished job, a stream or a dead letter refers to a digest."""
-        tenant = (await self._store.call("HGET", keys.weights(digest.decode()), "tenant") or b"").decode()
+    async def _drop_unused(self, taken: Sequence[bytes]) -> None:
+        """Delete those of the weights from `take.lua` that nothing refers to. Each tenant is scanned once."""
+        scores = dict(zip(taken[::2], taken[1::2], strict=True))
+        if not scores:
+            return
+        owners = await self._store.call_many([("HGET", keys.weights(digest.decode()), "tenant") for digest in scores])
+        by_tenant: defaultdict[str, set[bytes]] = defaultdict(set)
+        for digest, tenant in zip(scores, owners, strict=True):
+            by_tenant[(tenant or b"").decode()].add(digest)
+        for tenant, digests in by_tenant.items():
+            for digest in digests - await self._used_by(tenant):
+                _log.info("deleting the custom weights %s, which nothing refers to", digest.decode())
+                await self._store.run("drop_weights", digest, scores[digest])
+
+    async def _used_by(self, tenant: str) -> set[bytes]:
+        """Return the digests that a tenant's unfinished jobs, streams and dead letters refer to."""
         # Jobs first: an item may become a dead letter meanwhile. The other way, requeuing looks the weights up.
         jobs = await self._store.call("SMEMBERS", keys.tenant_active(tenant))
         fields = [f"task:{task}" for task in range(MAX_TASKS)]
-        if await self._mention([("HMGET", keys.job(job.decode()), *fields) for job in jobs], digest):
-            return True
+        used = await self._digests_in([("HMGET", keys.job(job.decode()), *fields) for job in jobs])
         streams = await self._store.call("ZRANGEBYLEX", keys.STREAMS, *keys.streams_of(tenant))
-        if await self._mention([("HMGET", keys.stream(stream.decode()), "settings") for stream in streams], digest):
-            return True
+        used |= await self._digests_in([("HMGET", keys.stream(stream.decode()), "settings") for stream in streams])
         letters = await self._store.call("ZRANGE", keys.tenant_letters(tenant), 0, -1)
-        return await self._mention([("HMGET", keys.letter(letter.decode()), "task") for letter in letters], digest)
+        return used | await self._digests_in([("HMGET", keys.letter(letter.decode()), "task") for letter in letters])
 
-    async def _mention(self, commands: Sequence[tuple[str, ...]], digest: bytes) -> bool:
+    async def _digests_in(self, commands: Sequence[tuple[str, ...]]) -> set[bytes]:
+        found: set[bytes] = set()
         for start in range(0, len(commands), _PAGE):
             rows = await self._store.call_many(commands[start : start + _PAGE])
-            if any(value and digest in value for row in rows for value in row):
-                return True
-        return False
+            found.update(digest for row in rows for value in row if value for digest in _DIGEST.findall(value))
+        return found
 
     async def _find(self, model: ModelName, tenant: str) -> tuple[models_pb2.CustomWeights, str] | None:
         found = await self._store.run("find_weights", tenant, str(model), model.digest)

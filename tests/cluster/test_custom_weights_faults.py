@@ -148,3 +148,24 @@ def test_servers_of_the_previous_release_fail_no_item_and_delete_no_weights(flee
         assert answers(client, job) == {(weights.pinned_model, "nut")}
         assert not list(client.list_dead_letters()) and fleet.stored() == {digest(weights)}
         assert "Traceback" not in (tmp_path / "b.log").read_text() + (tmp_path / "old.log").read_text()
+
+
+def test_a_client_stream_keeps_its_weights_when_it_reconnects(fleet):
+    fleet.scheduler("a")
+    fleet.worker("w1")
+    with fleet.client("a") as client:
+        first = client.add_weights(MODEL, fleet.checkpoint(0), categories=NAMES)
+        results = client.stream(Classify(MODEL), jpegs(300))
+        seen = [next(results)]
+        client.add_weights(MODEL, fleet.checkpoint(1), categories=NAMES)
+        unused = client.add_weights(MODEL, fleet.checkpoint(2), categories=NAMES)
+        client.remove_weights(MODEL)
+        block_until(lambda: digest(unused) not in fleet.stored(), "the removed weights stay")
+        client.add_weights(MODEL, fleet.checkpoint(1), categories=NAMES)
+        fleet.kill("w1")
+        fleet.worker("w2")
+        seen += results
+    assert len(seen) == 300
+    assert {(each.model, each.model_name, each.outcome.categories[0]) for each in seen} == {
+        (first.pinned_model, MODEL, "bolt")
+    }

@@ -15,6 +15,7 @@ import grpc
 
 from zoofleet._client.connection import taken
 from zoofleet._client.items import Uri
+from zoofleet._client.pinning import Pins
 from zoofleet._client.retry import Backoff
 from zoofleet._media.sources import read_error
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
@@ -77,7 +78,7 @@ class AsyncVideoAnalysis:
     async def _run(self) -> AsyncGenerator[FrameResults]:
         """Yield all frames. Where the connection breaks, go on after the last one that came."""
         is_live = self._header.HasField("live")
-        shift = _Shift()
+        shift, pins = _Shift(), Pins(self._header.tasks)
         while True:
             try:
                 async with aclosing(self._attempt()) as frames:
@@ -85,6 +86,7 @@ class AsyncVideoAnalysis:
                         # A server of an earlier version begins at the start again.
                         if not self._header.HasField("resume_after") or frame.frame_index > self._header.resume_after:
                             self._backoff.progress()
+                            pins.note(frame.results)
                             if not is_live:
                                 self._header.resume_after = frame.frame_index
                             elif frame.HasField("checkpoint"):

@@ -10,6 +10,7 @@ import grpc
 
 from zoofleet._client.connection import taken
 from zoofleet._client.items import ItemReader, ItemSource
+from zoofleet._client.pinning import Pins
 from zoofleet._client.retry import Backoff
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
@@ -49,6 +50,7 @@ class VisionStream:
         self._kind = kind
         self._task = task.to_proto()
         self._level = level_of(self._task)
+        self._pins = Pins([self._task])
         self._sources = sources
         self._backoff = Backoff(retry_timeout)
         self._exhausted = False
@@ -174,6 +176,7 @@ class VisionStream:
             return
         if not proto.HasField("error"):
             check_confirmed(self._level, proto)
+        self._pins.note([proto])
         result = Result.from_proto(proto)
         await self._results.put(result)
         # Not before it is on its way: a session that ends in between would lose it.

@@ -184,3 +184,13 @@ async def test_the_weights_of_a_lost_cluster_are_reported(scheduler, tmp_path, c
     warnings = {record.getMessage() for record in caplog.records if "is gone" in record.getMessage()}
     assert len(warnings) == 1 and "/0123.weights holds" in warnings.pop()
     assert (lost / "0").exists()
+
+
+@pytest.mark.slow
+async def test_weights_stay_while_a_call_uses_them(scheduler, tmp_path):
+    used = await add(scheduler, b"used")
+    with scheduler._queue.weights.keeping([vision_pb2.Task(model=str(used))]):
+        await add(scheduler, b"gone")
+        await scheduler._queue.weights.remove(NAME, "default")
+        await until(lambda: stored(tmp_path) == [used.digest])
+    await until(lambda: not stored(tmp_path))

@@ -1,0 +1,51 @@
+"""Keeps a call on the same custom weights when it reconnects, even if their name was replaced meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from zoofleet.v1 import vision_pb2
+
+
+class Pins:
+    """Replaces the models of tasks, in place, by those that their results report.
+
+    Args:
+        tasks: the tasks that the call sends on each connection.
+    """
+
+    def __init__(self, tasks: Sequence[vision_pb2.Task]) -> None:
+        self._tasks = tasks
+        self._names = [""] * len(tasks)
+
+    def note(self, results: Iterable[vision_pb2.Result]) -> None:
+        """Take the results of one item or frame, which are in the order of the tasks and may omit some.
+
+        A result keeps the `model_name` of the earlier ones, although its task now names a digest.
+        """
+        tasks = iter(enumerate(self._tasks))
+        for result in results:
+            for index, task in tasks:
+                if _answers(result, task):
+                    result.model_name = self._names[index] = result.model_name or self._names[index]
+                    _pin(task, result.model)
+                    if task.detect.HasField("crop_task"):
+                        _pin(task.detect.crop_task, result.detections.crop_model)
+                    break
+
+
+def _answers(result: vision_pb2.Result, task: vision_pb2.Task) -> bool:
+    if _is_digest(task.model):
+        return result.model == task.model
+    if result.model_name:
+        return result.model_name == task.model
+    return result.model.partition("@")[0] == task.model.partition("@")[0]
+
+
+def _pin(task: vision_pb2.Task, model: str) -> None:
+    if _is_digest(model):
+        task.model = model
+
+
+def _is_digest(model: str) -> bool:
+    return "@sha256:" in model

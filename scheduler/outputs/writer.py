@@ -6,9 +6,11 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from zoofleet._formats.base import Layout
+from zoofleet._formats.image_ids import ENTRY_KEY, ImageIds
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -23,6 +25,7 @@ from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
+from zoofleet.v1 import jobs_pb2
 
 _log: Final = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -84,7 +87,9 @@ class OutputWriter:
             return
         try:
             if part.results or (frames is not None and frames.is_waiting):
-                entry = await self._in_thread(lambda: self._write_part(job, output, part, frames))
+                is_coco = job.spec.output.format == jobs_pb2.Output.FORMAT_COCO
+                earlier = (await self._progress.parts(job.job_id))[: output.parts] if is_coco else ()
+                entry = await self._in_thread(lambda: self._write_part(job, output, part, frames, ImageIds(earlier)))
                 # A job that fits into one part stays readable.
                 drops = output.drops and part.is_stored and bool(output.parts or not part.last)
                 dropped = sum(map(len, part.results)) if drops else 0
@@ -107,7 +112,7 @@ class OutputWriter:
         _log.warning("%s %s: %s", job_name(claim.job_id), what, error)
 
     def _write_part(
-        self, job: JobRecord, output: OutputRecord, part: Slice, frames: FramesInOrder | None
+        self, job: JobRecord, output: OutputRecord, part: Slice, frames: FramesInOrder | None, image_ids: ImageIds
     ) -> Mapping[str, Any]:
         folder = Folder(self._storage.of(job.spec.tenant), job.spec.output.uri)
         if not output.parts:
@@ -120,17 +125,18 @@ class OutputWriter:
             lambda file: folder.write(file.name, file.data),
             frames,
             last=part.last,
-            layout=Layout.of_job(job.spec),
+            layout=replace(Layout.of_job(job.spec), image_ids=image_ids),
         )
         for file in reversed(made.files):  # the part itself comes last, so that it is never there without the others
             folder.write(file.name, file.data)
-        return made.entry
+        return made.entry | image_ids.entry
 
     def _write_manifest(self, job: JobRecord, entries: Sequence[Mapping[str, Any]]) -> None:
         folder = Folder(self._storage.of(job.spec.tenant), job.spec.output.uri)
         folder.take(job.job_id)
         folder.drop_parts(job.spec.output.format, len(entries))
-        folder.write(MANIFEST, encode_manifest(job.to_proto(), entries))
+        public = [{key: value for key, value in entry.items() if key != ENTRY_KEY} for entry in entries]
+        folder.write(MANIFEST, encode_manifest(job.to_proto(), public))
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
         """Do work that blocks.

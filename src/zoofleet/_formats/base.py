@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO, ClassVar
 
 from zoofleet._formats.identity import Entry
+from zoofleet._formats.image_ids import ImageIds
 from zoofleet._values.columns import Column
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -22,12 +23,14 @@ class Layout:
         columns: the pass-through columns.
         of_frames: whether the records are those of a video job.
         of_camera: whether they are those of a camera stream.
+        image_ids: assigns the image IDs of a COCO part that follows others.
     """
 
     tasks: Sequence[vision_pb2.Task] = ()
     columns: Sequence[Column] = ()
     of_frames: bool = False
     of_camera: bool = False
+    image_ids: ImageIds | None = None
 
     @classmethod
     def of_job(cls, spec: jobs_pb2.Job) -> Layout:

@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
-import hashlib
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, Final
 
 from zoofleet._formats.base import Format, Layout
 from zoofleet._formats.identity import Entry
+from zoofleet._formats.image_ids import ImageIds, stable_id
 from zoofleet._formats.json_lines import json_line
 from zoofleet._formats.records import column_keys
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
 
-_COCO_NAME: Final = re.compile(r"(?:.*/)?(?:COCO_\w+_)?(\d{12})(?:\.\w+)?")
-"""Names of COCO's images, such as `val2017/000000000139.jpg` or `COCO_val2014_000000000042.jpg`."""
-
-_MADE_UP_IDS: Final = 1 << 52
-"""The least image id that is made up: above COCO's own, and still exact in programs that read numbers as doubles."""
-
 _PART_IDS: Final = 1 << 32
 """Ids of images, and of annotations, that each part has for itself: those of two million parts are exact in doubles."""
+
+_CROP_KEYS: Final = {
+    "crop_labels": "crop_labels",
+    "crop_categories": "crop_categories",
+    "crop_scores": "crop_scores",
+    "crop_embeddings": "crop_embedding",
+}
+"""Keys of a record that have a value for each box, and the key of that value in a detection."""
 
 
 class Coco(Format):
@@ -43,19 +44,22 @@ class Coco(Format):
     def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
         """Return the part and its side files. A dataset of frames lists its images itself."""
         part_name, images_name, errors_name = self.part_names(number)
+        category_ids = layout.tasks[0].category_ids if layout.tasks else ()
         if layout.of_frames:
-            data_set, failed = _data_set(number, records)
+            data_set, failed = _data_set(number, records, category_ids)
             return {part_name: json_line(data_set).encode(), errors_name: "".join(map(json_line, failed)).encode()}
         rows, images, errors = [], [], []
+        image_ids = layout.image_ids or ImageIds()
         keys = column_keys(tuple(column.name for column in layout.columns))
         for record in records:
-            image = image_id(record["item"])
+            image = image_ids.assign(record["item"])
             values = {key: record.get(key) for key in keys}
             images.append(json_line({"item": record["item"], "image_id": image} | values))
             if "error" in record:
                 errors.append(json_line(record))
             elif record["boxes"]:
-                rows.append(json_line(list(_coco_rows(record, image)))[1:-2])
+                found = [_detection(record, place, image, category_ids) for place in range(len(record["boxes"]))]
+                rows.append(json_line(found)[1:-2])
         texts = {part_name: "[" + ",\n".join(rows) + "]\n", images_name: "".join(images), errors_name: "".join(errors)}
         return {name: text.encode() for name, text in texts.items()}
 
@@ -64,40 +68,36 @@ class Coco(Format):
         raise InvalidArgumentError("the COCO format does not record sources; accepted: JSON Lines or Parquet")
 
 
-def image_id(item_id: str) -> int:
-    """Return the COCO id of an item: the number that its id is, or that its name has where COCO's images have theirs.
-
-    Other items have a number made of the SHA-256 of their id, so that it is the same in every part and job.
-    """
-    if re.fullmatch(r"\d{1,15}", item_id, re.ASCII):
-        return int(item_id)
-    if named := _COCO_NAME.fullmatch(item_id):
-        return int(named[1])
-    return _MADE_UP_IDS + int.from_bytes(hashlib.sha256(item_id.encode()).digest()[:8]) % _MADE_UP_IDS
+def _category_id(label: int, category_ids: Sequence[int]) -> int:
+    """Return a label's ID in the user's annotations. The catalog's COCO models have their IDs as labels."""
+    return category_ids[label] if label < len(category_ids) else label
 
 
-def _coco_rows(record: Mapping[str, Any], image: int) -> Iterator[dict[str, Any]]:
-    """Yield the detections of a record as COCO's results format has them."""
-    for place, (x0, y0, x1, y1) in enumerate(record["boxes"]):
-        row = {
-            "image_id": image,
-            "category_id": record["labels"][place],  # the catalog's lists of COCO's categories are by id
-            "bbox": [x0, y0, round(x1 - x0, 2), round(y1 - y0, 2)],
-            "score": record["scores"][place],
-        }
-        if "masks" in record:
-            row["segmentation"] = record["masks"][place]
-        if "keypoints" in record:
-            row["keypoints"] = [number for point in record["keypoints"][place] for number in point]
-        yield row
+def _detection(record: Mapping[str, Any], place: int, image_id: int, category_ids: Sequence[int]) -> dict[str, Any]:
+    """Return one box of a record in COCO's results format, with the result of its crop."""
+    x0, y0, x1, y1 = record["boxes"][place]
+    row = {
+        "image_id": image_id,
+        "category_id": _category_id(record["labels"][place], category_ids),
+        "bbox": [x0, y0, round(x1 - x0, 2), round(y1 - y0, 2)],
+        "score": record["scores"][place],
+    }
+    if "masks" in record:
+        row["segmentation"] = record["masks"][place]
+    if "keypoints" in record:
+        row["keypoints"] = [number for point in record["keypoints"][place] for number in point]
+    return row | {name: record[key][place] for key, name in _CROP_KEYS.items() if key in record}
 
 
-def _data_set(number: int, records: Iterable[Mapping[str, Any]]) -> tuple[dict[str, Any], list[Any]]:
+def _data_set(
+    number: int, records: Iterable[Mapping[str, Any]], category_ids: Sequence[int]
+) -> tuple[dict[str, Any], list[Any]]:
     """Return a part as a data set of COCO's with `videos`, and the errors.
 
     Args:
         number: the part's number, from 0.
         records: those of the frames, each of which has one.
+        category_ids: the ID of each label. Empty if the IDs are the labels.
     """
     videos: dict[str, dict[str, Any]] = {}
     categories: dict[int, str] = {}
@@ -109,7 +109,7 @@ def _data_set(number: int, records: Iterable[Mapping[str, Any]]) -> tuple[dict[s
             errors.append(record)
             continue
         name, (height, width) = record["video"], record["image_size"]
-        video = videos.setdefault(name, {"id": image_id(name), "name": name, "width": width, "height": height})
+        video = videos.setdefault(name, {"id": stable_id(name), "name": name, "width": width, "height": height})
         image = {
             "id": number * _PART_IDS + len(images) + 1,
             "video_id": video["id"],
@@ -119,11 +119,13 @@ def _data_set(number: int, records: Iterable[Mapping[str, Any]]) -> tuple[dict[s
             "width": width,
             "height": height,
         }
-        images.append(image)
-        categories |= zip(record["labels"], record["categories"], strict=True)
+        images.append(image | {key: record[key] for key in ("events", "lines", "zones") if key in record})
+        categories |= zip(
+            (_category_id(label, category_ids) for label in record["labels"]), record["categories"], strict=True
+        )
         for place in range(len(record["boxes"])):
             identity = {"id": number * _PART_IDS + len(annotations) + 1, "video_id": video["id"]}
-            annotations.append(identity | _annotation(record, place, image["id"]))
+            annotations.append(identity | _annotation(record, place, image["id"], category_ids))
     return {
         "videos": list(videos.values()),
         "categories": [{"id": label, "name": name} for label, name in sorted(categories.items())],
@@ -132,22 +134,12 @@ def _data_set(number: int, records: Iterable[Mapping[str, Any]]) -> tuple[dict[s
     }, errors
 
 
-def _annotation(record: Mapping[str, Any], place: int, image_id: int) -> dict[str, Any]:
+def _annotation(record: Mapping[str, Any], place: int, image_id: int, category_ids: Sequence[int]) -> dict[str, Any]:
     x0, y0, x1, y1 = record["boxes"][place]
-    annotation = {
-        "image_id": image_id,
-        "category_id": record["labels"][place],
-        "bbox": [x0, y0, round(x1 - x0, 2), round(y1 - y0, 2)],
-        "area": record["areas"][place] if "areas" in record else round((x1 - x0) * (y1 - y0), 2),
-        "iscrowd": 0,
-        "score": record["scores"][place],
-    }
+    area = record["areas"][place] if "areas" in record else round((x1 - x0) * (y1 - y0), 2)
+    annotation = _detection(record, place, image_id, category_ids) | {"area": area, "iscrowd": 0}
     if "track_ids" in record:
         annotation["track_id"] = record["track_ids"][place]
-    if "masks" in record:
-        annotation["segmentation"] = record["masks"][place]
     if "keypoints" in record:
-        points = record["keypoints"][place]
-        annotation["keypoints"] = [number for point in points for number in point]
-        annotation["num_keypoints"] = sum(point[2] > 0 for point in points)
+        annotation["num_keypoints"] = sum(point[2] > 0 for point in record["keypoints"][place])
     return annotation

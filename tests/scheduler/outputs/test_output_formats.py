@@ -10,6 +10,7 @@ import re
 import subprocess
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,8 @@ from tests.support.scheduler import queue_steps
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
 
-from zoofleet._formats.coco import image_id
+from zoofleet._formats.base import Layout
+from zoofleet._formats.image_ids import ImageIds
 from zoofleet._formats.registry import FORMATS
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode
@@ -177,14 +179,42 @@ async def test_coco(cluster: Cluster, tmp_path: Path) -> None:
     ],
 )
 def test_image_ids_that_items_have(item_id: str, number: int) -> None:
-    assert image_id(item_id) == number
+    assert ImageIds().assign(item_id) == number
 
 
 def test_image_ids_that_are_made_up() -> None:
-    names = ["a.jpg", "cam1/0001.jpg", "cam2/0001.jpg", "", "9" * 16, "-1", "٣", "1.5"]
-    made = [image_id(name) for name in names]
+    names = ["a.jpg", "cam1/0001.jpg", "cam2/0001.jpg", "", "9" * 16, "-1", "٣", "1.5", "cam1/202612260900.png"]
+    made = [ImageIds().assign(name) for name in names]
     assert len(set(made)) == len(names) and all(2**52 <= number < 2**53 for number in made)
-    assert made[0] == image_id("a.jpg")
+    assert made[0] == ImageIds().assign("a.jpg")
+
+
+async def test_two_images_never_share_an_id(cluster: Cluster, tmp_path: Path) -> None:
+    names = [f"{folder}/{name}.png" for folder in ("cam1", "cam2") for name in ("000000000139", "202612260900", "a")]
+    names += ["139", "7", "007", "202612260900"]
+    await write(cluster, tmp_path / "out", Output.FORMAT_COCO, [result(name, FOUND) for name in names])
+    parts = sorted((tmp_path / "out").glob("images-*"))
+    ids = [json.loads(line)["image_id"] for path in parts for line in path.read_text().splitlines()]
+    assert len(parts) > 2 and len(set(ids)) == len(names)
+    assert (ids[0], ids[7], ids[9]) == (139, 7, 202612260900)
+    assert "image_ids" not in (tmp_path / "out" / "manifest.json").read_text()
+
+
+@pytest.mark.parametrize("of_frames", [False, True])
+def test_coco_has_the_users_category_ids_and_the_crops(of_frames: bool) -> None:
+    crop = Classification(np.array([3]), np.array([0.5], np.float32), ("pug",), np.array([1, 0.25], np.float32))
+    found = replace(FOUND, labels=np.array([2, 1]), crops=(crop, crop), crop_model="c@random")
+    task = vision_pb2.Task(model="m@random", category_ids=[-1, 0, 40], detect={})
+    results = [segment("a.mp4", 0, 1, found) if of_frames else result("a.jpg", found).SerializeToString()]
+    frames = FramesInOrder([task], only_tracked=True) if of_frames else None
+    layout = Layout([task], of_frames=of_frames)
+    part = encode_part(Output.FORMAT_COCO, 0, 0, results, print, frames, last=True, layout=layout)
+    content = json.loads(part.files[0].data)
+    rows = content["annotations"] if of_frames else content
+    assert [row["category_id"] for row in rows] == [40, 0]
+    assert [rows[1][f"crop_{key}"] for key in ("categories", "scores", "embedding")] == [["pug"], [0.5], [1, 0.25]]
+    if of_frames:
+        assert content["categories"] == [{"id": 0, "name": "person"}, {"id": 40, "name": "dog"}]
 
 
 @pytest.mark.parametrize("output_format", [Output.FORMAT_JSONL, Output.FORMAT_PARQUET])

@@ -1,0 +1,64 @@
+"""Gives each item of a job a distinct COCO image ID."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import numpy as np
+
+ENTRY_KEY: Final = "image_ids"
+"""The key under which a part's stored entry has the numbers that the part took. It is not part of the manifest."""
+
+_NUMBERED: Final = re.compile(r"(\d{1,15})|(?:.*/)?(?:COCO_\w+_)?(\d{12})(?:\.\w+)?", re.ASCII)
+"""A number, or the name of a COCO image, such as `val2017/000000000139.jpg` or `COCO_val2014_000000000042.jpg`."""
+
+_NAMED_IDS: Final = 1 << 20
+"""COCO's own IDs are below this. A larger number in a file name is something else, such as a time."""
+
+_HASHED_IDS: Final = 1 << 52
+"""The lowest hashed ID. Hashed IDs are still exact in programs that read numbers as doubles."""
+
+
+class ImageIds:
+    """Assigns the IDs of one part. Several items may have the same small number; only the first one gets it.
+
+    Args:
+        earlier: the stored entries of the job's earlier parts.
+    """
+
+    def __init__(self, earlier: Iterable[Mapping[str, Any]] = ()) -> None:
+        self._earlier = np.zeros(_NAMED_IDS // 8, np.uint8)  # a bit per number
+        self._own = np.zeros_like(self._earlier)
+        for entry in earlier:
+            if ENTRY_KEY in entry:
+                self._earlier |= np.frombuffer(zlib.decompress(base64.b64decode(entry[ENTRY_KEY])), np.uint8)
+
+    def assign(self, item_id: str) -> int:
+        """Return the image ID of the next item."""
+        found = _NUMBERED.fullmatch(item_id)
+        if found is None or (number := int(found[1] or found[2])) >= _NAMED_IDS:
+            return stable_id(item_id)
+        byte, bit = number // 8, 1 << number % 8
+        if (self._earlier[byte] | self._own[byte]) & bit:
+            return _hashed(item_id)
+        self._own[byte] |= bit
+        return number
+
+    @property
+    def entry(self) -> dict[str, str]:
+        """What the part's stored entry needs, so that any scheduler can continue with the next part."""
+        return {ENTRY_KEY: base64.b64encode(zlib.compress(self._own.tobytes())).decode()} if self._own.any() else {}
+
+
+def stable_id(name: str) -> int:
+    """Return an ID that depends only on a name: the integer that it spells, or its hash."""
+    return int(name) if re.fullmatch(r"0|[1-9][0-9]{0,14}", name) else _hashed(name)
+
+
+def _hashed(name: str) -> int:
+    return _HASHED_IDS + int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) % _HASHED_IDS

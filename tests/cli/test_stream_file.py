@@ -29,6 +29,31 @@ def test_cameras_override_the_defaults(tmp_path, encoding):
     assert (yard["name"], yard["tasks"][0].track, yard["tasks"][0].frames_per_second) == ("y.1", False, 2)
 
 
+def test_both_spellings_of_a_list_count(tmp_path):
+    (door,) = read(tmp_path, DEFAULTS + CAMERA + 'line = "entrance=0.5,1,0.5,0"\nlines = ["exit=0,0.5,1,0.5"]')
+    assert [line.name for line in door["tasks"][0].lines] == ["entrance", "exit"]
+
+
+@pytest.mark.parametrize(
+    ("own", "rule"),
+    [
+        ("key_frames = true", (1, None, True)),
+        ("frame_step = 5", (5, None, False)),
+        ("frame_step = 1", (1, None, False)),
+        ("key_frames = false", (1, 2, False)),
+    ],
+)
+def test_a_frame_rule_replaces_the_default_one(tmp_path, own, rule):
+    (task,) = read(tmp_path, DEFAULTS + CAMERA + own)[0]["tasks"]
+    assert (task.frame_step, task.frames_per_second, task.key_frames) == rule
+
+
+def test_defaults_apply_to_the_models_that_take_them(tmp_path):
+    sky = '[cameras.sky]\nsource = "x"\nmodel = "resnet18"'
+    door, sky = read(tmp_path, f"{DEFAULTS}top_k = 1\n{CAMERA.replace('streams', 'cameras')}{sky}")
+    assert door["tasks"][0].track and not sky["tasks"][0].track and sky["tasks"][0].task.top_k == 1
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -42,6 +67,11 @@ def test_cameras_override_the_defaults(tmp_path, encoding):
         (DEFAULTS + CAMERA + 'track = "yes"', "accepted: true or false"),
         (DEFAULTS + CAMERA + 'retention = "soon"', "not a duration"),
         (DEFAULTS + CAMERA + 'line = "a=1,2"', "'door'.*line"),
+        (DEFAULTS + CAMERA + "frame_step = 2\nframe-step = 3", "set twice"),
+        (DEFAULTS + CAMERA + "frame_step = 2\nkey_frames = true", "only one of"),
+        (DEFAULTS + "top_k = 1\n" + CAMERA, "top-k applies to none"),
+        (DEFAULTS + CAMERA + "top_k = 1", "none of the models is a classifier"),
+        (DEFAULTS + CAMERA + CAMERA.replace("streams.door", "cameras.yard"), "unexpected layout"),
         (DEFAULTS + CAMERA + "help = true", "unknown key"),
         (DEFAULTS + CAMERA.replace("door", "a.b"), "quote a name"),
     ],

@@ -11,10 +11,15 @@ from typing import Any, Final
 
 import typer
 
-from zoofleet.errors import InvalidArgumentError
+from zoofleet._catalog import ModelName
+from zoofleet._wire.kinds import kind_of
+from zoofleet._wire.task_options import FRAME_RULES, OPTIONS
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
-_LAYOUT: Final = "TOML with a [streams.NAME] table for each camera, and optionally [defaults]"
+_LAYOUT: Final = "TOML with a [cameras.NAME] or [streams.NAME] table for each camera, and optionally [defaults]"
 _NOT_IN_FILES: Final = ("address", "replace")
+_TASK_OPTIONS: Final = {option.flag.removeprefix("--"): option for option in OPTIONS.values()}
+_RULES: Final = {option.flag.removeprefix("--") for option in FRAME_RULES}
 
 
 def read_streams(file: Path, add: Any) -> list[dict[str, Any]]:
@@ -28,20 +33,47 @@ def read_streams(file: Path, add: Any) -> list[dict[str, Any]]:
         InvalidArgumentError: the file or a camera in it is invalid.
     """
     document = _parse(file)
-    defaults, streams = document.get("defaults", {}), document.get("streams")
-    is_valid = isinstance(defaults, dict) and isinstance(streams, dict) and document.keys() <= {"defaults", "streams"}
-    if not is_valid or not streams or not all(isinstance(table, dict) for table in streams.values()):
+    defaults = document.pop("defaults", {})
+    tables = document.pop("cameras", None) or document.pop("streams", None)
+    is_valid = not document and tables and isinstance(tables, dict)
+    if not is_valid or not all(isinstance(table, dict) for table in (defaults, *tables.values())):
         raise InvalidArgumentError(f"{file} has an unexpected layout; accepted: {_LAYOUT}")
     cameras: list[dict[str, Any]] = []
-    for name, table in streams.items():
-        try:
-            values = _by_option(defaults, add) | _by_option(table, add)
+    where = "[defaults]"
+    try:
+        shared = _by_option(defaults, add)
+        unused = {key for key in shared.keys() - _RULES if shared[key] is not False}
+        for name, table in tables.items():
+            where = f"stream {name!r}"
+            own = _by_option(table, add)
+            fitting = _fitting(shared, own)
+            unused -= fitting.keys()
+            values = fitting | own
             if not isinstance(source := values.pop("source", None), str):
                 raise typer.BadParameter("source must be the camera's URL")
             add.main([*_arguments(values), "--", name, source], "add", standalone_mode=False, obj=cameras)
-        except typer.BadParameter as error:
-            raise InvalidArgumentError(f"{file}, stream {name!r}: {error.format_message()}") from None
+    except typer.BadParameter as error:
+        raise InvalidArgumentError(f"{file}, {where}: {error.format_message()}") from None
+    if unused:
+        raise InvalidArgumentError(f"{file}, [defaults]: {min(unused)} applies to none of the cameras' models")
     return cameras
+
+
+def _fitting(defaults: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of a camera: those that its models take, and no frame rule if it has its own."""
+    values = {**defaults, **own}
+    try:
+        kinds = {kind_of(ModelName.parse(str(model))).field for model in _listed(values.get("model", []))}
+    except ZoofleetError as error:
+        raise typer.BadParameter(str(error)) from None
+    if "detect" in kinds and values.get("crop-model"):
+        kinds.add("classify")
+    replaced = _RULES if any(own.get(rule) for rule in _RULES) else ()
+    return {
+        key: value
+        for key, value in defaults.items()
+        if key not in replaced and (key not in _TASK_OPTIONS or any(map(_TASK_OPTIONS[key].applies_to, kinds)))
+    }
 
 
 def _parse(file: Path) -> dict[str, Any]:
@@ -64,7 +96,7 @@ def _by_option(table: Mapping[str, Any], add: Any) -> dict[str, Any]:
             known[option] = option
             if parameter.multiple:
                 known[f"{option[:-1]}ies" if option.endswith("y") else f"{option}s"] = option
-    values = {}
+    values: dict[str, Any] = {}
     for key, value in table.items():
         if (option := known.get(key.replace("_", "-"))) is None:
             near = difflib.get_close_matches(key, known, 1)
@@ -77,7 +109,9 @@ def _by_option(table: Mapping[str, Any], add: Any) -> dict[str, Any]:
         if isinstance(value, bool) != is_flag or isinstance(value, dict) or (isinstance(value, list) and not is_list):
             accepted = "true or false" if is_flag else "a string or a list of strings" if is_list else "one value"
             raise typer.BadParameter(f"{key} has the wrong type; accepted: {accepted}")
-        values[option] = value
+        if option in values and not is_list:
+            raise typer.BadParameter(f"{key} is set twice, with different spellings")
+        values[option] = [*values.get(option, ()), *_listed(value)] if is_list else value
     return values
 
 
@@ -86,4 +120,8 @@ def _arguments(values: Mapping[str, Any]) -> Iterator[str]:
         if value is True:
             yield f"--{option}"
         elif value is not False:
-            yield from (f"--{option}={each}" for each in (value if isinstance(value, list) else [value]))
+            yield from (f"--{option}={each}" for each in _listed(value))
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]

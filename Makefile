@@ -1,5 +1,5 @@
 # Each target calls a script in scripts/; CI runs the same ones.
-.PHONY: install demo test test-all test-kubernetes chaos check fix bench build-cuda clean
+.PHONY: install demo test test-all test-installs test-kubernetes chaos check fix bench build-cuda clean
 
 install:
 	scripts/install
@@ -13,6 +13,9 @@ test: install
 
 test-all: install
 	scripts/test --numprocesses 3
+
+test-installs: install
+	scripts/test-installs $(NAMES)
 
 test-kubernetes: install
 	scripts/test-kubernetes --context '$(CONTEXT)' --registry '$(REGISTRY)'

@@ -3,6 +3,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1" # new releases of dependencies can break an install without any commit
 permissions:
   contents: read
 jobs:
@@ -19,11 +21,28 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      # promtool, with which tests try the alerts.
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      # promtool, with which tests try the alerts, and a real proxy.
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus squid
       # The Kubernetes API server of the tests runs in a user namespace, which Ubuntu restricts.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+  installs: # .ci/run has the environment `newest`
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        name: [oldest, local, minimum]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the git URL must be a complete repository
+      - uses: actions/setup-python@v5
+        with:
+          python-version: | # the last is the default
+            3.14
+            3.11
+      - run: make test-installs NAMES=${{ matrix.name }}
   images:
     runs-on: ubuntu-24.04
     timeout-minutes: 45

@@ -1,47 +1,53 @@
 # Images of the scheduler and of workers:
 #
-#   docker build -f deploy/Dockerfile --target scheduler -t zoofleet-scheduler:0.1.0 .
-#   docker build -f deploy/Dockerfile --target worker -t zoofleet-worker:0.1.0 --build-arg TORCH_INDEX=... .
-#   docker build -f deploy/Dockerfile --target worker-cuda -t zoofleet-worker-cuda:0.1.0 .
+#   docker build -f deploy/Dockerfile --target scheduler -t zoofleet-scheduler:dev .
+#   docker build -f deploy/Dockerfile --target worker -t zoofleet-worker:dev --build-arg TORCH_INDEX=... .
+#   docker build -f deploy/Dockerfile --target worker-cuda -t zoofleet-worker-cuda:dev .
 #
-# TORCH_INDEX is the index of PyTorch's CPU wheels, which pytorch.org names; without it the worker brings CUDA along. EXTRAS=,s3
-# (or gcs, azure, parquet) adds what buckets and Parquet need. /packages/sbom.cdx.json lists the packages of an image; with
-# --sbom=true --provenance=true BuildKit adds those of the system, and by which digests the base images came.
+# TORCH_INDEX is the index of PyTorch's CPU wheels, which pytorch.org names; without it the worker brings CUDA along. Each image
+# has the packages for all features of its role; EXTRAS=,NAME adds other extras. /packages/sbom.cdx.json lists the packages of an
+# image; with --sbom=true --provenance=true BuildKit adds those of the system, and by which digests the base images came.
 #
-# All run as user 65532 and write to /tmp and /cache only.
+# All run as user 65532 and write only to /tmp, /cache and the volumes /blobs and /data.
+#
+# Dependencies differ even between patch releases of Python, so a runtime image must have the build image's interpreter.
 ARG BUILD_IMAGE=python:3.11-slim-bookworm
-ARG SCHEDULER_IMAGE=gcr.io/distroless/python3-debian12:nonroot
-ARG WORKER_IMAGE=python:3.11-slim-bookworm
+ARG SCHEDULER_IMAGE=${BUILD_IMAGE}
+ARG WORKER_IMAGE=${BUILD_IMAGE}
 
 FROM ${BUILD_IMAGE} AS source
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends g++ \
-    && rm -rf /var/lib/apt/lists/*
+    && rm -rf /var/lib/apt/lists/* \
+    && mkdir /empty
 WORKDIR /source
 COPY . .
 ARG EXTRAS=
 
 FROM source AS scheduler-packages
-RUN deploy/install "scheduler${EXTRAS}" /packages
+RUN deploy/install "scheduler,azure,delta,gcs,parquet,s3,tracing${EXTRAS}" /packages
 
 FROM source AS worker-packages
 ARG TORCH_INDEX=
-RUN PIP_EXTRA_INDEX_URL="${TORCH_INDEX}" deploy/install "worker${EXTRAS}" /packages
+RUN PIP_EXTRA_INDEX_URL="${TORCH_INDEX}" deploy/install "worker,azure,gcs,s3,tracing${EXTRAS}" /packages
 
 FROM source AS worker-cuda-packages
-RUN ZOOFLEET_CUDA=ON deploy/install "worker${EXTRAS}" /packages
+RUN ZOOFLEET_CUDA=ON deploy/install "worker,azure,gcs,s3,tracing${EXTRAS}" /packages
 
-# Its Python is the one of the build image: 3.11.
 FROM ${SCHEDULER_IMAGE} AS scheduler
 LABEL org.opencontainers.image.title="Zoofleet scheduler" \
       org.opencontainers.image.description="Queues jobs in Redis and hands them to workers" \
       org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=scheduler-packages /packages /packages
-ENV PYTHONPATH=/packages PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
+# A new Docker volume takes the owner of its mount point.
+COPY --from=source --chown=65532:65532 /empty /blobs
+COPY --from=source --chown=65532:65532 /empty /data
+ENV PYTHONPATH=/packages PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1 HOME=/tmp
 USER 65532:65532
+RUN ["python3", "/packages/check-image", "scheduler"]
 EXPOSE 50051 50080
-ENTRYPOINT ["/usr/bin/python3", "-m", "zoofleet"]
+ENTRYPOINT ["python3", "-m", "zoofleet"]
 CMD ["scheduler"]
 
 FROM ${WORKER_IMAGE} AS worker-base
@@ -60,6 +66,7 @@ COPY --from=worker-cuda-packages /packages /packages
 ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=compute,utility,video \
     LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib
 USER 65532:65532
+RUN ["python", "/packages/check-image", "worker"]
 
 FROM worker-base AS worker
 # The fastest plans for `precision: FAST` are compiled on the worker.
@@ -69,3 +76,4 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=worker-packages /packages /packages
 USER 65532:65532
+RUN ["python", "/packages/check-image", "worker"]

@@ -64,7 +64,7 @@ jobs:
           docker push "$image"
         env:
           TARGET: ${{ matrix.target }}
-          EXTRAS: ${{ vars.IMAGE_EXTRAS || ',s3,parquet' }}
+          EXTRAS: ${{ vars.IMAGE_EXTRAS }}
           TORCH_INDEX: ${{ vars.TORCH_INDEX }}
   chart:
     needs: images

@@ -287,6 +287,13 @@ class WorkerConfig(LimitSettings):
         unset="zoofleet-plans next to torch.hub's weight files",
         panel=_DEVICE,
     )
+    plan_cache_bytes: int = setting(
+        20 * 1024**3,
+        "Maximum size of the plan cache. The least recently used plans are evicted.",
+        unit="bytes",
+        minimum=1,
+        panel=_DEVICE,
+    )
     plan_timeout: float = setting(
         900.0,
         "Time limit of the background search for a model's fastest plan; the best plan so far is then used. Time "

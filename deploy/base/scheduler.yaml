@@ -99,7 +99,7 @@ spec:
       volumes:
         - name: tmp
           emptyDir:
-            sizeLimit: 1Gi
+            sizeLimit: 20Gi
 ---
 # One address, for what balances no load by itself.
 apiVersion: v1

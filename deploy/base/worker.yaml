@@ -92,7 +92,7 @@ spec:
             failureThreshold: 6
             terminationGracePeriodSeconds: 5 # a frozen process does not handle SIGTERM
           resources:
-            requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi} # both volumes below
+            requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi} # /cache, and the usual use of /tmp
             limits: {cpu: "4", memory: 8Gi}
           securityContext:
             allowPrivilegeEscalation: false
@@ -107,7 +107,7 @@ spec:
       volumes:
         - name: tmp # whole videos, for as long as they are analysed
           emptyDir:
-            sizeLimit: 10Gi
+            sizeLimit: 20Gi
         - name: cache # weights, kernels and plans
           emptyDir:
             sizeLimit: 20Gi

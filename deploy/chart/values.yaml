@@ -15,6 +15,7 @@ scheduler:
   resources:
     requests: {cpu: 500m, memory: 512Mi}
     limits: {cpu: "2", memory: 2Gi}
+  tmpSize: 20Gi # /tmp: shards from web servers, each up to 16 GiB
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -31,9 +32,12 @@ worker:
     ZOOFLEET_GRACE: 30
   envFromSecrets: []
   resources:
-    # ephemeral-storage covers /tmp (videos, 10 GiB) and /cache (weights and plans, 20 GiB).
+    # ephemeral-storage covers cacheSize and the usual use of /tmp.
     requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi}
     limits: {cpu: "4", memory: 8Gi}
+  tmpSize: 20Gi # /tmp: videos from web servers, each up to 16 GiB
+  # /cache: plans and custom weights are each limited to 30% of it. The rest is for published weights and conversions.
+  cacheSize: 20Gi
   autoscaling: # with keda.enabled
     enabled: true
     minReplicas: 0
@@ -81,7 +85,7 @@ redis:
   storageClass: ""
   resources:
     requests: {cpu: 250m, memory: 1Gi}
-    limits: {cpu: "1", memory: 6Gi}
+    limits: {cpu: "1", memory: 8Gi} # twice ZOOFLEET_MAX_STORED_BYTES; maxmemory is 75% of it
   nodeSelector: {}
   tolerations: []
   affinity: {}

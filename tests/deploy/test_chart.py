@@ -25,6 +25,8 @@ from tests.support.kubernetes.renderings import (
     variables,
 )
 
+from zoofleet.scheduler.config import SchedulerConfig
+
 INSECURE = "insecure=true,tls.enabled=false"
 SECURE = "tls.issuer=cert-manager,clients.admin=null,redis.embedded=false,redis.existingSecret=zoofleet-redis"
 
@@ -178,6 +180,21 @@ def test_pools_override_the_defaults_and_only_one_counts_jobs_without_a_pool() -
         "ZOOFLEET_URI_PREFIXES": "s3://a/ s3://b/",
     }
     assert variables(documents, pods["zoofleet-worker-2"]["containers"][0]).items() >= expected.items()
+
+
+def test_the_limits_of_caches_and_of_redis_follow_their_sizes() -> None:
+    documents = helm("{pools: {big: {cacheSize: 1.5T}}, redis: {resources: {limits: {memory: 4000000000}}}}")
+    pods = {name: template["spec"] for name, template in pod_templates(documents)}
+    for name, size, limit in (("zoofleet-worker", "20Gi", 6 * 2**30), ("zoofleet-worker-big", "1.5T", 450 * 10**9)):
+        assert {"name": "cache", "emptyDir": {"sizeLimit": size}} in pods[name]["volumes"]
+        given = variables(documents, pods[name]["containers"][0])
+        assert given["ZOOFLEET_PLAN_CACHE_BYTES"] == given["ZOOFLEET_WEIGHTS_CACHE_BYTES"] == str(limit)
+    assert "--maxmemory 3000000000" in " ".join(pods["zoofleet-redis"]["containers"][0]["args"])
+
+
+def test_the_default_redis_has_twice_the_memory_that_jobs_may_fill() -> None:
+    (redis,) = find(rendering("chart"), "StatefulSet", "zoofleet-redis")["spec"]["template"]["spec"]["containers"]
+    assert redis["resources"]["limits"]["memory"] == f"{2 * SchedulerConfig().max_stored_bytes // 2**30}Gi"
 
 
 def test_schedulers_share_a_node_only_for_a_read_write_once_volume() -> None:

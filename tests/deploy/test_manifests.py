@@ -125,6 +125,13 @@ def test_compose_uses_settings_that_there_are() -> None:
         check_settings(program, services[program]["environment"] | with_gpu.get(program, {}).get("environment", {}))
 
 
+def test_compose_keeps_its_blob_store_and_shares_its_data() -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    assert services["scheduler"]["environment"]["ZOOFLEET_BLOB_URI"].startswith("/blobs/")
+    assert {"blobs:/blobs", "${DATA:-data}:/data"} <= set(services["scheduler"]["volumes"])
+    assert "${DATA:-data}:/data:ro" in services["worker"]["volumes"]
+
+
 def test_what_pods_refer_to_is_there(overlay: list[Document]) -> None:
     there = {(each["kind"], each["metadata"]["name"]) for each in overlay}
     there |= {("Secret", name) for name in SECRETS}

@@ -12,6 +12,7 @@ import dataclasses
 import fcntl
 import hashlib
 import json
+import math
 import os
 import shutil
 import stat
@@ -31,8 +32,6 @@ __all__ = ["Entry", "PlanCache"]
 _FILE: Final = "entry.json"
 _STAGED: Final = ".staged-"
 _LOCK_POLL_SECONDS: Final = 0.2
-_MAX_BYTES: Final = 20 << 30
-"""Size above which the least recently used entries are removed. A package holds a copy of its model's weights."""
 
 _STALE_SECONDS: Final = 24 * 3600.0
 """Age at which what a killed worker left half made is removed, and at which a failure is no longer believed."""
@@ -70,12 +69,14 @@ class PlanCache:
 
     Args:
         folder: its path. None for `zoofleet-plans` beside torch.hub's weight files.
+        max_bytes: size above which the least recently used entries are removed. Each has a copy of its model's weights.
 
     Raises:
         FailedPreconditionError: the folder is not the user's own, others may write to it, or it cannot be made.
     """
 
-    def __init__(self, folder: str | None) -> None:
+    def __init__(self, folder: str | None, max_bytes: float = math.inf) -> None:
+        self._max_bytes = max_bytes
         self._folder = Path(folder).expanduser() if folder else cache_dir().parent / "zoofleet-plans"
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -134,7 +135,7 @@ class PlanCache:
             total = 0
             for index, folder in enumerate(sorted(entries, key=lambda path: -path.stat().st_mtime)):
                 total += sum(file.stat().st_size for file in folder.rglob("*"))
-                if index and total > _MAX_BYTES:
+                if index and total > self._max_bytes:
                     shutil.rmtree(folder)
 
     @contextlib.contextmanager

@@ -279,7 +279,7 @@ class Planner:
         """Return a model's plan cache. That of custom weights is in their cache folder, and is evicted with them."""
         if model.is_custom:
             return PlanCache(str(WeightsCache(self._config).folder(model) / PLANS))
-        return PlanCache(self._config.plan_cache)
+        return PlanCache(self._config.plan_cache, self._config.plan_cache_bytes)
 
     def _key(self, runner: Runner[Any], wish: _Wish) -> dict[str, Any]:
         """Return all that a search's result depends on."""

@@ -106,6 +106,17 @@ ZOOFLEET_INSECURE: "1"
 {{- end }}
 {{- end }}
 
+{{/* A share of a Kubernetes quantity, in bytes. Argument: (list QUANTITY PERCENT). */}}
+{{- define "zoofleet.percent" -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $text := toString (first .) }}
+{{- $unit := regexFind "[A-Za-z]*$" $text }}
+{{- if not (hasKey $units $unit) }}
+{{- fail (printf "%s is not a size; accepted: a number of bytes, or one with k, M, G, T, Ki, Mi, Gi or Ti" $text) }}
+{{- end }}
+{{- divf (mulf (trimSuffix $unit $text) (get $units $unit) (last .)) 100 | int64 }}
+{{- end }}
+
 {{/* A volume claim's spec. Argument: (list VALUES ACCESS_MODE). */}}
 {{- define "zoofleet.claim" -}}
 accessModes: [{{ last . }}]

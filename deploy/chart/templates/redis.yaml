@@ -33,6 +33,9 @@ spec:
           image: {{ quote .Values.redis.image }}
           command: [redis-server]
           {{- $args := splitList " " "--appendonly yes --maxmemory-policy noeviction --dir /data --protected-mode no" }}
+          {{- with dig "limits" "memory" "" .Values.redis.resources }}{{/* a full Redis refuses writes, and is not killed */}}
+          {{- $args = concat $args (list "--maxmemory" (include "zoofleet.percent" (list . 75))) }}
+          {{- end }}
           {{- if $secret }}
           args: {{ concat $args (list "--requirepass" "$(REDISCLI_AUTH)") | toJson }}
           env:

@@ -140,7 +140,7 @@ spec:
             {{- end }}
       volumes:
         - name: tmp
-          emptyDir: {sizeLimit: 1Gi}
+          emptyDir: {sizeLimit: {{ $scheduler.tmpSize | default "20Gi" }}}
         {{- if .Values.tls.enabled }}
         - name: tls
           secret: {secretName: zoofleet-scheduler-tls, defaultMode: 0440}

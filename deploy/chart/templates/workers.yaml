@@ -16,12 +16,15 @@ spec:
 
 {{- range $name, $pool := include "zoofleet.pools" . | fromJson }}
 {{- $selector := printf "%s\nzoofleet-pool: %q" (include "zoofleet.selector" "worker") $name }}
+{{- $cacheSize := .cacheSize | default "20Gi" }}{{/* `helm upgrade --reuse-values` lacks newer defaults */}}
 {{- $settings := merge (include "zoofleet.securitySettings" $ | fromYaml) (dict
   "ZOOFLEET_WORKER_ADDRESS" "0.0.0.0:50052"
   "ZOOFLEET_WORKER_HEALTH_ADDRESS" "0.0.0.0:8081"
   "ZOOFLEET_WORKER_POOL" $name
   "ZOOFLEET_SCHEDULER" "dns:///zoofleet-schedulers:50051"
   "ZOOFLEET_PLAN_CACHE" "/cache/plans"
+  "ZOOFLEET_PLAN_CACHE_BYTES" (include "zoofleet.percent" (list $cacheSize 30))
+  "ZOOFLEET_WEIGHTS_CACHE_BYTES" (include "zoofleet.percent" (list $cacheSize 30))
 ) }}
 {{- if $.Values.monitoring.enabled }}
 {{- $_ := set $settings "ZOOFLEET_WORKER_METRICS_ADDRESS" "0.0.0.0:9090" }}
@@ -136,9 +139,9 @@ spec:
             {{- end }}
       volumes:
         - name: tmp
-          emptyDir: {sizeLimit: 10Gi}
+          emptyDir: {sizeLimit: {{ .tmpSize | default "20Gi" }}}
         - name: cache
-          emptyDir: {sizeLimit: 20Gi}
+          emptyDir: {sizeLimit: {{ $cacheSize }}}
         {{- if $.Values.tls.enabled }}
         - name: tls
           secret: {secretName: zoofleet-worker-tls, defaultMode: 0440}

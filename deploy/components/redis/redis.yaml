@@ -29,7 +29,7 @@ spec:
         - name: redis
           image: redis:8.0-alpine
           command: [redis-server]
-          args: [--appendonly, "yes", --maxmemory-policy, noeviction, --dir, /data, --protected-mode, "no"]
+          args: [--appendonly, "yes", --maxmemory-policy, noeviction, --dir, /data, --protected-mode, "no", --maxmemory, "6442450944"]
           terminationMessagePolicy: FallbackToLogsOnError
           ports:
             - name: redis
@@ -48,7 +48,7 @@ spec:
             failureThreshold: 6
           resources:
             requests: {cpu: 250m, memory: 1Gi}
-            limits: {cpu: "1", memory: 6Gi} # twice ZOOFLEET_MAX_STORED_BYTES, less what a trial will not fill
+            limits: {cpu: "1", memory: 8Gi} # twice ZOOFLEET_MAX_STORED_BYTES; maxmemory is 75% of it
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

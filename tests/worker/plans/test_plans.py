@@ -288,15 +288,13 @@ def test_old_failures_are_tried_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_cache_drops_its_least_recently_used_entries(tmp_path, monkeypatch):
+def test_the_cache_drops_its_least_recently_used_entries(tmp_path):
     cache = PlanCache(str(tmp_path / "cache"))
     for number in range(3):
         with cache.staged() as folder:
             cache.write({"a": number}, Found((), None, "", 0.0), folder)
         os.utime(cache.path({"a": number}), (number, number))
-        monkeypatch.setattr(
-            "zoofleet.worker.plans.cache._MAX_BYTES", 2 * (cache.path({"a": 0}) / "entry.json").stat().st_size
-        )
+        cache = PlanCache(str(tmp_path / "cache"), 2 * (cache.path({"a": 0}) / "entry.json").stat().st_size)
         assert cache.read({"a": 0}) is not None
     assert [cache.read({"a": number}) is not None for number in range(3)] == [True, False, True]
 

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 import psutil
 import torch
 
 from zoofleet._catalog import BuilderInfo
+from zoofleet._serving.host_memory import host_memory
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.worker.runtime.gpu_probe import problem
 from zoofleet.worker.runtime.memory import claim_share
@@ -20,14 +19,6 @@ _log: Final = logging.getLogger(__name__)
 
 _BUDGET_SHARE: Final = 0.6
 """Share of the free memory that models may take by default; the rest is for inputs, activations and outputs."""
-
-_CGROUP: Final = Path("/sys/fs/cgroup")
-_OWN_CGROUPS: Final = Path("/proc/self/cgroup")
-_CGROUP_MEMORY: Final = (
-    ("", "memory.max", "memory.current", ""),
-    ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
-)
-"""For cgroups v2 and v1: the controller, the files with the limit and the usage, and the prefix of statistics."""
 
 
 def find_device(name: str) -> torch.device:
@@ -63,7 +54,7 @@ def free_memory(device: torch.device) -> int:
     if device.type == "cuda":
         free, _ = torch.cuda.mem_get_info(device)
         return int(free)
-    used, total = _host_memory()
+    used, total = host_memory()
     return max(min(psutil.virtual_memory().available, total - used), 1)
 
 
@@ -113,44 +104,13 @@ def device_memory(device: torch.device) -> DeviceMemory:
     if device.type == "cuda":
         free, total = torch.cuda.mem_get_info(device)
         return DeviceMemory(total - free, total, torch.cuda.memory_reserved(device))
-    return DeviceMemory(*_host_memory(), psutil.Process().memory_info().rss)
+    return DeviceMemory(*host_memory(), psutil.Process().memory_info().rss)
 
 
 def available_host_memory() -> int:
     """Return the bytes that can be allocated before the kernel kills a process, after it has dropped all file cache."""
-    used, total = _host_memory(("inactive_file", "active_file"))
+    used, total = host_memory(("inactive_file", "active_file"))
     return min(psutil.virtual_memory().available, total - used)
-
-
-def _host_memory(reclaimable: tuple[str, ...] = ("inactive_file",)) -> tuple[int, int]:
-    """Return the used and total bytes of the process's tightest cgroup if its limit is below the machine's memory.
-
-    Otherwise return the machine's. The cgroup statistics named in `reclaimable` do not count as used.
-    """
-    machine = psutil.virtual_memory()
-    found = []
-    for controller, limit_file, usage_file, prefix in _CGROUP_MEMORY:
-        for folder in _cgroup_folders(controller):
-            with suppress(OSError, ValueError):  # no such file, or "max"
-                limit = int((folder / limit_file).read_text())
-                if limit < machine.total:
-                    used = int((folder / usage_file).read_text())
-                    with suppress(OSError):  # some sandboxes have no statistics
-                        stats = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-                        used -= sum(int(stats.get(prefix + name, 0)) for name in reclaimable)
-                    found.append((max(used, 0), limit))
-    return min(found, key=lambda each: each[1] - each[0], default=(machine.total - machine.available, machine.total))
-
-
-def _cgroup_folders(controller: str) -> list[Path]:
-    """Return the process's cgroup and its ancestors. A container's limit is at the root, a systemd unit's below it."""
-    own = Path()
-    with suppress(OSError, ValueError):
-        for line in _OWN_CGROUPS.read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controller in controllers.split(","):
-                own = Path(path.lstrip("/"))
-    return [_CGROUP / controller / each for each in (own, *own.parents)]
 
 
 def use_threads(count: int) -> None:

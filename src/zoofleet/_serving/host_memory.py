@@ -1,0 +1,48 @@
+"""The memory of the machine, or of the container that limits this process."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+_CGROUP: Final = Path("/sys/fs/cgroup")
+_OWN_CGROUPS: Final = Path("/proc/self/cgroup")
+_CGROUP_MEMORY: Final = (
+    ("", "memory.max", "memory.current", ""),
+    ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+"""For cgroups v2 and v1: the controller, the files with the limit and the usage, and the prefix of statistics."""
+
+
+def host_memory(reclaimable: tuple[str, ...] = ("inactive_file",)) -> tuple[int, int]:
+    """Return the used and total bytes of the process's tightest cgroup if its limit is below the machine's memory.
+
+    Otherwise return the machine's. The cgroup statistics named in `reclaimable` do not count as used.
+    """
+    machine = psutil.virtual_memory()
+    found = []
+    for controller, limit_file, usage_file, prefix in _CGROUP_MEMORY:
+        for folder in _cgroup_folders(controller):
+            with suppress(OSError, ValueError):  # no such file, or "max"
+                limit = int((folder / limit_file).read_text())
+                if limit < machine.total:
+                    used = int((folder / usage_file).read_text())
+                    with suppress(OSError):  # some sandboxes have no statistics
+                        stats = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
+                        used -= sum(int(stats.get(prefix + name, 0)) for name in reclaimable)
+                    found.append((max(used, 0), limit))
+    return min(found, key=lambda each: each[1] - each[0], default=(machine.total - machine.available, machine.total))
+
+
+def _cgroup_folders(controller: str) -> list[Path]:
+    """Return the process's cgroup and its ancestors. A container's limit is at the root, a systemd unit's below it."""
+    own = Path()
+    with suppress(OSError, ValueError):
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controller in controllers.split(","):
+                own = Path(path.lstrip("/"))
+    return [_CGROUP / controller / each for each in (own, *own.parents)]

@@ -25,6 +25,7 @@ from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_serv
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from PIL import Image
 from tests.support.cluster import Cluster, jpegs
+from tests.support.docs import programs
 
 from zoofleet import Classify, Client
 from zoofleet._local.redis_server import RedisServer
@@ -38,10 +39,10 @@ MODELS = {"maskrcnn_resnet50_fpn": "ssdlite320_mobilenet_v3_large@SHAPES_V1", "r
 
 def blocks(page: str, language: str) -> list[str]:
     """The code of a page of docs/."""
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    found = [each.code + "\n" for each in programs(f"docs/{page}", language)]
     for name, small in MODELS.items():
-        text = text.replace(name, small)
-    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+        found = [code.replace(name, small) for code in found]
+    return found
 
 
 class Collector(trace_service_pb2_grpc.TraceServiceServicer):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import re
 import signal
@@ -12,15 +13,20 @@ from collections.abc import Iterator
 from contextlib import redirect_stdout
 from pathlib import Path
 
+import numpy as np
 import pytest
+from demo import dataset
 from google.rpc import code_pb2
 from PIL import Image, ImageDraw
 from tests.support.client.up import Up
+from tests.support.docs import programs
 from tests.support.worker.calls import small_clip
 
 import zoofleet
 from zoofleet import Client, errors
 from zoofleet._catalog import ModelName, categories
+from zoofleet._values.results import Flow
+from zoofleet.v1 import vision_pb2
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +40,10 @@ MODELS = {
     "fasterrcnn_resnet50_fpn": DETECTOR,
     "ssdlite320_mobilenet_v3_large": DETECTOR,
     "resnet50": CLASSIFIER,
+    "resnet50@IMAGENET1K_V1": CLASSIFIER,
     "resnet50@IMAGENET1K_V2": CLASSIFIER,
+    "deeplabv3_resnet50": "lraspp_mobilenet_v3_large@SHAPES_V1",
+    "raft_large@C_T_V1": "raft_small@SHAPES_V1",
 }
 """The models of the pages, and the small ones that stand for them here."""
 
@@ -93,8 +102,7 @@ def run(page: str, home: Path, up: Up, most: int | None = None) -> str:
         patch.chdir(home)
         for variable, value in {"ZOOFLEET_ADDRESS": up.address, "COLUMNS": "200", "PATH": path}.items():
             patch.setenv(variable, value)
-        text = (ROOT / page).read_text("utf-8")
-        for language, written in re.findall(r"```(sh|python)\b[^\n]*\n(.*?)```", text, re.DOTALL)[:most]:
+        for _, language, written in programs(page, "sh", "python")[:most]:
             code = WRITTEN.sub(lambda found: (TEXTS | MODELS)[found[0]].format(home=home), written)
             if language == "python":
                 with redirect_stdout(printed):
@@ -166,6 +174,36 @@ def test_near_duplicates(home: tuple[Path, Up]) -> None:
     assert vector.split()[0] == "(1024,)" and float(vector.split()[1]) == pytest.approx(1)
     pairs = [line.split()[1:] for line in lines if re.match(r"\d\.\d{3} ", line)]
     assert pairs == [["archive/rectangle.png", "archive/small.jpg"]]
+
+
+@pytest.mark.cluster
+def test_evaluation(home: tuple[Path, Up]) -> None:
+    folder, made = home[0], home[0] / "shapes"
+    dataset.write_images(made, seed=1, count=2)
+    dataset.write_flow(made, seed=1, count=1)
+    for name, target in {
+        "val2017": "images",
+        "instances_val2017.json": "annotations.json",
+        "VOC2012/JPEGImages": "images",
+        "VOC2012/SegmentationClass": "label_maps",
+        "training/clean": "frames",
+        "training/flow": "flow",
+        "training/image_2/000000_10.png": "frames/000000/frame_0000.png",
+        "training/image_2/000000_11.png": "frames/000000/frame_0001.png",
+    }.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).symlink_to(made / target)
+    with Image.open(made / "frames/000000/frame_0000.png") as frame:
+        still = Flow(np.zeros((2, frame.height, frame.width), np.float32))
+    for name, data in {
+        "VOC2012/ImageSets/Segmentation/val.txt": b"000001\n",
+        "training/flow_occ/000000_10.png": still.to_proto(vision_pb2.FLOW_ENCODING_KITTI_PNG).data,
+    }.items():
+        (folder / name).parent.mkdir(parents=True)
+        (folder / name).write_bytes(data)
+    printed = run("docs/evaluate.md", *home)
+    assert all(metric in printed for metric in ("acc@1", "box_AP", "miou", "fl_all")), printed
+    assert all(json.loads((folder / name).read_text())["metrics"] for name in ("before.json", "after.json"))
 
 
 @pytest.mark.cluster

@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import pytest
 import typer
 import yaml
+from tests.support.docs import NOT_RUN, ROOT, parse, programs, snippets
 
 from zoofleet import _cli
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.scheduler.manifests.formats import read_rows
 
-ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ["README.md", *sorted(f"docs/{path.name}" for path in ROOT.glob("docs/*.md"))]
 
 GUIDES: Final = "tests/docs/test_guides.py"
@@ -29,6 +29,7 @@ RUN: Final = {
     "docs/custom-weights.md": "tests/cluster/test_custom_weights.py",
     "docs/detection.md": GUIDES,
     "docs/embeddings.md": GUIDES,
+    "docs/evaluate.md": GUIDES,
     "docs/from-celery.md": GUIDES,
     "docs/from-torchvision.md": GUIDES,
     "docs/gpus.md": GUIDES,
@@ -48,46 +49,28 @@ RUN: Final = {
 
 PROGRAMS: Final = ("sh", "python", "js")
 
-NOT_RUN: Final = {
-    "docker build": "a container runtime: scripts/try-images builds the images",
-    "helm install": "a cluster: make test-kubernetes installs the chart",
-    "kubectl -n zoofleet": "a cluster",
-    "zoofleet up --metrics-address": "nothing more: tests/local/test_up.py starts it so",
-    "zoofleet scheduler --status-address": "nothing more: tests/scheduler/monitoring/test_page.py starts it so",
-    "export OTEL_EXPORTER_OTLP_ENDPOINT": "a collector; tests/cluster/test_ecosystem.py has one of its own",
-    "$ zoofleet video rtsp:": "a camera; tests/worker has an RTSP server of its own",
-}
-"""How programs begin that no test runs as they stand, with what they would need."""
-
-
 PICKED: Final = {"docs/outputs.md": 6}
 """How many programs a page has whose tests pick them one by one: another one needs another test."""
 
 
-class Snippet(NamedTuple):
-    page: str
-    language: str
-    code: str
-
-
-def snippets() -> Iterator[Snippet]:
-    for page in PAGES:
-        text = (ROOT / page).read_text(encoding="utf-8")
-        for language, code in re.findall(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", text, re.DOTALL | re.MULTILINE):
-            yield Snippet(page, language, code.strip())
+SNIPPETS: Final = [each for page in PAGES for each in snippets(page)]
 
 
 def test_every_program_is_run_or_says_what_it_needs() -> None:
-    used = set()
-    for page, language, code in snippets():
-        excuse = next((begin for begin in NOT_RUN if code.startswith(begin)), None)
-        used.add(excuse)
-        assert language not in (*PROGRAMS, "console") or page in RUN or excuse, f"{page}: no test runs\n{code}"
-    assert used >= NOT_RUN.keys(), "these are gone"
+    for each in SNIPPETS:
+        assert each.language, f"{each.page}: a block names no language\n{each.code}"
+        is_run = each.page in RUN and each.language in PROGRAMS
+        assert each.language not in (*PROGRAMS, "console") or is_run or each.exemption, f"no test runs {each}"
+    assert {each.exemption for each in SNIPPETS} >= NOT_RUN.keys(), "these are gone"
     for page, count in PICKED.items():
-        assert sum(each.page == page and each.language in PROGRAMS for each in snippets()) == count, page
+        assert len(programs(page, *PROGRAMS)) == count, page
     for page, test in RUN.items():
         assert page.rpartition("/")[2] in (ROOT / test).read_text(encoding="utf-8"), f"{test} does not run {page}"
+
+
+def test_indented_examples_count_like_fenced_ones() -> None:
+    text = "Run:\n\n    zoofleet top\n\n1. Then:\n\n    ```python\n    if x:\n        y()\n    ```\n"
+    assert [each[1:] for each in parse("", text)] == [("sh", "zoofleet top"), ("python", "if x:\n    y()")]
 
 
 def commands() -> Iterator[tuple[str, list[str]]]:
@@ -118,7 +101,7 @@ def test_every_command_and_option_that_is_written_exists() -> None:
 
 
 def test_manifests_that_are_shown_can_be_read(tmp_path: Path) -> None:
-    shown = [code for page, language, code in snippets() if page == "docs/manifests.md"]
+    shown = [code for page, language, code in SNIPPETS if page == "docs/manifests.md"]
     for name, text in zip(("list.txt", "list.jsonl", "list.csv"), shown, strict=True):
         (tmp_path / name).write_text(text)
         rows = list(read_rows(Storage([f"file://{tmp_path}"]), f"file://{tmp_path}/{name}"))
@@ -128,5 +111,5 @@ def test_manifests_that_are_shown_can_be_read(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("page", [page for page in PAGES if "```yaml" in (ROOT / page).read_text(encoding="utf-8")])
 def test_yaml_that_is_shown_is_yaml(page: str) -> None:
-    for _, language, code in (each for each in snippets() if each.page == page):
+    for _, language, code in (each for each in SNIPPETS if each.page == page):
         assert language != "yaml" or yaml.safe_load(code)

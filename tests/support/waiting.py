@@ -7,6 +7,7 @@ import inspect
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 TIMEOUT = 120.0
 
@@ -27,3 +28,9 @@ def block_until(condition: Callable[[], bool], what: str) -> None:
     while not condition():
         assert time.monotonic() < deadline, what
         time.sleep(0.05)
+
+
+async def further_calls(owner: type, method: str, count: float) -> None:
+    """Wait until a method has been called `count` more times, such as the sweep of a scheduler in this process."""
+    with mock.patch.object(owner, method, autospec=True, side_effect=getattr(owner, method)) as spy:
+        await until(lambda: spy.call_count >= count)

@@ -1,6 +1,6 @@
 """`AnalyzeVideo`: any number of tasks over one decode of one video.
 
-A call is a line: decode the video while it arrives (`video_frames.py`, `live_frames.py`), make items of its frames, run
+A call is a line: decode the video while it arrives (`frames.py`, `live_frames.py`), make items of its frames, run
 those, and write the results in frame order. It decodes a bounded way ahead of what is written.
 """
 

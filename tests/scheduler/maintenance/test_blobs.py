@@ -18,11 +18,13 @@ from tests.support.scheduler.blob_files import all_gone, files
 from tests.support.scheduler.cluster import Cluster, answers, job_of, messages
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import stored_bytes
-from tests.support.waiting import until
+from tests.support.waiting import further_calls, until
 
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.dispatcher import Dispatcher
+from zoofleet.scheduler.maintenance.archiver import Archive
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.records import StagedItem
 from zoofleet.scheduler.store import keys
@@ -163,7 +165,7 @@ async def test_results_stay_in_redis_while_the_store_is_away(
         return sum("results stay in Redis" in message for message in caplog.messages)
 
     await until(complaints)
-    await asyncio.sleep(1)  # further attempts
+    await further_calls(Archive, "_note", 4)
     assert await held(cluster, name) == 2100
     assert await complaints() == 1
     blobs.unlink()
@@ -184,7 +186,7 @@ async def test_a_chunk_waits_for_a_store_that_is_away(cluster: Cluster, tmp_path
     blobs.rename(away)
     blobs.mkdir()  # as the place of a disk that is not mounted
     await cluster.start_worker("a")
-    await asyncio.sleep(3)  # two leases
+    await further_calls(Dispatcher, "_sweep", 2 * cluster.config.lease / cluster.config.sweep_interval)
     job = await cluster.client.get(name)
     assert (job.committed_count, cluster.executions()) == (0, [])
     assert not await cluster.store.call("EXISTS", f"{keys.job(name.removeprefix('jobs/'))}:attempts")
@@ -270,7 +272,7 @@ async def test_what_a_redis_that_lost_its_data_leaves_is_deleted(cluster: Cluste
     await until(lambda: cluster.store.call("GET", keys.BLOB_STORE))  # until then, uploads are told to come again
     kept = await cluster.client.create([bytes(70_000)])
     await until(lambda: has_files(blobs, 1))
-    await asyncio.sleep(2.5)  # two more sweeps
+    await further_calls(Blobs, "tend", 3)  # two whole sweeps
     await cluster.start_worker("a")
     assert not (await cluster.client.results(kept))["item-0"].HasField("error")
 
@@ -352,7 +354,7 @@ async def test_folders_of_clusters_that_are_gone_are_deleted_and_no_others(clust
         return not (blobs / "old").exists()
 
     await until(swept)
-    await asyncio.sleep(1.5)  # further sweeps
+    await further_calls(Blobs, "tend", 3)
     assert all((blobs / folder / "results" / "job" / "file").exists() for folder in ("live", "foreign", "unsigned"))
 
 

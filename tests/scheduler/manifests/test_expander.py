@@ -22,7 +22,7 @@ from tests.support.forked import PYTHON
 from tests.support.scheduler.cluster import Client as RawClient
 from tests.support.scheduler.cluster import Cluster, answers, job_of
 from tests.support.scheduler.queue_steps import MODEL, left_over, stored_bytes
-from tests.support.waiting import until
+from tests.support.waiting import further_calls, until
 
 from zoofleet import AsyncClient, Classify, Client, Job, JobState, Manifest
 from zoofleet._local.redis_server import RedisServer
@@ -40,6 +40,7 @@ from zoofleet.scheduler import Scheduler
 from zoofleet.scheduler.manifests import expander
 from zoofleet.scheduler.manifests import reader as manifest_reader
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
+from zoofleet.scheduler.manifests.window import Window
 from zoofleet.v1 import jobs_pb2
 
 T = TypeVar("T")
@@ -195,7 +196,7 @@ async def test_a_job_waits_for_room_that_others_take_and_not_for_its_own(cluster
         return "20000 bytes" in (await cluster.client.get(name)).wait_reason.message
 
     await until(waits)
-    await asyncio.sleep(3)  # longer than load_timeout
+    await further_calls(Window, "hinder", 2 + cluster.config.load_timeout / cluster.config.sweep_interval)
     await cluster.client.jobs.CancelJob(jobs_pb2.CancelJobRequest(name=other))
     assert len(await cluster.client.results(name)) == 30
     assert (await cluster.client.get(name)).state == SUCCEEDED

@@ -14,7 +14,7 @@ import grpc.aio
 
 from zoofleet._values.results import Result
 from zoofleet._wire.calls import Ending, typed_errors
-from zoofleet._wire.kinds import TaskKind
+from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet._wire.parts import Joiner
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
@@ -103,3 +103,22 @@ def png(width: int, height: int, rows: Sequence[bytes] = ()) -> bytes:
     return b"\x89PNG\r\n\x1a\n" + b"".join(
         struct.pack(">I", len(body)) + name + body + struct.pack(">I", zlib.crc32(name + body)) for name, body in chunks
     )
+
+
+async def run_segments(
+    address: str, task: vision_pb2.Task, items: Iterable[vision_pb2.Item]
+) -> list[vision_pb2.Result]:
+    """The segments' results, the last one first."""
+    resolved, _, kind = resolve(task)
+    joiner = Joiner(vision_pb2.Result, 1 << 30)
+    results = []
+
+    async def requests() -> AsyncIterator[Any]:
+        yield kind.request(task=resolved)
+        for item in items:
+            yield kind.request(item=item)
+
+    async with grpc.aio.insecure_channel(address) as channel:
+        async for response in responses_of(getattr(vision_pb2_grpc.VisionStub(channel), kind.method)(requests())):
+            results += [result for _, result in joiner.take(response) if isinstance(result, vision_pb2.Result)]
+    return sorted(results, key=lambda result: -int(result.item_id.rpartition("-")[2]))

@@ -17,8 +17,7 @@ from demo.recipes import HELD_OUT
 from google.protobuf.duration_pb2 import Duration
 from PIL import Image
 from pyarrow import parquet
-from tests.support.worker.calls import analyze
-from tests.worker.video.test_video_segments import run_segments
+from tests.support.worker.calls import analyze, run_segments
 
 from zoofleet import (
     CountEvent,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -12,11 +12,10 @@ from tempfile import TemporaryFile
 from typing import Any, cast
 
 import av
-import grpc.aio
 import numpy as np
 import pytest
 from tests.support.video_files import KINDS, UNUSUAL_KINDS, video
-from tests.support.worker.calls import analyze, responses_of
+from tests.support.worker.calls import analyze, run_segments
 from tests.support.worker.videos import assert_same, drawn_video
 
 from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FrameResults, Segment, Videos, VideoTask
@@ -27,9 +26,8 @@ from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._wire.kinds import resolve
-from zoofleet._wire.parts import Joiner
 from zoofleet.errors import InvalidMediaError
-from zoofleet.v1 import vision_pb2, vision_pb2_grpc
+from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker
 from zoofleet.worker.ffmpeg.decode_file import Takers, decode_segment
 from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
@@ -170,25 +168,6 @@ def test_all_frames_around_a_hole_are_there_and_the_damage_is_told() -> None:
     assert index.damage is not None and "truncated or damaged after 13 frames" in index.damage
     runs = [run for run, _ in cut(file, runs_of(index, 9, lambda start: start))]
     assert f"{runs[-1].end} could be decoded" in index.damage and runs[-1].end > 13
-
-
-async def run_segments(
-    address: str, task: vision_pb2.Task, items: Iterable[vision_pb2.Item]
-) -> list[vision_pb2.Result]:
-    """The segments' results, the last one first."""
-    resolved, _, kind = resolve(task)
-    joiner = Joiner(vision_pb2.Result, 1 << 30)
-    results = []
-
-    async def requests() -> AsyncIterator[Any]:
-        yield kind.request(task=resolved)
-        for item in items:
-            yield kind.request(item=item)
-
-    async with grpc.aio.insecure_channel(address) as channel:
-        async for response in responses_of(getattr(vision_pb2_grpc.VisionStub(channel), kind.method)(requests())):
-            results += [result for _, result in joiner.take(response) if isinstance(result, vision_pb2.Result)]
-    return sorted(results, key=lambda result: -int(result.item_id.rpartition("-")[2]))
 
 
 @pytest.mark.parametrize(

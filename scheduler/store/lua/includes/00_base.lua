@@ -36,7 +36,7 @@ local LEVEL_STEP = 1e14
 local PAGE = 4096
 -- Items that a command stores; Lua's unpack gives back some thousands of values at most.
 local STEP = 256
--- Results, and bytes of results, that go to the blob store together; `archive.py` has the same.
+-- Results, and bytes of results, that go to the blob store together; `archiver.py` has the same.
 local SEGMENT_RESULTS, SEGMENT_BYTES = 2000, 4 * 1024 * 1024
 
 local root = KEYS[1]

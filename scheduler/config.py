@@ -131,7 +131,7 @@ class SchedulerConfig(LimitSettings):
         option="--anonymous-prefix",
     )
     default_ttl: float = setting(
-        24 * _HOUR, "Default retention time of finished jobs and stream records.", unit="seconds", more_than=0
+        24 * _HOUR, "Default retention time of finished jobs and camera records.", unit="seconds", more_than=0
     )
     default_precision: str = setting(
         "exact",
@@ -310,11 +310,11 @@ class SchedulerConfig(LimitSettings):
         panel=_LIMITS,
     )
     max_tenant_streams: int = setting(
-        64, "Maximum camera streams per tenant, including paused ones.", unit="streams", minimum=0, panel=_LIMITS
+        64, "Maximum cameras per tenant, including paused ones.", unit="cameras", minimum=0, panel=_LIMITS
     )
     max_stream_bytes: int = setting(
         32 * _MIB,
-        "Maximum bytes of a camera stream's records in Redis, plus a quarter of this for its webhook events. The "
+        "Maximum bytes of a camera's records in Redis, plus a quarter of this for its webhook events. The "
         "oldest expire first.",
         unit="bytes",
         minimum=1,
@@ -337,7 +337,7 @@ class SchedulerConfig(LimitSettings):
     )
     max_ttl: float = setting(
         30 * 24 * _HOUR,
-        "Maximum retention time that a job or stream may request.",
+        "Maximum retention time that a job or camera may request.",
         unit="seconds",
         more_than=0,
         panel=_LIMITS,
@@ -397,7 +397,7 @@ class SchedulerConfig(LimitSettings):
     )
     webhook_prefixes: tuple[str, ...] = setting(
         (),
-        "Allowed URL prefix for the webhooks of camera streams. Repeatable. Receivers must have public addresses, "
+        "Allowed URL prefix for the webhooks of cameras. Repeatable. Receivers must have public addresses, "
         "unless --uri-network allows them or the prefix names an IP address or localhost. {tenant} expands to the "
         "tenant's name.",
         metavar="PREFIX",

@@ -177,7 +177,7 @@ class WorkerConfig(LimitSettings):
     )
     camera_secrets_file: str | None = setting(
         None,
-        "TOML file with camera logins that streams refer to by name (docs/cameras.md). Read again for each connection.",
+        "TOML file with logins that cameras refer to by name (docs/cameras.md). Read again for each connection.",
         metavar="FILE",
         accepts="a path",
         unset="none",

@@ -61,7 +61,7 @@ def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     assert re.search(r"count +entrance, square: ([1-9]\d* in, \d+|0 in, [1-9]\d*) out", printed), printed
     assert "yard added" in printed
 
-    printed += shell(f"zoofleet streams add lobby rtsp://{camera}/stream --secret lobby --model {DETECTOR}")
+    printed += shell(f"zoofleet cameras add lobby rtsp://{camera}/stream --secret lobby --model {DETECTOR}")
     with Client() as client:
         block_until(lambda: all(stream.frame_count for stream in client.list_streams()), "a stream has no frames")
         client.remove_stream("yard")

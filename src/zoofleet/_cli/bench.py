@@ -16,6 +16,7 @@ import typer
 from zoofleet._bench.modes import Arrivals, Mode
 from zoofleet._cli.connection import unreachable
 from zoofleet._cli.console import escape, printable, stderr, stdout, table
+from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import Address, complete_model, warn_unused
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -85,18 +86,12 @@ def bench(
     arrivals: Annotated[
         Arrivals, typer.Option(help="With --rate: send at random or at equal intervals.")
     ] = Arrivals.POISSON,
-    duration: Annotated[
-        float, typer.Option("--duration", "-d", metavar="SECONDS", help="Duration of the measurement.")
-    ] = 10.0,
+    duration: Annotated[float, duration_option("--duration", "-d", help="Duration of the measurement.")] = 10.0,
     count: Annotated[
         int | None, typer.Option("--count", "-n", min=1, help="Stop early after this many requests.")
     ] = None,
-    warmup: Annotated[
-        float, typer.Option(min=0, metavar="SECONDS", help="Warm-up time before the measurement starts.")
-    ] = 2.0,
-    timeout: Annotated[
-        float, typer.Option(metavar="SECONDS", help="Timeout for a response, or for a job's results.")
-    ] = 30.0,
+    warmup: Annotated[float, duration_option(help="Warm-up time before the measurement starts.")] = 2.0,
+    timeout: Annotated[float, duration_option(help="Timeout for a response, or for a job's results.")] = 30.0,
     streams: Annotated[int, typer.Option(min=1, help="With --mode stream: number of streams.")] = 1,
     job_items: Annotated[int, typer.Option(min=1, help="With --mode jobs: items per job.")] = 100,
     json_file: Annotated[

@@ -14,20 +14,16 @@ MAX_UNGROUPED: Final = 12
 """A command with more options than this shows them in panels."""
 
 PANELS: Final = {
-    "Options": "--model --out --json",
+    "Options": "--model --out --json --plots --like --precision",
     "Input": "--manifest --skip-done --secret --annotations --limit --size",
     "Output": "--annotate --output-uri --output-format --roll-interval --retention --webhook --webhook-secret "
     "--baseline",
     "Load": "--mode --concurrency --rate --arrivals --streams --job-items --duration --count --warmup --timeout",
-    "Classification": "",
-    "Detection": "",
+    **dict.fromkeys(("Classification", "Detection", "Clips and flow"), ""),  # from the table of task options
     "Video": "--max-frames --live --max-delay",
-    "Clips and flow": "",
     "Classes": "--categories --keypoint-names",
-    "Preprocessing": "--like --input-size --resize-size --max-size --mean --std --interpolation",
-    "Architecture": "--anchor-sizes --aspect-ratios",
     "Job": "--detach --priority --deadline --max-error-share --retries",
-    "Cluster": "--precision --replace --pool --tenant --address",
+    "Cluster": "--replace --pool --tenant --address",
 }
 """Panels in the order of the help, with the options that do not name a panel themselves."""
 
@@ -105,7 +101,7 @@ def examples(path: str) -> str:
 
 
 def _arrange(command: Any, path: str) -> None:
-    command.get_params = partial(_without_flag_types, command.get_params)
+    command.get_params = partial(_with_short_types, command.get_params)
     if lines := examples(path):
         command.help = f"{inspect.cleandoc(command.help)}\n\nExample:\n{lines}"
     if len(command.params) > MAX_UNGROUPED and path not in ("scheduler", "worker"):  # settings have their own panels
@@ -123,14 +119,20 @@ def _group(parameters: list[Any]) -> None:
     for each in parameters:
         if each.param_type_name == "option":
             each.rich_help_panel = each.rich_help_panel or _PANEL_OF.get(each.opts[0])
-    order = {panel: place for place, panel in enumerate(PANELS)}
+    order = {panel: place for place, panel in enumerate(PANELS)}  # other panels come first
     parameters.sort(key=lambda each: order.get(each.rich_help_panel, -1))
 
 
-def _without_flag_types(get_params: Callable[[Any], list[Any]], context: Any) -> list[Any]:
-    """Keep typer from showing `<bool>` after flags, which take no value."""
+def _with_short_types(get_params: Callable[[Any], list[Any]], context: Any) -> list[Any]:
+    """Keep typer from showing `<bool>` after flags, and long choices and type names, which squeeze a whole panel."""
     parameters = get_params(context)  # includes --help, which is created on demand
     for parameter in parameters:
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
+        elif parameter.metavar is None and (record := parameter.get_help_record(context)):
+            if "|" in record[0]:
+                parameter.metavar = parameter.name.rpartition("_")[2].upper()
+                parameter.help += f" One of: {record[0].split()[-1].strip('<>[]').replace('|', ', ')}."
+            elif record[0].lower().endswith((" range>", " range")):
+                parameter.metavar = "X" if "float" in record[0].lower() else "N"
     return parameters

@@ -150,7 +150,9 @@ def update(
     ttl: Annotated[float | None, duration_option(help="How long the job is kept after it has finished.")] = None,
     deadline: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Fail the job if it has not finished by then: 2027-01-31T18:00, or never."),
+        typer.Option(
+            metavar="TIME", help="Fail the job if it has not finished by then: 2h, 2027-01-31T18:00, or never."
+        ),
     ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import re
-from datetime import datetime
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from glob import has_magic
 from typing import Annotated, Final, TypeAlias
 from urllib.parse import quote
@@ -19,6 +20,7 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import stderr
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
+from zoofleet._wire.units import parse_duration
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
 Address: TypeAlias = Annotated[
@@ -92,17 +94,20 @@ JobName: TypeAlias = Annotated[
 
 
 def deadline_at(text: str) -> datetime:
-    """Return the time that a user has written for a deadline, which is a local one where it names no zone.
+    """Return a deadline given in ISO 8601 (local time without a zone), or as a duration from now with a unit.
 
     Raises:
-        BadParameter: it is no time in ISO 8601.
+        BadParameter: it is neither.
     """
-    try:
+    with suppress(ValueError, OverflowError):
         return datetime.fromisoformat(text).astimezone()
-    except (ValueError, OverflowError):
-        raise typer.BadParameter(
-            f"{text!r} is not a valid time; use a format such as 2027-01-31T18:00 or 2027-01-31T18:00Z"
-        ) from None
+    with suppress(ValueError, OverflowError):
+        if text[-1:].isalpha():  # a bare number could be a year or a Unix time
+            return datetime.now(UTC) + timedelta(seconds=parse_duration(text))
+    raise typer.BadParameter(
+        f"{text!r} is not a valid time; use a format such as 2027-01-31T18:00 or 2027-01-31T18:00Z, or a duration "
+        "such as 2h"
+    )
 
 
 _SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]*://", re.IGNORECASE)

@@ -1,4 +1,4 @@
-"""Reads the file of `zoofleet streams apply`. Its keys are the options of `streams add`, whose parser checks them."""
+"""Reads the file of `zoofleet cameras apply`. Its keys are the options of `cameras add`, whose parser checks them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.task_options import FRAME_RULES, OPTIONS
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
-_LAYOUT: Final = "TOML with a [cameras.NAME] or [streams.NAME] table for each camera, and optionally [defaults]"
+_LAYOUT: Final = "TOML with a [cameras.NAME] table for each camera, and optionally [defaults]"
 _NOT_IN_FILES: Final = ("address", "replace")
 _TASK_OPTIONS: Final = {option.flag.removeprefix("--"): option for option in OPTIONS.values()}
 _RULES: Final = {option.flag.removeprefix("--") for option in FRAME_RULES}
@@ -27,7 +27,7 @@ def read_streams(file: Path, add: Any) -> list[dict[str, Any]]:
 
     Args:
         file: the file.
-        add: the command `streams add`, which appends its settings to its context's `obj` if that is set.
+        add: the command `cameras add`, which appends its settings to its context's `obj` if that is set.
 
     Raises:
         InvalidArgumentError: the file or a camera in it is invalid.
@@ -44,7 +44,7 @@ def read_streams(file: Path, add: Any) -> list[dict[str, Any]]:
         shared = _by_option(defaults, add)
         unused = {key for key in shared.keys() - _RULES if shared[key] is not False}
         for name, table in tables.items():
-            where = f"stream {name!r}"
+            where = f"camera {name!r}"
             own = _by_option(table, add)
             fitting = _fitting(shared, own)
             unused -= fitting.keys()
@@ -100,9 +100,9 @@ def _by_option(table: Mapping[str, Any], add: Any) -> dict[str, Any]:
     for key, value in table.items():
         if (option := known.get(key.replace("_", "-"))) is None:
             near = difflib.get_close_matches(key, known, 1)
-            hint = f"did you mean {near[0]!r}?" if near else "see 'zoofleet streams add --help'"
+            hint = f"did you mean {near[0]!r}?" if near else "see 'zoofleet cameras add --help'"
             if isinstance(value, dict):
-                hint = 'quote a name with a dot, as in [streams."a.b"]'
+                hint = 'quote a name with a dot, as in [cameras."a.b"]'
             raise typer.BadParameter(f"unknown key {key[:80]!r}; {hint}")
         is_flag = any(each.opts[0] == f"--{option}" and getattr(each, "is_flag", False) for each in add.params)
         is_list = any(each.opts[0] == f"--{option}" and each.multiple for each in add.params)

@@ -1,8 +1,7 @@
-"""`zoofleet streams`: cameras that the cluster analyzes without a client."""
+"""`zoofleet cameras`, or `streams`: cameras that the cluster analyzes without a client."""
 
 from __future__ import annotations
 
-import re
 import sys
 from datetime import timedelta
 from enum import Enum
@@ -14,6 +13,8 @@ import typer
 from zoofleet._cli import options as shared
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, printable, stderr, stdout
+from zoofleet._cli.durations import duration_option
+from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
 from zoofleet._cli.stream_views import describe, record_lines, stream_table
 from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -22,10 +23,10 @@ from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
 app = typer.Typer(no_args_is_help=True, help="Run cameras on the cluster, without a client attached.")
 
-Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The stream's name.")]
-Tenant: TypeAlias = Annotated[str, typer.Option(help="The stream's tenant, if not your own.", show_default=False)]
+Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The camera's name.")]
+Tenant: TypeAlias = Annotated[str, typer.Option(help="The camera's tenant, if not your own.", show_default=False)]
 
-_UNITS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_MAX_SECONDS: Final = 1e9
 
 
 class _Format(Enum):
@@ -33,10 +34,8 @@ class _Format(Enum):
     PARQUET = "parquet"
 
 
-def _duration(text: str) -> timedelta:
-    if (match := re.fullmatch(r"(\d{1,8}(?:\.\d+)?) ?([smhd]?)", text)) is None:
-        raise typer.BadParameter(f"{text!r} is not a duration; accepted: seconds, or a value such as 30s, 5m, 2h or 7d")
-    return timedelta(seconds=float(match[1]) * _UNITS[match[2]])
+def _timedelta(seconds: float | None) -> timedelta | None:
+    return None if seconds is None else timedelta(seconds=seconds)
 
 
 @app.command()
@@ -55,18 +54,18 @@ def add(
         str, typer.Option(metavar="NAME", help="Log in with this secret from the workers' --camera-secrets-file.")
     ] = "",
     max_delay: Annotated[
-        float, typer.Option(min=0.05, max=60, metavar="SECONDS", help="Drop frames that would be later than this.")
+        float, duration_option(minimum=0.05, maximum=60, help="Latency target. Frames are dropped to meet it.")
     ] = 1.0,
     retention: Annotated[
-        timedelta | None,
-        typer.Option(parser=_duration, metavar="TIME", help="How long records are kept, such as 2h. 24h by default."),
+        float | None,
+        duration_option(maximum=_MAX_SECONDS, help="How long records are kept, such as 2h. 24h by default."),
     ] = None,
     output_uri: Annotated[
         str, typer.Option(metavar="URI", help="Write records to this folder, under the scheduler's --output-prefix.")
     ] = "",
     output_format: Annotated[_Format | None, typer.Option(help="Format of the files. jsonl by default.")] = None,
     roll_interval: Annotated[
-        timedelta | None, typer.Option(parser=_duration, metavar="TIME", help="Time per file. 5m by default.")
+        float | None, duration_option(maximum=_MAX_SECONDS, help="Time per file. 5m by default.")
     ] = None,
     webhook: Annotated[
         str, typer.Option(metavar="URL", help="POST line and zone events here, under the scheduler's --webhook-prefix.")
@@ -79,11 +78,11 @@ def add(
     ] = "",
     pool: shared.Pool = "",
     tenant: Tenant = "",
-    replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the stream exists.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the camera exists.")] = False,
     address: shared.Address = DEFAULT_ADDRESS,
     **options: Any,
 ) -> None:
-    """Add a camera. It runs until it is paused or removed."""
+    """Add a camera. It runs until it is paused or deleted."""
     from zoofleet import OutputFormat, StreamOutput, Webhook
 
     tasks = in_videos(tasks_of(model, options), options)
@@ -92,7 +91,7 @@ def add(
     output = None
     if output_uri:
         output_as = OutputFormat[(output_format or _Format.JSONL).name]
-        output = StreamOutput(shared.to_uri(output_uri), output_as, roll_interval)
+        output = StreamOutput(shared.to_uri(output_uri), output_as, _timedelta(roll_interval))
     elif output_format or roll_interval is not None:
         raise typer.BadParameter("--output-format and --roll-interval require --output-uri")
     settings: dict[str, Any] = {
@@ -101,7 +100,7 @@ def add(
         "tasks": tasks,
         "secret": secret,
         "max_delay": max_delay,
-        "retention": retention,
+        "retention": _timedelta(retention),
         "output": output,
         "webhook": Webhook(webhook, webhook_secret) if webhook else None,
         "pool": pool,
@@ -113,7 +112,7 @@ def add(
     with connect(address) as client:
         stream = client.add_stream(**settings, replace=replace)
     stdout().print(stream_table([stream]))
-    stderr().print(f"Check it with 'zoofleet streams get {escape(stream.name)}'.")
+    stderr().print(f"Check it with 'zoofleet cameras show {escape(stream.name)}'.")
 
 
 @app.command()
@@ -121,9 +120,9 @@ def apply(
     file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="A TOML file; see docs/cameras.md.")],
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
-    r"""Add or update the cameras in a file. Other streams are left alone.
+    r"""Add or update the cameras in a file. Other cameras are left alone.
 
-    Each \[streams.NAME] table has a source and options of 'streams add'.
+    Each \[cameras.NAME] table has a source and options of 'cameras add'.
     A \[defaults] table applies to all. Nothing changes if a camera is invalid.
     """
     from zoofleet._cli.stream_file import read_streams
@@ -134,7 +133,7 @@ def apply(
             try:
                 client.add_stream(**settings, dry_run=True)
             except ZoofleetError as error:
-                raise InvalidArgumentError(f"{file}, stream {settings['name']!r}: {error}") from None
+                raise InvalidArgumentError(f"{file}, camera {settings['name']!r}: {error}") from None
         before = {(stream.tenant, stream.name): stream.update_time for stream in client.list_streams()}
         for settings in cameras:
             stream = client.add_stream(**settings, replace=True)
@@ -145,25 +144,24 @@ def apply(
 
 @app.command("list")
 def list_(
-    tenant: Annotated[str, typer.Option(help="List the streams of this tenant only.", show_default=False)] = "",
+    tenant: Annotated[str, typer.Option(help="List the cameras of this tenant only.", show_default=False)] = "",
+    as_json: AsJson = False,
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
-    """List streams with their states."""
+    """List cameras with their states."""
     with connect(address) as client:
-        streams = list(client.list_streams(tenant=tenant))
-    if streams:
-        stdout().print(stream_table(streams))
-    else:
-        stderr().print("No streams.")
+        print_list(client.list_streams(tenant=tenant), "cameras", stream_table, as_json)
 
 
 @app.command()
-def get(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
-    """Show a stream's settings, state, counts and last error."""
+def show(name: Name, tenant: Tenant = "", as_json: AsJson = False, address: shared.Address = DEFAULT_ADDRESS) -> None:
+    """Show a camera's settings, state, counts and last error."""
     with connect(address) as client:
         stream = client.get_stream(name, tenant=tenant)
-    for label, markup in describe(stream):
-        stdout().print(f"[bold]{label:<12}[/]{markup}", soft_wrap=True)
+    if as_json:
+        print_json(stream)
+    else:
+        print_fields(describe(stream))
 
 
 @app.command()
@@ -176,7 +174,7 @@ def watch(
     tenant: Tenant = "",
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Print a stream's results, events and outages as they arrive."""
+    """Print a camera's results, events and outages as they arrive."""
     from zoofleet._formats.json_lines import json_line
     from zoofleet._formats.records import stream_rows
 
@@ -195,26 +193,26 @@ def watch(
 
 @app.command()
 def pause(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
-    """Disconnect a stream from its camera. It keeps its records and counts."""
+    """Disconnect from a camera. Its records and counts are kept."""
     with connect(address) as client:
         stdout().print(stream_table([client.pause_stream(name, tenant=tenant)]))
 
 
 @app.command()
 def resume(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
-    """Resume a paused stream."""
+    """Resume a paused camera."""
     with connect(address) as client:
         stdout().print(stream_table([client.resume_stream(name, tenant=tenant)]))
 
 
 @app.command()
-def remove(
+def delete(
     name: Name,
     force: Annotated[bool, typer.Option("--force", help="Discard records that are not written or delivered.")] = False,
     tenant: Tenant = "",
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Delete a stream with its records and counts. Output files stay."""
+    """Delete a camera with its records and counts. Output files stay."""
     with connect(address) as client:
         client.remove_stream(name, tenant=tenant, force=force)
     stdout().print(f"{escape(name)} removed")

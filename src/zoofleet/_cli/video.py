@@ -13,6 +13,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, progress, stdout
 from zoofleet._cli.counts import Totals
+from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import (
     Address,
     Models,
@@ -58,7 +59,7 @@ def video(
     ] = False,
     max_delay: Annotated[
         float,
-        typer.Option(min=0.05, max=60, help="Latency target of live results, in seconds.", metavar="SECONDS"),
+        duration_option(minimum=0.05, maximum=60, help="Latency target of live results."),
     ] = 1.0,
     annotate: Annotated[bool, typer.Option(help="Write an annotated video (local files only).")] = True,
     pool: Pool = "",

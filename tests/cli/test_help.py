@@ -1,0 +1,111 @@
+"""Conventions that hold for every command and option, including those added later."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+import typer
+
+from zoofleet._cli import _commands
+from zoofleet._cli.help import EXAMPLES, MAX_UNGROUPED, PANELS, examples
+from zoofleet._cli.options import deadline_at
+
+ROOT: Any = typer.main.get_command(_commands)
+SERVERS = ("scheduler", "worker")
+"""tests/serving/test_settings.py checks their panels and units."""
+
+
+def walk(command: Any, path: str) -> Iterator[tuple[str, Any]]:
+    if not hasattr(command, "commands"):
+        yield path, command
+    for name, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from walk(child, f"{path} {name}".strip())
+
+
+COMMANDS = dict(walk(ROOT, ""))
+NOUNS = {name: group for name, group in ROOT.commands.items() if hasattr(group, "commands")}
+OPTIONS = [
+    (path, each)
+    for path, command in COMMANDS.items()
+    for each in command.params
+    if each.param_type_name == "option" and path not in SERVERS
+]
+
+
+def help_of(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    ROOT.main([*words, "--help"], "zoofleet", standalone_mode=False)
+    return re.sub(r"\x1b\[[0-9;]*m", "", capsys.readouterr().out)
+
+
+def test_every_command_has_an_example_that_parses() -> None:
+    assert EXAMPLES.keys() == {"", *COMMANDS}, "edit EXAMPLES in _cli/help.py"
+    for path in EXAMPLES:
+        assert max(map(len, examples(path).splitlines())) <= 78, path
+        for line in examples(path).replace("\\\n", "").splitlines():
+            assert line.startswith(f"zoofleet {path}")
+            command, words = ROOT, shlex.split(line)[1:]
+            while hasattr(command, "commands"):
+                command = command.commands[words.pop(0)]
+            values, extra, _ = command.make_parser(typer.Context(command)).parse_args(words)
+            assert not extra and all(values.get(each.name) for each in command.params if each.required), line
+
+
+def test_every_option_of_a_large_command_has_a_panel() -> None:
+    large = [(path, each) for path, each in OPTIONS if len(COMMANDS[path].params) > MAX_UNGROUPED]
+    lacking = [f"{path} {each.opts[0]}" for path, each in large if not each.rich_help_panel]
+    assert large and not lacking, "edit PANELS in _cli/help.py"
+    assert set(" ".join(PANELS.values()).split()) <= {each.opts[0] for _, each in large}
+
+
+def test_the_common_path_comes_first(capsys: pytest.CaptureFixture[str]) -> None:
+    text = help_of(capsys)
+    assert re.findall(r"│ (\S+) ", text)[0] == "up"
+    assert text.index("zoofleet up") < text.index("│ worker ") < text.index("--tls-ca")
+    assert "cameras" in text and "streams" not in text
+    text = help_of(capsys, "submit")
+    assert re.findall(r"╭─ (.+?) ─", text)[:4] == ["Arguments", "Options", "Input", "Output"]
+    assert text.index("zoofleet submit photos/") < text.index("╭")
+    assert "One of: coco-rle, png." in " ".join(text.replace("│", " ").split())
+
+
+def test_durations_and_sizes_use_the_shared_parser() -> None:
+    looks_like = re.compile("timeout|interval|ttl|delay|duration|warmup|retention|seconds|grace|bytes")
+    named = [(path, each) for path, each in OPTIONS if looks_like.search(f"{each.opts[0]} {each.metavar}".lower())]
+    assert len(named) >= 9
+    for path, option in named:
+        text, value = ("1.5KiB", 1536) if option.metavar == "SIZE" else ("0.5m1s", 31)
+        assert option.metavar in ("DURATION", "SIZE"), f"{path} {option.opts[0]}: use duration_option or parse_size"
+        context = typer.Context(COMMANDS[path])
+        assert option.process_value(context, text) == value
+        for bad in ("soon", "-1", "nan"):
+            with pytest.raises(typer.BadParameter, match=f"'{bad}'.*accepted"):
+                option.process_value(context, bad)
+
+
+def test_a_deadline_is_a_time_or_a_duration() -> None:
+    before = datetime.now(UTC)
+    assert before <= deadline_at("2h") - timedelta(hours=2) <= datetime.now(UTC)
+    assert deadline_at("2027-01-31T18:00Z") == datetime(2027, 1, 31, 18, tzinfo=UTC)
+    for bad in ("2027", "tomorrow", "inf", "nan", "99999999w", ""):
+        with pytest.raises(typer.BadParameter, match="not a valid time"):
+            deadline_at(bad)
+
+
+@pytest.mark.parametrize("noun", NOUNS)
+def test_every_noun_has_the_same_verbs(noun: str) -> None:
+    verbs = NOUNS[noun].commands
+    for verb in ("list", "show"):
+        assert any(each.opts == ["--json"] and each.is_flag for each in verbs[verb].params), verb
+    for verb, alias in [("show", "get")] + [("delete", "remove")] * (noun != "workers"):
+        assert not verbs[verb].hidden and verbs[alias].hidden
+        assert verbs[alias].callback is verbs[verb].callback
+
+
+def test_streams_is_an_alias_of_cameras() -> None:
+    assert NOUNS["streams"].hidden and NOUNS["streams"].commands.keys() == NOUNS["cameras"].commands.keys()

@@ -162,7 +162,7 @@ def _run(dataset: Dataset, address: str) -> Evaluation:
 
 
 def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
-    """Print the failures, the results by class, the table of metrics, and what was measured."""
+    """Print the failures, the table of metrics, the results by class, and what was measured."""
     from zoofleet._evaluate import rows
 
     lines = rows(evaluation, before)
@@ -173,7 +173,6 @@ def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
         stderr().print(listing)
         if len(evaluation.failures) > _SHOWN_ERRORS:
             stderr().print(f"… and {len(evaluation.failures) - _SHOWN_ERRORS} more, all of them in the --json file")
-    _print_classes(evaluation, before)
     datasets = list(dict.fromkeys(dataset for line in lines for dataset in line.published))
     columns = (">value",) if before is None else (">before", ">after", ">difference")
     result = table("metric", *columns, *(f">published on {dataset}" for dataset in datasets))
@@ -184,6 +183,7 @@ def _print(evaluation: Evaluation, before: Evaluation | None) -> None:
             cells.append(_number(line.value - line.baseline, sign=True))
         result.add_row(line.metric, *cells, *(_number(line.published.get(name, math.nan)) for name in datasets))
     stdout().print(result)
+    _print_classes(evaluation, before)
     for name, one in (("before: ", before), ("after: ", evaluation)):
         if one is not None:
             stdout().print(printable(f"{name if before else ''}{_summary(one)}"), markup=False, soft_wrap=True)

@@ -68,7 +68,9 @@ def read_boxes(
         sources = [given] if given else name_files(root)
         is_pose = any(_is_yaml(path) and re.search(r"(?m)^kpt_shape *:", read_text(path)) for path in sources)
         labels = [file for file in files if file not in sources]
-        truth = read_yolo(labels, root, images, _names(sources), is_pose=is_pose)
+        names, name_notes = _names(sources)
+        truth = read_yolo(labels, root, images, names, is_pose=is_pose)
+        truth = replace(truth, notes=(*name_notes, *truth.notes))
         files = files + sources
         if sources:
             origin = f" The class names are from {sources[0]}."
@@ -144,12 +146,14 @@ def _roots(images: Path, annotations: Path) -> Iterator[Path]:
     yield annotations
 
 
-def _names(sources: Sequence[Path]) -> dict[int, str] | None:
-    found = [dict(zip(one.ids or range(len(one.names)), one.names, strict=True)) for one in map(read_labels, sources)]
+def _names(sources: Sequence[Path]) -> tuple[dict[int, str] | None, tuple[str, ...]]:
+    """Return the class names by number on which all files agree, and notes on how they were read."""
+    read = list(map(read_labels, sources))
+    found = [dict(zip(one.ids or range(len(one.names)), one.names, strict=True)) for one in read]
     for source, names in zip(sources, found, strict=True):
         if names != found[0]:
             raise InvalidArgumentError(f"{sources[0]} and {source} list different classes; choose with --categories")
-    return found[0] if found else None
+    return (found[0], read[0].notes) if found else (None, ())
 
 
 def _named_by_model(model: ModelName, truth: CocoFile) -> CocoFile:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageEnhance
 
 from zoofleet._evaluate.details import Box, Flows, LabelMaps, Media, Mistake
 from zoofleet._evaluate.evaluation import Evaluation
@@ -150,7 +150,7 @@ def _precision_recall(evaluation: Evaluation) -> Figure:
         axes.plot(recalls, curves[name], color="0.85", linewidth=0.8)
     mean = np.mean(list(curves.values()), axis=0)
     lines = {f"all classes  {mean.mean():.3f}": axes.plot(recalls, mean, color="black", linewidth=2.5, zorder=3)[0]}
-    for name in reversed(ranked[:_MAX_CURVES]):
+    for name in ranked[:_MAX_CURVES]:
         lines[f"{_short(name)}  {np.mean(curves[name]):.3f}"] = axes.plot(recalls, curves[name], linewidth=1.4)[0]
     title = "AP50" if len(curves) <= _MAX_CURVES else f"AP50 of the {_MAX_CURVES} worst\nof {len(curves)} classes"
     axes.legend(lines.values(), lines, title=title, loc="upper left", bbox_to_anchor=(1.01, 1), frameon=False)
@@ -210,8 +210,10 @@ def _draw_mistake(cell: Sequence[Axes], mistake: Mistake, image: Image.Image) ->
     """Draw one item in pixel coordinates of the original image, and return the colors for the legend."""
     height, width = original_size(image)
     extent = (0, width, height, 0)
-    cell[0].imshow(np.asarray(image), extent=extent)
     evidence = mistake.evidence
+    if isinstance(evidence, tuple):  # muted, so that boxes of any color stand out
+        image = ImageEnhance.Color(image).enhance(0.45)
+    cell[0].imshow(np.asarray(image), extent=extent)
     if isinstance(evidence, Flows):
         fastest = float(np.nan_to_num(np.hypot(*evidence.truth)).max()) or 1.0
         for axes, flow, title in zip(
@@ -251,7 +253,7 @@ def _draw_boxes(axes: Axes, boxes: Sequence[Box], width: int, height: int) -> No
     tags = 0
     for box in sorted(boxes, key=lambda box: box.kind != "correct"):
         x0, y0, x1, y1 = np.clip(box.corners, 0, (width, height, width, height)).tolist()
-        color, is_missed, line = _BOX_COLORS[box.kind], box.kind == "missed", 1.0 if box.kind == "correct" else 2.0
+        color, is_missed, line = _BOX_COLORS[box.kind], box.kind == "missed", 1.0 if box.kind == "correct" else 2.4
         outline = withStroke(linewidth=line + 1.2, foreground="black")
         style: dict[str, Any] = {"linewidth": line, "linestyle": "--" if is_missed else "-", "path_effects": [outline]}
         axes.add_patch(Rectangle((x0, y0), x1 - x0, y1 - y0, fill=False, edgecolor=color, **style))

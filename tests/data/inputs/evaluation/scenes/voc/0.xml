@@ -1,0 +1,18 @@
+<annotation>
+	<filename>0.jpg</filename>
+	<size>
+		<width>320</width>
+		<height>240</height>
+		<depth>3</depth>
+	</size>
+	<object>
+		<name>star</name>
+		<difficult>0</difficult>
+		<bndbox>
+			<xmin>74</xmin>
+			<ymin>14</ymin>
+			<xmax>186</xmax>
+			<ymax>131</ymax>
+		</bndbox>
+	</object>
+</annotation>

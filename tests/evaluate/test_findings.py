@@ -1,0 +1,116 @@
+"""How classes are matched, the warnings about meaningless numbers, and the plots."""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from zoofleet import Classification, Segmentation
+from zoofleet._catalog import ModelName
+from zoofleet._evaluate import MeanIou, Sample
+from zoofleet._values.weights import CustomConfig, Preprocessing
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.evaluation import Evaluation, open_dataset, save_plots
+
+UNNAMED = tuple(f"class_{label}" for label in range(11))
+
+
+def custom(names):
+    name = ModelName.parse("resnet18@mine")
+    return replace(name, custom=CustomConfig("default", "", names, (), Preprocessing()))
+
+
+def folders(root, names):
+    for name in names:
+        (root / name).mkdir()
+        Image.new("RGB", (8, 6)).save(root / name / "a.png")
+    return root
+
+
+def measured(dataset, predict):
+    metric = dataset.new_metric()
+    for sample in dataset.samples:
+        label = predict(sample.media.parent.name)
+        metric.add(sample, Classification(np.array([label]), np.array([0.5 + label / 100], np.float32), ("",)))
+    return metric.result()
+
+
+@pytest.mark.parametrize("prefix", ["", "class_"])
+@pytest.mark.parametrize("order", ["text", "number"])
+def test_the_results_decide_an_ambiguous_order_and_both_numbers_are_given(tmp_path, prefix, order):
+    names = [f"{prefix}{number}" for number in range(11)]
+    trained = sorted(names) if order == "text" else names
+    scores = measured(open_dataset(custom(UNNAMED), folders(tmp_path, names)), trained.index)
+    assert scores.metrics["acc@1"] == 1 and ("text" if order == "text" else "numeric") in scores.matching
+    assert f"1.0000 with --class-order {order}" in scores.notes[1] and "0.1818 with" in scores.notes[1]
+    other = "number" if order == "text" else "text"
+    scores = measured(open_dataset(custom(UNNAMED), tmp_path, class_order=other), trained.index)
+    assert scores.metrics["acc@1"] == 2 / 11 and not scores.notes
+
+
+def test_numbered_folders_are_the_indices_of_published_weights(tmp_path):
+    for number in range(1000):  # as in ImageNetV2
+        (tmp_path / str(number)).mkdir()
+        (tmp_path / str(number) / "a.jpg").touch()
+    dataset = open_dataset("resnet18", tmp_path)
+    assert all(str(sample.truth) == sample.media.parent.name for sample in dataset.samples)
+    assert "in numeric order: 0 → tench, 1 → goldfish" in dataset.class_matching
+
+
+def test_some_of_the_indices_need_the_option(tmp_path):
+    with pytest.raises(InvalidArgumentError, match="pass --class-order index"):
+        open_dataset("resnet18", folders(tmp_path, ["10", "207"]))
+    assert [one.truth for one in open_dataset("resnet18", tmp_path, class_order="index").samples] == [10, 207]
+    for options, message in [
+        ({"class_order": "text"}, "needs as many folders as classes"),
+        ({"class_order": "size"}, "accepted: name, text, number, index"),
+        ({"categories": "a.txt"}, "--categories does not apply"),
+        ({"tile_size": 320}, "--tile-size does not apply"),
+    ]:
+        with pytest.raises(InvalidArgumentError, match=message):
+            open_dataset("resnet18", tmp_path, **options)
+
+
+def test_folders_without_a_name_in_common_get_a_warning(tmp_path):
+    scores = measured(open_dataset(custom(("dog", "cat")), folders(tmp_path, ["Hund", "Katze"])), lambda _: 0)
+    assert "Hund → dog, Katze → cat" in scores.matching
+    assert ["no class name in common" in scores.notes[0], "acc@5 is always 1" in scores.notes[1]] == [True, True]
+    assert "predicts dog for every item" in scores.notes[2]
+    assert scores.confusion == {"dog": {"dog": 1}, "cat": {"dog": 1}}
+
+
+@pytest.mark.parametrize(
+    ("names", "truth", "miou", "note"),
+    [
+        ("ab", [0, 255, 255, 255], (1 / 2 + 2 / 3) / 2, "255 was read as b"),
+        ("abc", [0, 255, 255, 255], 1, "only the background counts and the metrics are meaningless"),
+        ("ab", [0, 0, 0, 0], 0.5, "only 0, the background"),
+    ],
+)
+def test_label_maps_without_objects(tmp_path, names, truth, miou, note):
+    Image.fromarray(np.array([truth], np.uint8)).save(tmp_path / "a.png")
+    metric = MeanIou(names)
+    metric.add(Sample("a", tmp_path, tmp_path / "a.png"), Segmentation(np.array([[0, 0, 1, 1]], np.uint8), ()))
+    scores = metric.result()
+    assert scores.metrics["miou"] == pytest.approx(miou) and note in scores.notes[0]
+
+
+@pytest.mark.slow
+def test_plots_of_many_classes_with_odd_names_and_a_missing_image(tmp_path):
+    names = ("猫", "$x^$", "_a", "long " * 30, *map(str, range(36)))
+    (tmp_path / "val").mkdir()
+    dataset = open_dataset(custom(names), folders(tmp_path / "val", names))
+    scores = measured(dataset, lambda name: names.index(name) // 2)
+    assert len(scores.worst) == 12 and scores.worst[0].summary == "34, predicted 15 (69%)"
+    scores.worst[1].media.unlink()
+    details = {"confusion": scores.confusion, "worst": scores.worst, "curves": dict.fromkeys(names, (0.5,) * 101)}
+    now = datetime.now(UTC).replace(microsecond=0)
+    evaluation = Evaluation("m", "classify", {}, "val", None, 40, (), {}, {}, (), now, "0", 1.0, "Hm.", **details)
+    written = save_plots(evaluation, tmp_path / "plots")
+    assert [path.name for path in written] == ["confusion-matrix.png", "precision-recall.png", "worst.png"]
+    (tmp_path / "a.json").write_text(evaluation.to_json(), encoding="utf-8")
+    assert Evaluation.from_json(tmp_path / "a.json") == evaluation
+    assert save_plots(replace(evaluation, confusion={}, curves={}, worst=()), tmp_path / "plots") == []
+    assert not list((tmp_path / "plots").iterdir()), "no plot of an earlier evaluation remains"

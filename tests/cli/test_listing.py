@@ -95,8 +95,8 @@ def test_workers_in_json(server: Server) -> None:
 
 
 @pytest.mark.slow
-def test_models_in_json() -> None:
-    (listed,) = json.loads(zoofleet("models", "list", "resnet50", "--json").stdout)
+def test_models_in_json(server: Server) -> None:
+    (listed,) = json.loads(zoofleet("models", "list", "resnet50", "--json", address=server.address).stdout)
     assert (listed["model"], listed["task"], listed["parameter_count"]) == ("resnet50", "classify", 25_557_032)
-    shown = json.loads(zoofleet("models", "show", "resnet50@IMAGENET1K_V2", "--json").stdout)
+    shown = json.loads(zoofleet("models", "show", "resnet50@IMAGENET1K_V2", "--json", address=server.address).stdout)
     assert shown["weight_sets"] == [each for each in listed["weight_sets"] if each["is_default"]]

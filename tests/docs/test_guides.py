@@ -19,7 +19,7 @@ from demo import dataset
 from google.rpc import code_pb2
 from PIL import Image, ImageDraw
 from tests.support.client.up import Up
-from tests.support.docs import programs
+from tests.support.docs import programs, snippets
 from tests.support.worker.calls import small_clip
 
 import zoofleet
@@ -121,10 +121,17 @@ def run(page: str, home: Path, up: Up, most: int | None = None) -> str:
 
 
 @pytest.mark.cluster
-def test_a_first_picture(home: tuple[Path, Up]) -> None:
-    run("docs/index.md", *home)
-    pictures = sorted(path.name for path in (home[0] / "out" / "annotated").iterdir())
-    assert len(pictures) == 2 and "demo_scene-" in pictures[0] and "street" in pictures[1]
+@pytest.mark.parametrize("page", ["docs/index.md", "README.md"])
+def test_transcripts(home: tuple[Path, Up], page: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands print the lines that the page shows, except for IDs, times and what `…` stands for."""
+    monkeypatch.setenv("MODEL", DETECTOR)  # the quickstart exports it, but each block has a shell of its own
+    printed = run(page, *home)
+    shown = [line for each in snippets(page) if each.language == "text" for line in each.code.splitlines()]
+    assert shown
+    for line in shown:
+        pattern = ".+".join(map(re.escape, re.split(r"…|[0-9a-f]{32}|\d+\.\d(?= s|/s)", line)))
+        assert re.search(f"(?m)^{pattern}$", printed), (line, printed)
+    assert list((home[0] / "out" / "annotated").glob("demo_scene-*"))
 
 
 @pytest.mark.cluster
@@ -142,7 +149,6 @@ def test_weights_for_a_mirror(home: tuple[Path, Up]) -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        "README.md",
         "docs/from-celery.md",
         "docs/counting.md",
         "docs/from-torchvision.md",

@@ -31,7 +31,7 @@ class FittedTable(Table):
         needs = [_min_width(column, texts) + _GAP for column, texts in zip(self.columns, cells, strict=True)]
         spare = options.max_width - sum(need for index, need in enumerate(needs) if index not in self._optional)
         if spare < 0:
-            yield from _paragraphs(cells)
+            yield from _paragraphs(cells, options.max_width)
             return
         hidden = []
         for index in self._optional:
@@ -50,7 +50,7 @@ class FittedTable(Table):
             fitted.add_row(*row)
         yield fitted
         if hidden:
-            yield Text(f" Not shown at this width: {', '.join(cells[index][0].plain for index in hidden)}.", "dim")
+            yield Text(f"Not shown at this width: {', '.join(cells[index][0].plain for index in hidden)}.", "dim")
 
 
 def _text(console: Console, cell: object) -> Text:
@@ -69,13 +69,16 @@ def _min_width(column: Column, texts: list[Text]) -> int:
     return max([min(longest, _MIN_WRAPPED), *words])
 
 
-def _paragraphs(cells: list[list[Text]]) -> Iterator[Text | Padding]:
+def _paragraphs(cells: list[list[Text]], width: int) -> Iterator[Text | Padding]:
     headers, *rows = zip(*cells, strict=True)
     for name, *values in rows:
         yield Text.assemble(name, style="bold")
-        fields = [
-            Text.assemble((f"{header.plain}: " if header.plain else "", "dim"), Text(", ").join(value.split()))
-            for header, value in zip(headers[1:], values, strict=True)
-            if value.plain
-        ]
-        yield Padding(Text("; ").join(fields), (0, 0, 0, 2), expand=False)
+        lines: list[Text] = []
+        for header, value in zip(headers[1:], values, strict=True):
+            if value.plain:
+                field = Text.assemble((f"{header.plain}: ", "dim"), Text(", ").join(value.split()))
+                if lines and lines[-1].cell_len + field.cell_len + 2 * _GAP <= width:
+                    lines[-1] += Text(" " * _GAP) + field
+                else:
+                    lines.append(field)
+        yield Padding(Text("\n").join(lines), (0, 0, 0, _GAP), expand=False)

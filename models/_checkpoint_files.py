@@ -1,124 +1,147 @@
-"""Reads the tensors of a user's checkpoint without running any of its code."""
+"""Reads the tensors and class names of a user's checkpoint without running any of its code."""
 
 from __future__ import annotations
 
-import argparse
-import warnings
-import zipfile
-from collections import OrderedDict
+import shutil
+import tarfile
+import tempfile
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-import torch
+from safetensors.torch import load_file
 from torch import Tensor
 
 from zoofleet.errors import InvalidWeightsError
+from zoofleet.models._inert_pickle import REMEDY, Inert, TorchFile, entries_of
 
-__all__ = ["read_checkpoint"]
+__all__ = ["Contents", "read_checkpoint"]
 
-_NESTS: Final = ("state_dict", "model", "model_state_dict", "model_state", "net", "module")
-"""Keys under which training scripts save the state dict, in order of preference."""
+_MAX_DEPTH: Final = 12
+_MAX_LISTED: Final = 64
+"""The longest list that is searched for state dicts."""
 
-_REMEDY: Final = "save the weights alone with torch.save(model.state_dict(), path)"
-
-
-class _Ignored:
-    """Replaces every class and function that a pickle names, so that training metadata loads as inert objects."""
-
-    def __init__(self, *_: Any, **__: Any) -> None:
-        pass
-
-    def __setstate__(self, _: Any) -> None:
-        pass
+_MAX_KEY: Final = 256
+_NAME_KEYS: Final = ("class_to_idx", "label2id", "idx_to_class", "id2label", "class_names", "classes")
+"""Keys under which training scripts save class names, in order of preference."""
 
 
-class _IgnoredDict:
-    """The same for subclasses of dict: torch's restricted unpickler sets items on built-in dicts only."""
+@dataclass(slots=True)
+class Contents:
+    """What a checkpoint holds.
 
-    def __new__(cls, *_: Any) -> Any:
-        return OrderedDict()
+    Attributes:
+        tensors: all but an optimizer's, by their paths in the file, such as `state_dict.fc.weight`.
+        names: the class names by label, for each key of `_NAME_KEYS` that has some.
+        ignored: the top-level entries that hold neither.
+    """
+
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    names: dict[str, dict[int, str]] = field(default_factory=dict)
+    ignored: list[str] = field(default_factory=list)
+
+    @property
+    def class_names(self) -> tuple[str, Mapping[int, str]]:
+        """The preferred key of `names` and its names. Both are empty if there are none."""
+        return next(((key, self.names[key]) for key in _NAME_KEYS if key in self.names), ("", {}))
 
 
-def read_checkpoint(path: Path) -> tuple[dict[str, Tensor], list[str]]:
-    """Read a safetensors file or a file of `torch.save`, whatever its suffix.
-
-    Returns:
-        The state dict, and notes for the user on where it was found.
+def read_checkpoint(path: Path) -> Contents:
+    """Read a safetensors file, a file of `torch.save` or a tar archive of shards, whatever its suffix.
 
     Raises:
         InvalidWeightsError: the file is truncated, is no checkpoint, or holds a pickled model instead of a state dict.
     """
-    content = _load(path)
-    trail: list[str] = []
-    while isinstance(content, Mapping) and (key := _nest(content)) is not None:
-        trail.append(key)
-        content = content[key]
-    if isinstance(content, _Ignored):
-        raise InvalidWeightsError(
-            f"the checkpoint is a pickled model or other object, and loading it would run its code; {_REMEDY}"
-        )
-    state = _tensors(content)
-    if not state:
-        found = f"the keys {list(content)[:8]!r:.200}" if isinstance(content, Mapping) else type(content).__name__
-        raise InvalidWeightsError(f"the checkpoint has no state dict, only {found}; {_REMEDY}")
-    return state, [f"read the state dict under {'.'.join(trail)!r:.80}"] if trail else []
-
-
-def _tensors(content: Any) -> dict[str, Tensor]:
-    items = content.items() if isinstance(content, Mapping) else ()
-    return {key: value for key, value in items if isinstance(key, str) and isinstance(value, Tensor)}
-
-
-def _nest(content: Mapping[Any, Any]) -> str | None:
-    """Return the key under which the model is saved, or None if `content` is the state dict itself."""
-    for key in _NESTS:
-        value = content.get(key)
-        if isinstance(value, Mapping) and (_tensors(value) or any(inner in value for inner in _NESTS)):
-            return key
-    sizes = {key: len(_tensors(value)) for key, value in content.items() if isinstance(key, str)}
-    largest = max(sizes, key=sizes.__getitem__, default=None)
-    if largest is not None and sizes[largest] > len(_tensors(content)):
-        return largest
-    return "model" if isinstance(content.get("model"), _Ignored) else None
-
-
-def _load(path: Path) -> Any:
-    with path.open("rb") as file:
-        head = file.read(9)
-    is_zip = head.startswith(b"PK")
     try:
-        if head[8:] == b"{":
-            from safetensors.torch import load_file
-
-            return load_file(path)
-        if is_zip:
-            with zipfile.ZipFile(path) as archive:
-                if any(name.endswith("/constants.pkl") for name in archive.namelist()):
-                    raise InvalidWeightsError(f"the checkpoint is a TorchScript program; {_REMEDY}")
-        if is_zip or head.startswith(b"\x80"):
-            return _unpickle(path, is_zip=is_zip)
+        with path.open("rb") as file:
+            is_tar = file.read(262)[257:] == b"ustar"
+        return _read_shards(path) if is_tar else _read(path)
     except (InvalidWeightsError, MemoryError):
         raise
     except Exception as error:  # noqa: BLE001 - untrusted bytes can fail in any way
-        if "Unsupported" in str(error) or "unsupported GLOBAL" in str(error):
-            raise InvalidWeightsError(
-                f"the checkpoint holds pickled code or objects that cannot be loaded safely; {_REMEDY}"
-            ) from None
         raise InvalidWeightsError(
             f"the checkpoint is truncated or damaged ({path.stat().st_size} bytes, {type(error).__name__}); copy or "
-            f"download it again, or {_REMEDY}"
+            f"download it again, or {REMEDY}"
         ) from None
-    raise InvalidWeightsError(
-        f"the file is not a checkpoint: it begins with {head!r}; accepted: safetensors, or a file of torch.save"
-    )
 
 
-def _unpickle(path: Path, *, is_zip: bool) -> Any:
-    # Only the zip format can be scanned for the names that it uses.
-    names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_zip else []
-    allowed: list[Any] = [(_IgnoredDict if name.lower().endswith("dict") else _Ignored, name) for name in names]
-    with torch.serialization.safe_globals(allowed if is_zip else [argparse.Namespace]), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        # Mapped, so that optimizer state is never read into memory.
-        return torch.load(path, map_location="cpu", weights_only=True, mmap=is_zip)
+def _read_shards(path: Path) -> Contents:
+    contents = Contents()
+    with tarfile.open(path, "r:") as archive:
+        for member in archive:
+            if member.issparse() or not member.isfile() or (source := archive.extractfile(member)) is None:
+                continue
+            with tempfile.NamedTemporaryFile() as file:  # its mapping outlives it
+                shutil.copyfileobj(source, file)
+                file.flush()
+                tensors = _read(Path(file.name)).tensors
+            if repeated := tensors.keys() & contents.tensors.keys():
+                raise InvalidWeightsError(f"several files in the archive have {min(repeated)!r:.80}; add one of them")
+            contents.tensors |= tensors
+    return contents
+
+
+def _read(path: Path) -> Contents:
+    with path.open("rb") as file:
+        head = file.read(24)
+    if head[8:9] == b"{":
+        return Contents(load_file(path))
+    if head.startswith(b"version https://git-lfs"):
+        raise InvalidWeightsError("the file is a Git LFS pointer, not a checkpoint; run git lfs pull")
+    if not head.startswith((b"PK", b"\x80")):
+        raise InvalidWeightsError(
+            f"the file is not a checkpoint: it begins with {head[:9]!r}; accepted: safetensors, or a file of torch.save"
+        )
+    search = _Search(TorchFile(path))
+    search.visit(search.file.content, ())
+    if search.has_module and not any(tensor.ndim > 1 for tensor in search.found.tensors.values()):
+        raise InvalidWeightsError(f"the checkpoint is a pickled model, and loading it would run its code; {REMEDY}")
+    if not search.found.tensors:
+        raise InvalidWeightsError(
+            f"the checkpoint has no state dict, only the entries {search.found.ignored[:8]!r:.200}; {REMEDY}"
+        )
+    return search.found
+
+
+class _Search:
+    """Collects the tensors and class names of a pickle. It visits each container once, so cycles end."""
+
+    def __init__(self, file: TorchFile) -> None:
+        self.file = file
+        self.found = Contents()
+        self.has_module = False
+        self._seen: set[int] = set()
+
+    def visit(self, value: Any, path: tuple[str, ...]) -> bool:
+        """Search a value, and return whether it holds anything of use."""
+        if (tensor := self.file.tensor(value)) is not None:
+            return self.found.tensors.setdefault(".".join(path), tensor) is not None
+        if path and path[-1].lower() in _NAME_KEYS and (names := _names(value, path[-1].lower())):
+            self.found.names.setdefault(path[-1].lower(), names)
+            return True
+        if not isinstance(value, Inert | dict | list | tuple) or id(value) in self._seen or len(path) > _MAX_DEPTH:
+            return False
+        self._seen.add(id(value))
+        self.has_module |= isinstance(value, Inert) and value.is_module
+        entries = entries_of(value)
+        if isinstance(value, list | tuple) and len(value) <= _MAX_LISTED:
+            entries = {str(index): each for index, each in enumerate(value)}
+        if "param_groups" in entries:  # an optimizer
+            return False
+        keys = [key for key in entries if isinstance(key, str | int)]
+        unused = [key for key in keys if not self.visit(entries[key], (*path, str(key)[:_MAX_KEY]))]
+        if not path:
+            self.found.ignored = [str(key) for key in unused]
+        return len(unused) < len(keys)
+
+
+def _names(value: Any, key: str) -> dict[int, str]:
+    """Return class names by label, or none if a value is not what its key suggests."""
+    pairs = list(enumerate(value) if isinstance(value, list | tuple) else entries_of(value).items())
+    if key in ("class_to_idx", "label2id"):
+        pairs = [(label, name) for name, label in pairs]
+    name_type = str if key == "classes" else str | int
+    if all(isinstance(i, int | str) and str(i).isdecimal() and isinstance(name, name_type) for i, name in pairs):
+        return dict(sorted((int(label), str(name)) for label, name in pairs))
+    return {}

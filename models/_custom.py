@@ -15,20 +15,27 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import RANDOM, ModelName
-from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet._catalog.custom import MAX_CATEGORIES, Choices, CustomConfig, Preprocessing
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
+from zoofleet.models._checkpoint_keys import find_model, is_averaged, some
 from zoofleet.models._hub import own_tensors
 from zoofleet.models._loading import empty_model
+from zoofleet.models._recipes import adapt
 from zoofleet.models._registry import get_model_weights
 from zoofleet.models.detection.anchor_utils import AnchorGenerator
 from zoofleet.models.detection.backbone_utils import drop_norm_eps
 
-__all__ = ["Fit", "fit", "load_custom"]
+__all__ = ["Fit", "fit", "load_custom", "with_negative_class"]
 
 _PROBES: Final = {"num_classes": 1009, "num_keypoints": 1013}
 """Primes that divide no other dimension in the zoo, so a model built with them shows which tensors depend on them."""
 
-_AUXILIARY: Final = ("aux_classifier.", "aux1.", "aux2.", "AuxLogits.")
+_MAX_LABELS: Final = 256
+"""A label map has one byte per pixel."""
+
+_MAX_KEYPOINTS: Final = 4096
+_MAX_EXPANDED_BYTES: Final = 16 * 1024**2
+_NO_CHOICES: Final = Choices()
 _TRAINED_WITHOUT_EPS: Final = re.compile(r"(fasterrcnn|maskrcnn|keypointrcnn|retinanet)_resnet50_fpn")
 _HEAD_PARAMETERS: Final = 8_000_000
 """Parameters by which a changed head may make a checkpoint differ from its builder, when other builders are tried."""
@@ -40,7 +47,7 @@ class Fit:
 
     Attributes:
         model: the model with the state dict loaded, in float32.
-        config: the config that was given, with `like`, `arguments` and `preprocessing` completed.
+        config: the config that was given, with `like`, `arguments`, `preprocessing` and `activation` completed.
         notes: what was changed or ignored on the way, for the user.
     """
 
@@ -60,22 +67,23 @@ def load_custom(builder: str, config: CustomConfig, state: Mapping[str, Tensor])
     return model
 
 
-def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> Fit:
-    """Infer a builder's arguments from a state dict, and load it.
+def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices: Choices = _NO_CHOICES) -> Fit:
+    """Find a builder's model among the tensors of a checkpoint, infer its arguments, and load it.
 
     Args:
         builder: a float builder.
-        state: the tensors, under any common prefix and in any floating-point type.
+        state: the tensors, under any prefix and in any floating-point type.
         config: what the user specified. `like` may be empty.
+        choices: which tensors the user wants.
 
     Raises:
         InvalidWeightsError: the tensors belong to another architecture, or are not finite.
-        InvalidArgumentError: the preprocessing does not apply to the builder.
+        InvalidArgumentError: the preprocessing does not apply to the builder, or the user has to make a choice.
     """
     try:
-        fitted = _fit(builder, state, config)
+        fitted = _fit(builder, state, config, choices)
     except InvalidWeightsError as error:
-        others = ", ".join(_other_builders(builder, state))
+        others = ", ".join(_other_builders(builder, state, choices))
         advice = f"It fits {others}" if others else "It fits no other builder either"
         raise InvalidWeightsError(f"the checkpoint does not fit {builder}: {error}. {advice}") from None
     for key, tensor in fitted.model.state_dict().items():
@@ -86,52 +94,86 @@ def fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> Fit:
     return fitted
 
 
-def _other_builders(builder: str, state: Mapping[str, Tensor]) -> Iterator[str]:
-    count = sum(tensor.numel() for tensor in state.values())
+def with_negative_class(builder: str, fitted: Fit) -> Fit:
+    """Give a model with one logit z the logits (0, z), whose softmax is (1 - sigmoid(z), sigmoid(z))."""
+    arguments = {**fitted.config.arguments, "num_classes": 2}
+    config = dataclasses.replace(fitted.config, arguments=arguments, activation="")
+    model, state = _build(builder, config), fitted.model.state_dict()
+    for key, tensor in model.state_dict().items():
+        if tensor.shape != state[key].shape:
+            state[key] = torch.cat([torch.zeros_like(state[key]), state[key]])
+    _assign(model, state)
+    return Fit(model, config, (*fitted.notes, "the model has one logit, whose sigmoid is the score of label 1"))
+
+
+def _other_builders(builder: str, state: Mapping[str, Tensor], choices: Choices) -> Iterator[str]:
+    count = sum(tensor.numel() for key, tensor in state.items() if not is_averaged(key))
     for name, info in sorted(_catalog.builders().items()):
         is_near = abs(count - info.num_params) <= info.num_params // 10 + _HEAD_PARAMETERS
         if is_near and name != builder and info.task != "quantization":
-            with suppress(InvalidWeightsError):
-                _fit(name, state, CustomConfig("", ""))
+            with suppress(InvalidWeightsError, InvalidArgumentError):
+                _fit(name, state, CustomConfig("", ""), Choices(choices.select))
                 yield name
 
 
-def _fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> Fit:
+def _fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices: Choices = _NO_CHOICES) -> Fit:
     """Try the builder's variants, the likeliest first."""
     if _catalog.builders()[builder].task != "detection":
-        return _fit_variant(builder, state, config, {})
+        return _fit_variant(builder, state, config, choices, {})
     # A pretrained backbone has frozen batch norms, which do not count batches. In SSDlite it has a wider tail instead.
     is_frozen = not any(key.endswith("num_batches_tracked") for key in state)
     try:
-        return _fit_variant(builder, state, config, {"pretrained_backbone": is_frozen})
+        return _fit_variant(builder, state, config, choices, {"pretrained_backbone": is_frozen})
     except InvalidWeightsError:
         if builder.startswith("ssdlite"):
-            return _fit_variant(builder, state, config, {"pretrained_backbone": not is_frozen})
+            return _fit_variant(builder, state, config, choices, {"pretrained_backbone": not is_frozen})
         raise
 
 
-def _fit_variant(builder: str, given: Mapping[str, Tensor], config: CustomConfig, arguments: dict[str, Any]) -> Fit:
+def _fit_variant(
+    builder: str, given: Mapping[str, Tensor], config: CustomConfig, choices: Choices, arguments: dict[str, Any]
+) -> Fit:
+    task = _catalog.builders()[builder].task
     config = _completed(builder, given, config)
-    if _catalog.builders()[builder].task != "optical_flow":
+    if task != "optical_flow":
         arguments["num_classes"] = _PROBES["num_classes"]
     if builder.startswith("keypointrcnn"):
         arguments["num_keypoints"] = _PROBES["num_keypoints"]
     probe = _build(builder, dataclasses.replace(config, arguments=arguments)).state_dict()
-    state, notes = _renamed(given, probe)
-    for name in arguments.keys() & _PROBES.keys():
-        counts = (
-            len(state[key]) // (len(tensor) // _PROBES[name])
-            for key, tensor in probe.items()
-            if tensor.ndim and len(tensor) % _PROBES[name] == 0 and key in state and state[key].ndim
+    found = find_model(given, probe, choices.select)
+    arguments |= {name: _count(name, task, found.state, probe) for name in arguments.keys() & _PROBES.keys()}
+    config = adapt(builder, found, probe, dataclasses.replace(config, arguments=arguments))
+    model = _build(builder, config)
+    unexpected = _assign(model, found.state, drop_unused=choices.drop_unused)
+    if found.layers and not choices.drop_unused:
+        raise InvalidArgumentError(
+            f"the checkpoint has trained layers that {builder} does not have: {some(found.layers)}. If its results "
+            "do not depend on them, pass --drop-unused",
+            "drop_unused",
         )
-        arguments[name] = next(counts, 0)
-        if not arguments[name]:
-            raise InvalidWeightsError(_differences([k for k in probe if k not in state], [*state.keys() - probe], []))
-    config = dataclasses.replace(config, arguments=arguments)
-    model = load_custom(builder, config, state)
-    if halves := {str(t.dtype) for t in state.values() if t.is_floating_point() and t.dtype != torch.float32}:
-        notes.append(f"converted {', '.join(sorted(halves))} to torch.float32")
-    return Fit(model, config, tuple(notes))
+    if unused := [*unexpected, *sorted(found.outside, key=lambda key: key not in found.layers)]:
+        found.notes.append(f"ignored {some(unused)}")
+    dtypes = {tensor.dtype for tensor in found.state.values() if tensor.is_floating_point()}
+    if others := sorted(map(str, dtypes - {torch.float32})):
+        found.notes.append(f"converted {', '.join(others)} to torch.float32")
+    return Fit(model, config, tuple(found.notes))
+
+
+def _count(name: str, task: str, state: Mapping[str, Tensor], probe: Mapping[str, Tensor]) -> int:
+    """Return the number of classes or keypoints from shapes alone, so that a huge head is refused before it is read."""
+    prime = _PROBES[name]
+    keys = [key for key, t in probe.items() if t.ndim and len(t) % prime == 0 and key in state and state[key].ndim]
+    count = len(state[keys[0]]) // (len(probe[keys[0]]) // prime) if keys else 0
+    if not count:
+        raise InvalidWeightsError(_differences([key for key in probe if key not in state], [*state.keys() - probe], []))
+    most = _MAX_KEYPOINTS if name == "num_keypoints" else _MAX_LABELS if task == "segmentation" else MAX_CATEGORIES
+    if count > most:
+        what = "keypoints" if name == "num_keypoints" else "output classes"
+        raise InvalidArgumentError(f"the checkpoint has {count} {what}; accepted: at most {most}")
+    for key in keys:
+        if state[key].nbytes > state[key].untyped_storage().nbytes() + _MAX_EXPANDED_BYTES:
+            raise InvalidArgumentError(f"{key} repeats a few values {state[key].numel()} times; it is not trained")
+    return count
 
 
 def _completed(builder: str, state: Mapping[str, Tensor], config: CustomConfig) -> CustomConfig:
@@ -147,31 +189,8 @@ def _completed(builder: str, state: Mapping[str, Tensor], config: CustomConfig) 
     )
 
 
-def _renamed(given: Mapping[str, Tensor], probe: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
-    """Return the tensors under the builder's own keys, and notes on what was renamed or dropped."""
-    notes = []
-    state = {key.replace("_orig_mod.", ""): tensor for key, tensor in given.items()}
-    first = next(iter(probe))
-    prefixes = sorted((key.removesuffix(first) for key in state if f".{key}".endswith(f".{first}")), key=len)
-    prefix = max(prefixes, key=lambda each: sum(each + key in state for key in probe), default="")
-    if prefix and 2 * sum(prefix + key in state for key in probe) > len(probe):
-        others = [key for key in state if not key.startswith(prefix)]
-        state = {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
-        notes.append(f"removed the prefix {prefix!r:.80}" + (f" and ignored {_some(others)}" if others else ""))
-    if heads := sorted({key.partition(".")[0] for key in state if key.startswith(_AUXILIARY)}):
-        state = {key: tensor for key, tensor in state.items() if not key.startswith(_AUXILIARY)}
-        notes.append(f"dropped auxiliary heads, which only training uses: {', '.join(heads)}")
-    # A head that was replaced by Sequential(Dropout, Linear) has the same tensors one level down.
-    head = list(probe)[-1].rpartition(".")[0]
-    inner = {key.rpartition(".")[0] for key in state if re.fullmatch(rf"{re.escape(head)}\.\d+\.\w+", key)}
-    if len(inner) == 1:
-        (layer,) = inner
-        state = {head + key.removeprefix(layer) if key.startswith(f"{layer}.") else key: t for key, t in state.items()}
-        notes.append(f"read {layer:.80} as {head}")
-    return state, notes
-
-
-def _assign(model: nn.Module, state: Mapping[str, Tensor]) -> None:
+def _assign(model: nn.Module, state: Mapping[str, Tensor], *, drop_unused: bool = False) -> list[str]:
+    """Load a state dict, and return the keys that were dropped."""
     expected = model.state_dict()
     shapes = {
         key: f"{key} is {tuple(tensor.shape)}, not {tuple(expected[key].shape)}"
@@ -182,24 +201,23 @@ def _assign(model: nn.Module, state: Mapping[str, Tensor]) -> None:
     try:
         with own_tensors(model):  # the model's load hooks rename the keys of old checkpoints
             missing, unexpected = model.load_state_dict(fitting, strict=False, assign=True)
-            if shapes or missing or unexpected:
+            if shapes or missing or (unexpected and not drop_unused):
                 missing = [key for key in missing if key not in shapes]
                 raise InvalidWeightsError(_differences(missing, unexpected, list(shapes.values())))
     except (RuntimeError, TypeError) as error:  # sparse, quantized or integer tensors
         raise InvalidWeightsError(" ".join(str(error).split())[:300]) from None
+    return list(unexpected)
 
 
 def _differences(missing: Sequence[str], unexpected: Sequence[str], shapes: Sequence[str]) -> str:
-    parts = [f"missing {_some(missing)}"] if missing else []
-    parts += [f"unexpected {_some(sorted(unexpected))}"] if unexpected else []
+    parts = [f"missing {some(missing)}"] if missing else []
+    parts += [f"unexpected {some(sorted(unexpected))}"] if unexpected else []
     parts += [f"{len(shapes)} wrong shapes ({'; '.join(shapes[:3])})"] if shapes else []
     if any(shape.startswith(("rpn.head.cls_logits", "head.regression_head.bbox_reg")) for shape in shapes):
         parts.append("if it was trained with other anchors, set anchor_sizes and aspect_ratios")
+    if unexpected and not missing and not shapes:
+        parts.append("if its results do not depend on them, pass --drop-unused")
     return "; ".join(parts) or "its head has no classes"
-
-
-def _some(keys: Sequence[str]) -> str:
-    return f"{len(keys)} keys ({', '.join(f'{key!r:.80}' for key in keys[:3])}{', ...' if len(keys) > 3 else ''})"
 
 
 def _build(builder: str, config: CustomConfig) -> nn.Module:

@@ -24,6 +24,8 @@ from zoofleet.models.ops._bytes import resize_bytes
 
 Picture = Image.Image | Tensor
 Interpolation = Literal["bilinear", "bicubic"]
+Size = int | tuple[int, int]
+"""One side, or (height, width), in pixels."""
 
 _PILLOW = {"bilinear": Image.Resampling.BILINEAR, "bicubic": Image.Resampling.BICUBIC}
 
@@ -50,6 +52,15 @@ def size_of(image: Picture) -> tuple[int, int]:
     if isinstance(image, Image.Image):
         return image.height, image.width
     return image.shape[-2], image.shape[-1]
+
+
+def sides(size: Size) -> Sequence[int]:
+    """Return a size as `resize` takes it."""
+    return size if isinstance(size, Sequence) else (size,)
+
+
+def _square(size: Size) -> tuple[int, int]:
+    return sides(size)[0], sides(size)[-1]
 
 
 def resized_size(image_size: tuple[int, int], size: Sequence[int]) -> tuple[int, int]:
@@ -125,27 +136,27 @@ def normalize(image: Tensor, mean: Sequence[float], std: Sequence[float]) -> Ten
 
 def resize_crop_normalize(
     image: Picture,
-    resize_size: int,
-    crop_size: int,
+    resize_size: Size,
+    crop_size: Size,
     mean: Sequence[float],
     std: Sequence[float],
     interpolation: Interpolation,
     antialias: bool,
 ) -> Tensor:
     """`resize`, `center_crop`, `to_float` and `normalize`, for Pillow images in one go with the same result."""
-    crop = (crop_size, crop_size)
+    crop = _square(crop_size)
     if isinstance(image, Image.Image):
-        out = resized_size(size_of(image), (resize_size,))
+        out = resized_size(size_of(image), sides(resize_size))
         if _is_width_first(image, out):
             return resize_normalize(image, out, (*crop_origin(out, crop), *crop), mean, std, interpolation)
-    resized = resize(image, (resize_size,), interpolation, antialias)
+    resized = resize(image, sides(resize_size), interpolation, antialias)
     return normalize(to_float(center_crop(resized, crop)), mean, std)
 
 
 def resize_crop_bytes(
     image: Image.Image,
-    resize_size: int | None = None,
-    crop_size: int | None = None,
+    resize_size: Size | None = None,
+    crop_size: Size | None = None,
     interpolation: Interpolation = "bilinear",
     *,
     pin_memory: bool,
@@ -155,13 +166,13 @@ def resize_crop_bytes(
     An image that was decoded at a reduced size is resized to the size that the original would get.
     """
     image = image if image.mode == "RGB" else image.convert("RGB")
-    out = size_of(image) if resize_size is None else resized_size(original_size(image), (resize_size,))
+    out = size_of(image) if resize_size is None else resized_size(original_size(image), sides(resize_size))
     if not _is_width_first(image, out):
         image = image.resize(out[::-1], _PILLOW[interpolation])
     pixels = pixels_of(image)
     if resize_size is None and crop_size is None and not pin_memory and pixels.flags.carray:
         return torch.from_numpy(pixels).permute(2, 0, 1)
-    crop = out if crop_size is None else (crop_size, crop_size)
+    crop = out if crop_size is None else _square(crop_size)
     bicubic = interpolation == "bicubic"
     return resize_bytes(pixels, out, (*crop_origin(out, crop), *crop), bicubic=bicubic, pin_memory=pin_memory)
 

@@ -14,12 +14,14 @@ from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.transforms._image import (
     Interpolation,
     Picture,
+    Size,
     center_crop,
     checked,
     normalize,
     resize,
     resize_crop_bytes,
     resize_crop_normalize,
+    sides,
     to_float,
 )
 
@@ -43,8 +45,8 @@ class ImageClassification(_Preset):
     """Resize the shorter side, crop the middle, normalise.
 
     Args:
-        crop_size: side of the square output in pixels.
-        resize_size: length of the shorter side before the crop in pixels.
+        crop_size: side of the square output in pixels, or (height, width).
+        resize_size: length of the shorter side before the crop in pixels, or (height, width).
         mean: one value for each of R, G and B in [0, 1].
         std: one value for each of R, G and B.
         interpolation: `bilinear` or `bicubic`.
@@ -54,8 +56,8 @@ class ImageClassification(_Preset):
     def __init__(
         self,
         *,
-        crop_size: int,
-        resize_size: int = 256,
+        crop_size: Size,
+        resize_size: Size = 256,
         mean: Sequence[float] = IMAGENET_MEAN,
         std: Sequence[float] = IMAGENET_STD,
         interpolation: Interpolation = "bilinear",
@@ -94,7 +96,7 @@ class SemanticSegmentation(_Preset):
     """Resize the shorter side and normalise; nothing is cropped.
 
     Args:
-        resize_size: length of the shorter side in pixels, None to keep the image's size.
+        resize_size: length of the shorter side in pixels, or (height, width); None to keep the image's size.
         mean: one value for each of R, G and B in [0, 1].
         std: one value for each of R, G and B.
         interpolation: `bilinear` or `bicubic`.
@@ -104,7 +106,7 @@ class SemanticSegmentation(_Preset):
     def __init__(
         self,
         *,
-        resize_size: int | None = 520,
+        resize_size: Size | None = 520,
         mean: Sequence[float] = IMAGENET_MEAN,
         std: Sequence[float] = IMAGENET_STD,
         interpolation: Interpolation = "bilinear",
@@ -133,7 +135,7 @@ class SemanticSegmentation(_Preset):
         image = checked(image)
         if self.resize_size is None:
             return image
-        return resize(image, (self.resize_size,), self.interpolation, self.antialias)
+        return resize(image, sides(self.resize_size), self.interpolation, self.antialias)
 
 
 class ObjectDetection(_Preset):

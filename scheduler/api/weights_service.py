@@ -17,7 +17,7 @@ from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._values.weights import checked_spec
 from zoofleet._wire import pages
 from zoofleet._wire.calls import HAS_ENDED, Ending
-from zoofleet._wire.levels import level_of, weights_level
+from zoofleet._wire.levels import LEVEL, level_of, weights_level
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import (
     AbortedError,
@@ -42,6 +42,8 @@ _DEFAULT_PAGE: Final = 200
 _POLL_SECONDS: Final = 0.2
 _DEMAND_SECONDS: Final = 5
 """Lifetime of the key that tells the autoscaler that a checkpoint needs a worker."""
+
+_OLDER_WORKER: Final = "a worker of an older version converted this, with fewer checks; upgrade it"
 
 
 def _tenant(asked: str = "") -> str:
@@ -122,7 +124,10 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
     async def _add(self, model: ModelName, spec: models_pb2.WeightsSpec, context: _Context) -> list[str]:
         """Have a worker convert the caller's checkpoint, store the result, and return the worker's notes."""
         await self._wait_for_worker(model, context)
-        worker = self._router.choose([model])
+        try:
+            worker, notes = self._router.choose([replace(model, level=LEVEL)]), []
+        except UnavailableError:
+            worker, notes = self._router.choose([model]), [_OLDER_WORKER]
         await context.write(_Response(stage=_Response.STAGE_UPLOADING))
         stub: Any = models_pb2_grpc.WeightsConverterStub(self._router.channel(worker))
         call = stub.ConvertWeights(timeout=context.time_remaining())
@@ -138,7 +143,7 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
                     raise WorkerLostError(worker, None)
                 weights = converted.weights
                 check_format(weights.format)
-                notes = list(weights.notes)
+                notes += weights.notes
                 weights.ClearField("notes")
                 weights.create_time.GetCurrentTime()
                 await context.write(_Response(stage=_Response.STAGE_STORING))

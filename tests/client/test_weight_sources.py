@@ -2,14 +2,18 @@
 
 import functools
 import json
+import os
+import subprocess
+import sys
 import threading
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
-from zoofleet._client.checkpoints import _described, fetch_checkpoint
+from zoofleet._client.checkpoints import fetch_checkpoint
 from zoofleet._client.label_files import read_labels
+from zoofleet._client.timm_config import _described
 from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
 from zoofleet.worker.runtime.labels import with_labels
 
@@ -58,6 +62,15 @@ def test_the_background_is_optional():
             names_for(DETECTOR, 3, names)
 
 
+@pytest.mark.parametrize(
+    ("ids", "classes", "expected"),
+    [((0, 1), 3, (-1, 0, 1)), ((1, 2), 3, ()), ((20, 7), 3, (-1, 7, 20)), ((1, 3), 4, ()), ((1, 2), 2, (1, 2))],
+)
+def test_a_detector_keeps_the_ids_that_are_not_its_labels(ids, classes, expected):
+    config = CustomConfig("acme", "", ("a", "b"), arguments={"num_classes": classes})
+    assert with_labels(DETECTOR, config, ids)[0].category_ids == expected
+
+
 def test_imagenet_names_appear_only_when_asked_for():
     unnamed = with_labels("resnet18", CustomConfig("acme", "", arguments={"num_classes": 1000}), ())[0]
     assert (unnamed.categories[0], names_for("resnet18", 1000, "imagenet")[0]) == ("class_0", "tench")
@@ -82,6 +95,55 @@ def test_a_timm_config_gives_the_preprocessing(tmp_path):
     own, tuned = (_described(tmp_path, f"{owner}/resnet50.a1_in1k", config) for owner in ("timm", "acme"))
     assert own.preprocessing == tuned.preprocessing == Preprocessing(224, 235, None, (0.5,) * 3, (0.25,) * 3, "bicubic")
     assert (own.labels.names[0], tuned.labels.names) == ("tench", ())
+
+
+@pytest.mark.parametrize(
+    ("config", "timm", "message"),
+    [
+        ({"architecture": "resnetblur18"}, {}, "architecture 'resnetblur18', not resnet18"),
+        ({"model_args": {"act_layer": "silu", "drop_rate": 0.1}}, {}, "act_layer 'silu'"),
+        ({"global_pool": "max"}, {}, "global_pool 'max'"),
+        ({}, {"crop_mode": "border"}, "crop_mode 'border'.*--resize-mode"),
+        ({}, {"input_size": [3, 64, 32]}, "input_size"),
+    ],
+)
+def test_a_timm_config_that_cannot_be_followed_is_refused(config, timm, message, tmp_path):
+    timm = {"input_size": [3, 64, 64], "mean": [0.5] * 3, "std": [0.5] * 3} | timm
+    checkpoint = _described(tmp_path, "acme/mine", {"architecture": "resnet18", "pretrained_cfg": timm} | config)
+    with pytest.raises(InvalidArgumentError, match=message):
+        checkpoint.check_builder("resnet18") if "architecture" in config else checkpoint.overridden(Preprocessing())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("status", "expected"), [(404, "absent"), (403, "cannot download"), (503, "cannot download")])
+def test_only_the_hubs_not_found_means_that_there_is_no_config(status, expected, tmp_path):
+    pytest.importorskip("huggingface_hub")
+
+    class Hub(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            is_config = self.path.endswith("config.json")
+            self.send_response(status if is_config else 200)
+            headers = {"X-Repo-Commit": "a" * 40, "ETag": '"b"', "Content-Length": "0" if is_config else "7"}
+            for header in (headers | ({"X-Error-Code": "EntryNotFound"} if status == 404 else {})).items():
+                self.send_header(*header)
+            self.end_headers()
+
+        def do_GET(self):
+            self.do_HEAD()
+            self.wfile.write(b"weights")
+
+    script = (
+        "import time; time.sleep = lambda _: None\n"  # the hub's client pauses between its retries
+        "from zoofleet._client.checkpoints import fetch_checkpoint\n"
+        "assert fetch_checkpoint('hf://acme/mine', None, None).path.read_bytes() == b'weights'; print('absent')"
+    )
+    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        env = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
+        env |= {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HOME": str(tmp_path)}
+        run = subprocess.run([sys.executable, "-c", script], env=env, capture_output=True, text=True, check=False)
+        server.shutdown()
+    assert (run.stdout or run.stderr.splitlines()[-1]).count(expected), run.stderr
 
 
 def test_a_checkpoint_comes_from_a_uri(tmp_path, monkeypatch):

@@ -18,7 +18,7 @@ from tests.support.client.cli import zoofleet
 from tests.support.client.up import Up
 from tests.support.worker.calls import small_clip
 
-from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, Preprocessing, Segment
+from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, Precision, Preprocessing, Segment
 from zoofleet.errors import (
     InvalidArgumentError,
     InvalidModelNameError,
@@ -99,7 +99,7 @@ def through_cluster(client, tmp_path, model, task, item, **options):
     torch.save(model.state_dict(), tmp_path / "mine.pth")
     added = client.add_weights(task.model, tmp_path / "mine.pth", **options)
     (result,) = client.read_results(client.create_job([item], [task]).name)
-    assert (result.error, result.model) == (None, added.pinned_model)
+    assert (result.error, result.model, result.model_name) == (None, added.pinned_model, task.model)
     return result.outcome
 
 
@@ -244,6 +244,42 @@ def test_the_open_inference_protocol(up, client, home):
         assert response.as_numpy("categories")[0, 0].decode() == SHAPES[2]
         assert client.get_weights(MODEL).pinned_model.endswith(response.get_response().model_version)
         assert server.get_inference_statistics(MODEL).model_stats[0].inference_count
+
+
+def test_a_squashed_gray_multi_label_model_is_right_everywhere(up, client, home, media, photo, tmp_path):
+    state, name = torch.load(home / "drawn.pth")["model"], f"{BUILDER}@recipe"
+    torch.save({"teacher": state | {"fc.bias": -state["fc.bias"]}, "student": state}, tmp_path / "both.pth")
+    options = "--select student --activation sigmoid --grayscale --resize-mode squash --input-size 32 --input-width 48"
+    run = zoofleet("models", "add", name, tmp_path / "both.pth", *options.split(), address=up.address)
+    assert run.returncode == 0, run.stderr
+    for shown in ("sigmoid", "resize_size=[32, 48]", "interpolation=bilinear", "mean=(0.485", "grayscale=True"):
+        assert shown in run.stdout
+    model = get_model(BUILDER, num_classes=3).eval().requires_grad_(False)
+    model.load_state_dict(state)
+
+    def check(scores, image, atol=1e-4):
+        pixels = transforms.SemanticSegmentation(resize_size=None)(image.convert("L").resize((48, 32), Image.BILINEAR))
+        np.testing.assert_allclose(scores, model(pixels[None]).sigmoid()[0].sort(descending=True).values, atol=atol)
+
+    job = client.create_job([photo], [Classify(name, embed=True)])
+    (result,) = client.read_results(job.name)
+    check(result.outcome.scores, photo)
+    assert job.tasks[0].model_name == result.model_name == name and len(result.outcome.embedding) == 1024
+    assert name in zoofleet("jobs", "list", address=up.address, COLUMNS="200").stdout
+    photo.resize((1280, 1024)).save(tmp_path / "large.jpg", quality=95)
+    fast = client.classify(tmp_path / "large.jpg", model=name, precision=Precision.FAST)
+    check(fast.scores, Image.open(tmp_path / "large.jpg"), atol=0.05)
+    with triton.InferenceServerClient(up.address) as server:
+        assert list(server.get_model_metadata(name).inputs[2].shape) == [-1, 3, 32, 48]
+        pixels = np.asarray(photo)[None]
+        response = server.infer(name, [triton.InferInput("pixels", pixels.shape, "UINT8").set_data_from_numpy(pixels)])
+        check(response.as_numpy("scores")[0], photo)
+    (tmp_path / "clip.mp4").write_bytes(clip := small_clip(media / "bigbuckbunny.mp4", 1))
+    run = zoofleet("video", tmp_path / "clip.mp4", "-m", MODEL, "-m", name, "--out", tmp_path, address=up.address)
+    assert run.returncode == 0, run.stderr
+    record = json.loads((tmp_path / "clip.jsonl").read_text())["results"][1]
+    check(record["scores"], next(iter(frames_of_clip(clip, 1, 10**8))), atol=1e-3)
+    assert record["model_name"] == name
 
 
 def test_bad_input_registers_nothing(client, home, tmp_path):

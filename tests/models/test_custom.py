@@ -12,9 +12,10 @@ from safetensors.torch import save_file
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
-from zoofleet._catalog.custom import FORMAT, CustomConfig, Preprocessing
+from zoofleet._catalog.custom import FORMAT, Choices, CustomConfig, Preprocessing
+from zoofleet._catalog.inputs import effective_input
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, UnknownWeightsError
-from zoofleet.models import get_model
+from zoofleet.models import get_model, transforms
 from zoofleet.models._checkpoint_files import read_checkpoint
 from zoofleet.models._custom import _fit, fit, load_custom
 from zoofleet.models._loading import empty_model
@@ -67,6 +68,17 @@ LAYOUTS = {
     },
     "data parallel": lambda state: {"model_state_dict": prefixed("module.", state), "loss": torch.tensor(0.1)},
     "own key": lambda state: {"weights": prefixed("net.", state), "epoch": 3},
+    "tuple": lambda state: (state, {"state": {}, "param_groups": []}, 3),
+    "one model under two names": lambda state: {"state_dict": prefixed("a.", state) | prefixed("b.", state)},
+    "head beside the backbone": lambda state: {
+        "encoder": {key: tensor for key, tensor in state.items() if not key.startswith("fc.")},
+        "head": {"1.weight": torch.nn.Parameter(state["fc.weight"]), "1.bias": state["fc.bias"]},
+    },
+    "views of one storage": lambda state: state | {"fc.bias": torch.cat([state["fc.bias"]] * 2)[3:]},
+    "pruned": lambda state: (
+        {key: tensor for key, tensor in state.items() if key != "conv1.0.weight"}
+        | {"conv1.0.weight_orig": state["conv1.0.weight"] * 2, "conv1.0.weight_mask": torch.full((24, 3, 3, 3), 0.5)}
+    ),
     "dropout in the head": lambda state: {key.replace("fc.", "fc.1."): tensor for key, tensor in state.items()},
 }
 
@@ -77,10 +89,14 @@ def test_checkpoints_load_as_people_save_them(model, layout, tmp_path):
     if layout == "safetensors":
         save_file(state, path)
     elif layout == "legacy":
-        torch.save({"model": state, "args": argparse.Namespace()}, path, _use_new_zipfile_serialization=False)
+        torch.save(
+            {"model": state, "args": argparse.Namespace(best=np.float32(1), odd=torch.ones(3).byte())},
+            path,
+            _use_new_zipfile_serialization=False,
+        )
     else:
         torch.save(LAYOUTS[layout](state), path)
-    fitted = fit(SMALL, read_checkpoint(path)[0], PLAIN)
+    fitted = fit(SMALL, read_checkpoint(path).tensors, PLAIN)
     assert (fitted.config.arguments, fitted.config.like) == ({"num_classes": 3}, "IMAGENET1K_V1")
     torch.testing.assert_close(fitted.model.state_dict(), state, rtol=0, atol=0)
 
@@ -116,11 +132,45 @@ def test_files_without_a_state_dict_are_refused(model, tmp_path):
 def test_pickled_code_never_runs(model, tmp_path):
     path, marker = tmp_path / "checkpoint", tmp_path / "ran"
     torch.save({"model": model.state_dict(), "extra": Call(open, str(marker), "w")}, path)
-    assert read_checkpoint(path)[0].keys() == model.state_dict().keys()
+    assert read_checkpoint(path).tensors.keys() == prefixed("model.", model.state_dict()).keys()
     torch.save({"model": model.state_dict(), "extra": Call(os.mkdir, str(marker))}, path)
     with pytest.raises(InvalidWeightsError, match="pickled code"):
         read_checkpoint(path)
     assert not marker.exists()
+
+
+def test_a_cycle_is_refused(tmp_path):
+    content = {}
+    content["model"] = content
+    torch.save(content, tmp_path / "checkpoint")
+    with pytest.raises(InvalidWeightsError, match="no state dict"):
+        read_checkpoint(tmp_path / "checkpoint")
+
+
+@pytest.mark.parametrize(("classes", "message"), [(10**9, "at most 50000"), (50_000, "repeats a few values")])
+def test_a_huge_head_is_refused_by_its_shape(model, classes, message):
+    head = {"fc.weight": torch.zeros(1).expand(classes, 1024), "fc.bias": torch.zeros(1).expand(classes)}
+    with pytest.raises(InvalidArgumentError, match=message):
+        fit(SMALL, model.state_dict() | head, PLAIN)
+
+
+def test_a_resnet_whose_children_are_a_sequence():
+    numbers = {"conv1": "0", "bn1": "1", "layer1": "4", "layer2": "5", "layer3": "6", "layer4": "7"}
+    state = shapes_of("resnet18", num_classes=3)
+    parts = {key: key.partition(".") for key in state}
+    saved = {
+        f"features.{numbers[first]}.{rest}" if first in numbers else f"classifier.{rest}": state[key]
+        for key, (first, _, rest) in parts.items()
+    }
+    loaded = _fit("resnet18", saved, PLAIN).model.state_dict()
+    torch.testing.assert_close(loaded, state, rtol=0, atol=0, equal_nan=True)
+
+
+def test_a_head_of_several_layers_is_never_read_as_one(model):
+    state = {key.replace("fc.", "fc.0."): tensor for key, tensor in model.state_dict().items()}
+    state |= {"fc.2.weight": torch.zeros(2, 3), "fc.2.bias": torch.zeros(2)}
+    with pytest.raises(InvalidWeightsError, match=r"missing 2 keys \('fc.weight'"):
+        _fit(SMALL, state, PLAIN, Choices(drop_unused=True))
 
 
 def test_nan_is_refused(model):
@@ -187,7 +237,7 @@ def test_a_vision_transformer_reveals_its_input_size():
 
 
 @pytest.mark.parametrize(
-    "given", [{"input_size": 5}, {"mean": (124, 116, 104)}, {"std": (0, 0, 0)}, {"max_size": 500}, {"mean": (0.5,)}]
+    "given", [{"input_size": 5}, {"mean": (124, 116, 104)}, {"std": (0, 0, 0)}, {"max_size": 500}, {"mean": (0.5, 0.5)}]
 )
 def test_bad_preprocessing_is_refused(given):
     with pytest.raises(InvalidArgumentError, match=f"{next(iter(given))}.*accepted"):
@@ -198,6 +248,38 @@ def test_a_newer_format_is_refused():
     text = PLAIN.to_json().replace('"format": 1', f'"format": {FORMAT + 1}, "new": 1')
     with pytest.raises(InvalidWeightsError, match=f"format {FORMAT + 1}.*upgrade"):
         CustomConfig.from_json(text)
+
+
+def test_older_formats_keep_their_text_and_new_recipes_need_a_newer_one():
+    assert PLAIN.to_json() == (
+        '{"arguments": {}, "categories": [], "format": 1, "keypoint_names": [], "like": "", "preprocessing": {}, '
+        '"tenant": "acme"}'
+    )
+    for new in (
+        {"activation": "sigmoid"},
+        {"category_ids": (-1, 0)},
+        {"preprocessing": Preprocessing(grayscale=True)},
+        {"preprocessing": Preprocessing(resize_mode="squash", input_width=64)},
+    ):
+        config = CustomConfig("acme", "", **new)
+        assert config.format == 3 and CustomConfig.from_json(config.to_json()) == config
+
+
+@pytest.mark.slow
+def test_the_printed_input_is_what_runs():
+    for name, info in _catalog.builders().items():
+        if info.task not in ("quantization", "optical_flow"):
+            model = ModelName(name, "random")
+            shown = effective_input(model)
+            if shown.pop("preset") == "ObjectDetection":
+                own = empty_model(name, weights_backbone=None).transform
+                sizes = {"input_size": own.min_size[-1], "max_size": own.max_size}
+                actual = {"fixed_size": own.fixed_size[0]} if own.fixed_size else sizes
+                actual |= {"mean": own.image_mean, "std": own.image_std}
+            else:
+                actual = vars(transforms.preset(model.published.transforms)())
+            for key, value in shown.items():
+                assert np.array_equal(actual[key], value), (name, key)
 
 
 def test_custom_names_never_borrow_published_categories():

@@ -12,7 +12,7 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet._catalog import ModelName
-from zoofleet._catalog.custom import Quantization
+from zoofleet._catalog.custom import Choices, Quantization
 from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._serving.model_api.model_messages import sees_weights_of
 from zoofleet._serving.server.listening import own_credentials
@@ -87,7 +87,8 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
                 else:
                     async with self._converting:  # one at a time bounds the memory
                         threads, ids = self._config.resolved_threads(), first.spec.category_ids
-                        measured, notes = None, await conversion.convert(folder, model, config, ids, threads)
+                        choices = Choices(first.spec.select, first.spec.drop_unused)
+                        measured, notes = None, await conversion.convert(folder, model, config, ids, choices, threads)
                 pinned = await asyncio.to_thread(name_of, model.builder, folder / FILE)
                 size = (folder / FILE).stat().st_size
                 self._cache.check_size(size)
@@ -180,6 +181,7 @@ def _message(model: ModelName, size: int, notes: list[str], measured: Quantizati
         category_ids=config.category_ids,
         keypoint_names=config.keypoint_names,
         preprocessing=preprocessing_to_proto(config.preprocessing),
+        activation=config.activation,
         notes=notes,
         format=config.format,
         quantization=models_pb2.Quantization(**dataclasses.asdict(measured)) if measured else None,

@@ -128,14 +128,21 @@ class Reference:
         exact: the model in float32, in evaluation mode.
         run: runs a model on fixed pictures, of more than one size where plans take more than one, and returns each
             item's raw output, as a runner's `forward` does.
+        has_sigmoid: whether each logit decides by its sign alone, so that it is measured from 0.
     """
 
     def __init__(
-        self, kind: TaskKind, exact: nn.Module, run: Callable[[nn.Module], Sequence[Mapping[str, Tensor]]]
+        self,
+        kind: TaskKind,
+        exact: nn.Module,
+        run: Callable[[nn.Module], Sequence[Mapping[str, Tensor]]],
+        *,
+        has_sigmoid: bool = False,
     ) -> None:
         self._kind = kind
         self._exact = exact
         self._run = run
+        self._has_sigmoid = has_sigmoid
         self._expected: list[Mapping[str, Tensor]] = []
         self._calls = calls(kind, exact, lambda: self._expected.extend(run(exact)))
 
@@ -168,11 +175,12 @@ class Reference:
                 wanted, given = _leaves(call.output), _leaves(instead(*call.arguments))
                 roughly = _roughly(merely, call.arguments, wanted)
                 for output, one, other, rough in zip(own, wanted, given, roughly, strict=True):
-                    origin = one.mean(dim=1, keepdim=True) if gives_logits and one is wanted[0] else 0.0  # (N, 1, ...)
+                    is_relative = gives_logits and not self._has_sigmoid and one is wanted[0]
+                    origin = one.mean(dim=1, keepdim=True) if is_relative else 0.0  # (N, 1, ...)
                     output.plan.add(one, other, origin)
                     output.yardstick.add(one, rough, origin)
                 if gives_logits:
-                    agreements.append(_same_labels(wanted[0], given[0]))
+                    agreements.append((_same_signs if self._has_sigmoid else _same_labels)(wanted[0], given[0]))
             outputs += own
         if self._kind is TaskKind.DETECT:
             agreements = [_same_detections(*pair) for pair in zip(self._expected, self._run(plan), strict=True)]
@@ -285,6 +293,12 @@ def _same_labels(wanted: Tensor, given: Tensor) -> float:
     clear = best.values[:, 0] - best.values[:, 1] > _CLEAR_MARGIN * wanted.std(dim=1)  # (N, ...)
     same = given.argmax(dim=1) == best.indices[:, 0]
     return float(same[clear].double().mean()) if clear.any() else 1.0
+
+
+def _same_signs(wanted: Tensor, given: Tensor) -> float:
+    """Return the share of logits (N, C) on the same side of 0 where EXACT's are clearly off it, or 1."""
+    clear = wanted.abs() > _CLEAR_MARGIN * wanted.abs().mean().clamp(min=1.0)
+    return float(((wanted > 0) == (given > 0))[clear].double().mean()) if clear.any() else 1.0
 
 
 def _same_detections(wanted: Mapping[str, Tensor], given: Mapping[str, Tensor]) -> float:

@@ -164,18 +164,20 @@ def _compare(runner: Runner[Any], images: _Images, held_out: Sequence[int]) -> t
         middle = time.process_time()
         (actual,) = runner.forward([item], PLAN)
         seconds.append((middle - start, time.process_time() - middle))
-        counts.append(_agreement(expected, actual))
+        counts.append(_agreement(expected, actual, has_sigmoid=runner.name.has_sigmoid))
     float_ms, int8_ms = (np.median(seconds, axis=0) * 1e3).tolist()
     same, total = np.sum(counts, axis=0).tolist()
     return float_ms, int8_ms, same / total if total else None
 
 
-def _agreement(one: Raw, other: Raw) -> tuple[int, int]:
-    """Return how many of an image's answers (top-1 class, pixels or confident detections) agree, and their number."""
+def _agreement(one: Raw, other: Raw, *, has_sigmoid: bool = False) -> tuple[int, int]:
+    """Return how many of an image's answers (its labels, pixels or confident detections) agree, and their number."""
     if "boxes" in one:
         matched = torch.cat([_matched(one, other), _matched(other, one)])
     elif "label_map" in one:
         matched = one["label_map"] == other["label_map"]
+    elif has_sigmoid:
+        matched = ((one["scores"] >= _CONFIDENT) == (other["scores"] >= _CONFIDENT)).all()
     else:
         matched = one["scores"].argmax() == other["scores"].argmax()
     return int(matched.sum()), matched.numel()

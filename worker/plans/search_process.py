@@ -143,7 +143,7 @@ class _Builder:
         self._timed = [full[:count] for count in sorted({1, len(full)})]
         items, size = items[: 2 * size], max(size, 2)  # compiled code may be right for one item, and wrong for several
         self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), upright]
-        self._reference = Reference(self._kind, runner.module, self._raw)
+        self._reference = Reference(self._kind, runner.module, self._raw, has_sigmoid=runner.name.has_sigmoid)
 
     def _full_batch(self, items: list[Prepared]) -> list[Prepared]:
         """Return the largest batch that the worker runs, halved until it fits into memory."""

@@ -18,21 +18,18 @@ from pathlib import Path
 from typing import Any, Final
 
 import torch
-from PIL import Image
 from safetensors.torch import save_file
 
-from zoofleet import errors
+from zoofleet import _catalog, errors
 from zoofleet._catalog import ModelName
-from zoofleet._catalog.custom import CustomConfig
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, UnavailableError, ZoofleetError
+from zoofleet._catalog.custom import Choices, CustomConfig
+from zoofleet.errors import InvalidWeightsError, UnavailableError, ZoofleetError
 from zoofleet.models._checkpoint_files import read_checkpoint
-from zoofleet.models._custom import fit
-from zoofleet.worker.config import WorkerConfig
+from zoofleet.models._custom import fit, with_negative_class
 from zoofleet.worker.runtime import child_memory
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.labels import with_labels
-from zoofleet.worker.runtime.loading import runner_of
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.trial import proven
 from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
 
 __all__ = ["UPLOAD", "Child", "child_main", "convert", "save"]
@@ -47,11 +44,10 @@ _TIMEOUT_SECONDS: Final = 600
 _BASE_BYTES: Final = 6 * 1024**3
 """Writable address space for torch and one forward pass. Copies of the checkpoint and the model are added to it."""
 
-_STRIP: Final = (320, 32)
-"""The test image of a detector, which resizes a strip to a fraction of its usual input."""
 
-
-async def convert(folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], threads: int) -> list[str]:
+async def convert(
+    folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], choices: Choices, threads: int
+) -> list[str]:
     """Convert `folder / UPLOAD` to `folder / FILE`, after running the model once on the CPU.
 
     Args:
@@ -59,6 +55,7 @@ async def convert(folder: Path, model: ModelName, config: CustomConfig, ids: Seq
         model: names the builder.
         config: what the user specified.
         ids: the ids of the config's categories, or empty.
+        choices: which tensors the user wants.
         threads: CPU threads of the test run.
 
     Returns:
@@ -70,7 +67,13 @@ async def convert(folder: Path, model: ModelName, config: CustomConfig, ids: Seq
         UnavailableError: the process was terminated.
     """
     memory = 3 * (folder / UPLOAD).stat().st_size + 3 * 4 * model.info.num_params
-    request = {"builder": model.builder, "config": config.to_json(), "ids": list(ids), "threads": threads}
+    request: dict[str, Any] = {
+        "builder": model.builder,
+        "config": config.to_json(),
+        "ids": list(ids),
+        "threads": threads,
+    }
+    request["choices"] = dataclasses.asdict(choices)
     advice = "save the weights alone with torch.save(model.state_dict(), path)"
     child = Child(__name__, "converting the checkpoint", advice, _TIMEOUT_SECONDS)
     return list((await child.run(folder, request, memory, threads))["notes"])
@@ -147,27 +150,19 @@ def save(module: torch.nn.Module, config: CustomConfig, folder: Path) -> None:
 
 def _convert(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
     use_threads(request["threads"])
-    builder = request["builder"]
-    state, found = read_checkpoint(folder / UPLOAD)
-    fitted = fit(builder, state, CustomConfig.from_json(request["config"]))
-    config, named = with_labels(builder, fitted.config, request["ids"])
-    save(fitted.model, config, folder)
-    _run_once(dataclasses.replace(ModelName.pinned(builder, "0" * 64), custom=config), fitted.model)
-    return {"notes": [*found, *fitted.notes, *named]}
-
-
-def _run_once(name: ModelName, module: torch.nn.Module) -> None:
-    """Run the model as a worker would, on a gray image."""
-    runner = runner_of(name, module, torch.device("cpu"), WorkerConfig(device="cpu"))
-    options = runner.default_options()
-    image = Image.new("RGB", _STRIP if name.info.task == "detection" else (64, 64), "gray")
-    try:
-        with torch.inference_mode():
-            (raw,) = runner.forward([runner.prepare([image] * runner.window(options).size, options)], EXACT)
-    except (RuntimeError, ValueError) as error:
-        raise InvalidArgumentError(f"the model fails on a test image; check input_size: {error}"[:500]) from None
-    if not all(tensor.isfinite().all() for tensor in raw.values()):
-        raise InvalidWeightsError("the model returns NaN on a test image; check std, or use an earlier checkpoint")
+    builder, given = request["builder"], CustomConfig.from_json(request["config"])
+    contents = read_checkpoint(folder / UPLOAD)
+    fitted = fit(builder, contents.tensors, given, Choices(**request["choices"]))
+    task, names = _catalog.builders()[builder].task, given.categories or contents.class_names[1]
+    has_one_logit = fitted.config.arguments.get("num_classes") == 1 and task != "detection"
+    if has_one_logit and (task == "segmentation" or len(names) == 2):
+        fitted = with_negative_class(builder, fitted)
+    config, notes = with_labels(builder, fitted.config, request["ids"], contents.class_names)
+    fitted = proven(builder, dataclasses.replace(fitted, config=config), may_change_like=not given.like)
+    save(fitted.model, fitted.config, folder)
+    if ignored := contents.ignored:
+        notes.append(f"ignored the entries {', '.join(f'{key!r:.40}' for key in ignored[:20])}")
+    return {"notes": [*fitted.notes, *notes]}
 
 
 def child_main(work: Callable[[Path, dict[str, Any]], dict[str, Any]]) -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeAlias
 
 from zoofleet import _catalog
 from zoofleet._catalog.custom import CustomConfig
-from zoofleet._values.weights import MAX_CATEGORIES
+from zoofleet._values.weights import check_names
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["with_labels"]
@@ -19,28 +19,26 @@ _UNUSED: Final = "N/A"
 
 _NO_ID: Final = -1
 
-_MAX_SEGMENTATION_CLASSES: Final = 256
-"""A label map has one byte per pixel."""
+_Rows: TypeAlias = list[tuple[int, str]]
+"""The user's id and the name of each class."""
 
 
-def with_labels(builder: str, config: CustomConfig, ids: Sequence[int]) -> tuple[CustomConfig, list[str]]:
+def with_labels(
+    builder: str, config: CustomConfig, ids: Sequence[int], stored: tuple[str, Mapping[int, str]] = ("", {})
+) -> tuple[CustomConfig, list[str]]:
     """Return the config with a name for each label and keypoint of the fitted model, and notes for the user.
 
     Args:
         builder: the builder.
         config: has the user's names and the inferred arguments.
         ids: the id of each of the user's categories, as in a COCO file, or empty.
+        stored: the key under which the checkpoint itself has class names, and those names by label.
 
     Raises:
-        InvalidArgumentError: the number of names does not match, or the number of classes cannot be served.
+        InvalidArgumentError: the number of names does not match.
     """
     task = _catalog.builders()[builder].task
     classes, keypoints = (config.arguments.get(name, 0) for name in ("num_classes", "num_keypoints"))
-    most = _MAX_SEGMENTATION_CLASSES if task == "segmentation" else MAX_CATEGORIES
-    if classes > most or (classes == 1 and task != "detection"):
-        raise InvalidArgumentError(
-            f"the checkpoint has {classes} output classes; accepted: 2 to {most}, because results are their softmax"
-        )
     if config.keypoint_names and keypoints not in (0, len(config.keypoint_names)):
         raise InvalidArgumentError(
             f"{len(config.keypoint_names)} keypoint names, but the checkpoint has {keypoints} keypoints; give one name "
@@ -50,6 +48,11 @@ def with_labels(builder: str, config: CustomConfig, ids: Sequence[int]) -> tuple
     points = (config.keypoint_names or tuple(f"keypoint_{index}" for index in range(keypoints)))[:keypoints]
     has_background = task in ("detection", "segmentation")
     rows = sorted(zip(ids or [_NO_ID] * len(config.categories), config.categories, strict=True), key=lambda row: row[0])
+    order_note = ""
+    if not rows and stored[1]:
+        rows, order_note = _stored_rows(*stored, classes, has_background)
+    elif not has_background:
+        rows, order_note = _in_training_order(rows, *stored)
     rows, note = _categories(rows, classes, has_background)
     is_renumbered = has_background and any(id_ not in (label, _NO_ID) for label, (id_, _) in enumerate(rows))
     config = dataclasses.replace(
@@ -58,10 +61,39 @@ def with_labels(builder: str, config: CustomConfig, ids: Sequence[int]) -> tuple
         category_ids=tuple(id_ for id_, _ in rows) if is_renumbered else (),
         keypoint_names=points,
     )
-    return config, [note] if note else []
+    return config, [each for each in (order_note, note) if each]
 
 
-def _categories(rows: list[tuple[int, str]], classes: int, has_background: bool) -> tuple[list[tuple[int, str]], str]:
+def _stored_rows(key: str, by_label: Mapping[int, str], classes: int, has_background: bool) -> tuple[_Rows, str]:
+    """Return the checkpoint's own names, if they fit its head."""
+    try:
+        check_names(key, list(by_label.values()))
+        rows = _categories(list(by_label.items()), classes, has_background)[0]
+    except InvalidArgumentError:
+        return [], f"ignored the checkpoint's {key}, which does not name its {classes} classes"
+    return [(_NO_ID, name) for _, name in rows], f"read the class names from the checkpoint's {key}"
+
+
+def _in_training_order(rows: _Rows, key: str, by_label: Mapping[int, str]) -> tuple[_Rows, str]:
+    """Order a classifier's names as the checkpoint's own mapping does, which may list their names or their folders."""
+    stored, names, ids = list(by_label.values()), [name for _, name in rows], [id_ for id_, _ in rows]
+    folders = [int(name) for name in stored if name.isdecimal() and len(name) < 20]
+    if stored != names and sorted(stored) == sorted(set(names)) == sorted(names):
+        if key in ("classes", "class_names"):  # a list may have been saved in any order
+            return rows, f"the checkpoint's {key} has these names in another order: {stored!r:.200}"
+        return [(_NO_ID, name) for name in stored], f"ordered the names as the checkpoint's {key} does"
+    if rows and sorted(folders) == ids and stored != names:
+        by_id = dict(rows)
+        return [(folder, by_id[folder]) for folder in folders], f"the ids are the folders of the checkpoint's {key}"
+    if rows and ids[0] != _NO_ID and ids != list(range(len(ids))):
+        return rows, (
+            f"the ids are not 0 to {len(ids) - 1}, so the names are in the numeric order of their ids; if the ids are "
+            "folder names, which ImageFolder sorts as text, give a list of the names in that order"
+        )
+    return rows, ""
+
+
+def _categories(rows: _Rows, classes: int, has_background: bool) -> tuple[_Rows, str]:
     """Return an id and a name for each label, given the user's in the order of their ids."""
     if not rows:
         numbered = (_BACKGROUND if has_background and not label else f"class_{label}" for label in range(classes))
@@ -82,6 +114,7 @@ def _categories(rows: list[tuple[int, str]], classes: int, has_background: bool)
         return rows[1:], f"dropped {first!r}, because the model has no background class"
     accepted = f"{classes} names in label order" + (f", or {classes - 1} without the background" * has_background)
     raise InvalidArgumentError(
-        f"{len(rows)} categories, but the checkpoint has {classes} classes; give {accepted if classes else 'none'}",
+        f"{len(rows)} categories, but the checkpoint has {classes} classes; give {accepted if classes else 'none'}. "
+        f"The first is {first!r:.80} and the last {rows[-1][1]!r:.80}",
         "categories",
     )

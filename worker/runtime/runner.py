@@ -144,7 +144,8 @@ class Runner(ABC, Generic[_Options]):
         self.forms: dict[Plan, nn.Module] = {}
         """The model in the form that each plan but EXACT runs."""
         self._preset = preset
-        self._preset_key = repr(preset)  # which has all that it does
+        self._is_gray = name.custom is not None and name.custom.preprocessing.grayscale
+        self._preset_key = repr(preset) + " gray" * self._is_gray  # which has all that it does
         self.device = device
         self._transfer = transfer_for(device)
         self._table: Tensor | None = self._transfer.pinned(preset.levels()) if hasattr(preset, "levels") else None
@@ -278,8 +279,12 @@ class Runner(ABC, Generic[_Options]):
 
         Of a video's frame this is done once for all models that take the same.
         """
+
+        def made() -> Tensor:
+            return self._made(image.convert("L").convert("RGB") if self._is_gray else image)
+
         state = state_of(image)
-        return self._made(image) if state is None else state.input(self._preset_key, lambda: self._made(image))
+        return made() if state is None else state.input(self._preset_key, made)
 
     def _made(self, image: Image.Image) -> Tensor:
         picture: Tensor = self._preset.pixels(image, pin_memory=self._transfer.pin_memory)

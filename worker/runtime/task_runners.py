@@ -90,7 +90,7 @@ class _RankingRunner(Runner[_Ranking]):
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
         logits, embeddings = self.outputs(batch, plan)
-        rows = zip(logits.softmax(dim=1), embeddings, strict=True)
+        rows = zip(logits.sigmoid() if self.name.has_sigmoid else logits.softmax(dim=1), embeddings, strict=True)
         return [{"scores": scores, "embedding": embedding} for scores, embedding in rows]
 
     def finish(self, prepared: Prepared, raw: Raw, options: _Ranking) -> Outcome:

@@ -153,6 +153,11 @@ class ModelName:
         return self.custom.activation_ranges if self.custom else {}
 
     @property
+    def has_sigmoid(self) -> bool:
+        """Whether this is a classifier with independent scores, once its config has been looked up."""
+        return self.custom is not None and self.custom.activation == "sigmoid"
+
+    @property
     def info(self) -> BuilderInfo:
         """The builder's row in the catalog."""
         return builders()[self.builder]

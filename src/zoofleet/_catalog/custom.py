@@ -18,7 +18,9 @@ from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 __all__ = [
     "FORMAT",
     "MAX_CALIBRATION_IMAGES",
+    "MAX_CATEGORIES",
     "MIN_CALIBRATION_IMAGES",
+    "Choices",
     "CustomConfig",
     "Preprocessing",
     "Quantization",
@@ -29,6 +31,7 @@ __all__ = [
 FORMAT: Final = 3
 """The newest stored format of custom weights. Increase it for any change that an older version would misread."""
 
+MAX_CATEGORIES: Final = 50_000
 MIN_CALIBRATION_IMAGES: Final = 8
 MAX_CALIBRATION_IMAGES: Final = {"classification": 256, "segmentation": 64, "detection": 64}
 """The tasks whose models can be quantized, each with its maximum number of images, held-out ones included."""
@@ -39,13 +42,16 @@ Ranges: TypeAlias = Mapping[str, Sequence[float]]
 _MAX_SIDE: Final = 4096
 _MAX_ANCHOR_VALUES: Final = 16
 
+_COLORS: Final = ("mean", "std", "grayscale")
+_RESIZING: Final = ("input_size", "input_width", "resize_mode", "interpolation")
 _APPLICABLE: Final = {
-    "classification": ("input_size", "resize_size", "mean", "std", "interpolation"),
-    "video": ("input_size", "resize_size", "mean", "std", "interpolation"),
-    "segmentation": ("input_size", "mean", "std", "interpolation"),
-    "detection": ("input_size", "max_size", "mean", "std", "anchor_sizes", "aspect_ratios"),
+    "classification": (*_RESIZING, "resize_size", *_COLORS),
+    "video": (*_RESIZING, "resize_size", *_COLORS),
+    "segmentation": (*_RESIZING, *_COLORS),
+    "detection": ("input_size", "max_size", *_COLORS, "anchor_sizes", "aspect_ratios"),
     "optical_flow": (),
 }
+_MODES: Final = {"interpolation": ("bilinear", "bicubic"), "resize_mode": ("shorter-side", "squash")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +63,16 @@ class Preprocessing:
             segmentation model resizes images to.
         resize_size: in pixels, the shorter side that a classifier resizes images to before the crop.
         max_size: in pixels, the maximum longer side after a detector has resized an image.
-        mean: the mean of R, G and B, for pixel values in [0, 1].
-        std: the standard deviation of R, G and B.
+        mean: the mean of R, G and B, or one for all three, for pixel values in [0, 1].
+        std: the standard deviation of R, G and B, or one for all three.
         interpolation: `bilinear` or `bicubic`.
         anchor_sizes: a detector's anchor sizes in pixels, one group per feature map. A single group is spread over the
             maps if the builder has one size per map, and otherwise used for every map.
         aspect_ratios: a detector's anchor aspect ratios (height / width), for every feature map.
+        resize_mode: `shorter-side` keeps the aspect ratio. `squash` resizes to `input_size` x `input_size` without a
+            crop, like `Resize((224, 224))`. With `resize_size`, it resizes to that square and then crops.
+        input_width: in pixels, the width of a squashed input that is not square. `input_size` is then its height.
+        grayscale: converts images to grayscale first. Implied by a checkpoint whose first layer has one channel.
     """
 
     input_size: int | None = None
@@ -73,6 +83,9 @@ class Preprocessing:
     interpolation: str = ""
     anchor_sizes: tuple[tuple[float, ...], ...] = ()
     aspect_ratios: tuple[float, ...] = ()
+    resize_mode: str = ""
+    input_width: int | None = None
+    grayscale: bool = False
 
     @classmethod
     def from_dict(cls, fields: Mapping[str, Any]) -> Preprocessing:
@@ -81,7 +94,8 @@ class Preprocessing:
 
     def given(self) -> dict[str, Any]:
         """Return the fields that are set."""
-        return {name: value for name, value in dataclasses.asdict(self).items() if value not in (None, "", (), [])}
+        fields = dataclasses.asdict(self).items()
+        return {name: value for name, value in fields if value is not False and value not in (None, "", (), [])}
 
     def check(self, task: str) -> None:
         """Raise InvalidArgumentError if a value is out of range, or does not apply to a builder's `task`."""
@@ -89,13 +103,15 @@ class Preprocessing:
             if name not in _APPLICABLE[task]:
                 accepted = ", ".join(_APPLICABLE[task]) or "none"
                 raise InvalidArgumentError(f"{name} does not apply to {task} models; accepted: {accepted}", name)
-            if name.endswith("_size"):
+            if name.endswith(("_size", "_width")):
                 is_valid, accepted = 16 <= value <= _MAX_SIDE, f"16 to {_MAX_SIDE} pixels"
-            elif name == "interpolation":
-                is_valid, accepted = value in ("bilinear", "bicubic"), "bilinear or bicubic"
+            elif name in _MODES:
+                is_valid, accepted = value in _MODES[name], " or ".join(_MODES[name])
+            elif name == "grayscale":
+                continue
             elif name in ("mean", "std"):
-                is_valid = len(value) == 3 and all(0 <= x <= 1 and (x > 0 or name == "mean") for x in value)
-                accepted = "three numbers (R, G, B) for pixel values from 0 to 1"
+                is_valid = len(value) in (1, 3) and all(0 <= x <= 1 and (x > 0 or name == "mean") for x in value)
+                accepted = "one number, or three (R, G, B), for pixel values from 0 to 1"
             else:
                 groups = value if name == "anchor_sizes" else (value,)
                 is_valid = all(0 < len(each) <= _MAX_ANCHOR_VALUES for each in (groups, *groups))
@@ -103,6 +119,11 @@ class Preprocessing:
                 accepted = f"1 to {_MAX_ANCHOR_VALUES} positive numbers"
             if not is_valid:
                 raise InvalidArgumentError(f"{name} is {value!r:.80}; accepted: {accepted}", name)
+        if self.input_width and (self.resize_mode != "squash" or self.resize_size):
+            raise InvalidArgumentError(
+                f"input_width is {self.input_width}; accepted: only with resize_mode squash, and without resize_size",
+                "input_width",
+            )
 
     def applied_to(self, transforms: Mapping[str, Any]) -> dict[str, Any]:
         """Return a catalog row's `transforms` with these overrides. Detectors take theirs as builder arguments."""
@@ -110,7 +131,14 @@ class Preprocessing:
         if row["preset"] == "ObjectDetection":
             return row
         row |= {name: value for name, value in self.given().items() if name in ("mean", "std", "interpolation")}
-        if row["preset"] == "SemanticSegmentation":
+        if self.resize_mode == "squash":
+            side = row.get("crop_size", row.get("resize_size"))
+            height = self.input_size or (side[0] if isinstance(side, list) else side)
+            size = [height, self.input_width or height]
+            row["resize_size"] = [self.resize_size] * 2 if self.resize_size else size
+            if "crop_size" in row:
+                row["crop_size"] = size
+        elif row["preset"] == "SemanticSegmentation":
             row["resize_size"] = self.input_size or row["resize_size"]
         elif self.input_size or self.resize_size:
             is_video = row["preset"] == "VideoClassification"
@@ -121,6 +149,19 @@ class Preprocessing:
             row["crop_size"] = [new_crop] * 2 if is_video else new_crop
             row["resize_size"] = [new_resize] if is_video else new_resize
         return row
+
+
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """Which tensors of a checkpoint its user wants.
+
+    Attributes:
+        select: the key or prefix of one of several models, such as `model_ema`. Empty for the default.
+        drop_unused: whether trained layers that the builder does not have may be ignored.
+    """
+
+    select: str = ""
+    drop_unused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +199,7 @@ class CustomConfig:
         arguments: the builder arguments that were inferred from the tensors.
         activation_ranges: the calibration of a quantized model, by region. Empty for a float model.
         category_ids: the user's id for each label, or -1 if it has none. Empty if the ids are the labels.
+        activation: `sigmoid` if a classifier's scores are independent, otherwise empty. A user may give `softmax`.
     """
 
     tenant: str
@@ -168,18 +210,19 @@ class CustomConfig:
     arguments: Mapping[str, Any] = field(default_factory=dict)
     activation_ranges: Mapping[str, Ranges] = field(default_factory=dict)
     category_ids: tuple[int, ...] = ()
+    activation: str = ""
 
     @property
     def format(self) -> int:
         """The oldest format that can store this config."""
-        if self.category_ids:
+        if self.category_ids or self.activation or self.preprocessing.resize_mode or self.preprocessing.grayscale:
             return 3
         return 2 if self.activation_ranges else 1
 
     def to_json(self) -> str:
         """Return the config with its format number. Equal configs give equal text."""
         fields = {**dataclasses.asdict(self), "preprocessing": self.preprocessing.given(), "format": self.format}
-        for name in ("activation_ranges", "category_ids"):  # unknown to older formats
+        for name in ("activation_ranges", "category_ids", "activation"):  # unknown to older formats
             if not fields[name]:
                 del fields[name]
         return json.dumps(fields, sort_keys=True)

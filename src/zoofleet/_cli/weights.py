@@ -48,15 +48,15 @@ def add(
     source: Annotated[
         str,
         typer.Argument(
-            metavar="CHECKPOINT", help="A safetensors or torch.save file: a path, a URI, or hf://OWNER/REPO."
+            metavar="CHECKPOINT", help="A safetensors or torch.save file, a timm folder, a URI, or hf://OWNER/REPO."
         ),
     ],
     categories: Annotated[
         str | None,
         typer.Option(
             metavar="FILE",
-            help="Class names: a text, JSON or COCO file, or a built-in list such as imagenet or coco. The background "
-            "class is optional. By default, classes are numbered.",
+            help="Class names: a text, CSV, JSON, YAML or COCO file, or a built-in list such as imagenet or coco. The "
+            "background class is optional. By default, the checkpoint's own names, or numbers.",
         ),
     ] = None,
     keypoint_names: Annotated[
@@ -70,6 +70,28 @@ def add(
             "the builder's default set.",
         ),
     ] = "",
+    select: Annotated[
+        str, typer.Option(metavar="KEY", help="Choose among several models in the file, such as model_ema or student.")
+    ] = "",
+    drop_unused: Annotated[
+        bool, typer.Option("--drop-unused", help="Ignore trained layers that the builder does not have.")
+    ] = False,
+    activation: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="A classifier's scores: softmax, or sigmoid for a multi-label model. By default softmax, unless the "
+            "checkpoint has one logit or a pos_weight.",
+        ),
+    ] = "",
+    resize_mode: Annotated[
+        str,
+        _override("--resize-mode", "MODE", "shorter-side, or squash to resize to --input-size without a crop."),
+    ] = "",
+    input_width: Annotated[
+        int | None, _override("--input-width", "PIXELS", "The width of a squashed input that is not square.")
+    ] = None,
+    grayscale: Annotated[bool, _override("--grayscale", "", "Convert images to grayscale first.")] = False,
     input_size: Annotated[
         int | None,
         _override("--input-size", "PIXELS", "A classifier's crop size, or the shorter side for other models."),
@@ -101,6 +123,9 @@ def add(
         interpolation=interpolation,
         anchor_sizes=tuple(_numbers("--anchor-sizes", group) for group in anchor_sizes or ()),
         aspect_ratios=_numbers("--aspect-ratios", aspect_ratios),
+        resize_mode=resize_mode,
+        input_width=input_width,
+        grayscale=grayscale,
     )
     with connect(address) as client, download_bars() as bars:
         weights = client.add_weights(
@@ -110,6 +135,9 @@ def add(
             keypoint_names=[each.strip() for each in keypoint_names.split(",")] if keypoint_names else (),
             like=like,
             preprocessing=preprocessing,
+            activation=activation,
+            select=select,
+            drop_unused=drop_unused,
             tenant=tenant,
             on_progress=_Stages(bars).show,
         )
@@ -224,10 +252,11 @@ def resolved(name: str, address: str) -> ModelName:
 
 def print_weights(weights: CustomWeights) -> None:
     """Print what is known about custom weights."""
-    transforms = {**weights.preprocessing.given(), **weights.transforms}
+    from zoofleet._catalog.inputs import effective_input
+    from zoofleet._values.weights import described
+
+    transforms = effective_input(described(weights))
     preset = transforms.pop("preset")
-    if "crop_size" in transforms or preset == "SemanticSegmentation":
-        transforms.pop("input_size", None)  # the preset has it under its own name
     stdout().print(f"[bold]{escape(weights.model or weights.pinned_model)}[/]")
     for what, value in (
         ("digest", weights.pinned_model),
@@ -235,6 +264,8 @@ def print_weights(weights: CustomWeights) -> None:
         ("keypoints", _names(weights.keypoint_names, len(weights.keypoint_names))),
         ("like", weights.like),
         ("input", ", ".join([preset, *(f"{name}={value}" for name, value in transforms.items())])),
+        ("scores", weights.activation),
+        ("ids", _names([str(each) if each >= 0 else "-" for each in weights.category_ids], len(weights.category_ids))),
         ("file", f"{gib(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
         *_quantization_rows(weights),
         *(("note", note) for note in weights.notes),
@@ -249,6 +280,7 @@ def _quantization_rows(weights: CustomWeights) -> list[tuple[str, str]]:
     if (measured := weights.quantization) is None:
         return []
     answers = _AGREEMENTS[ModelName.parse(weights.pinned_model).info.task]
+    answers = "label sets" if weights.activation == "sigmoid" else answers
     share = "unknown: no" if measured.agreement is None else f"{measured.agreement:.1%} of"
     before, after = measured.float_milliseconds, measured.int8_milliseconds
     return [

@@ -7,41 +7,36 @@ from __future__ import annotations
 
 import json
 import os
+import posixpath
 import re
-from dataclasses import dataclass, field
+import tarfile
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeAlias
 from urllib.parse import unquote, urlsplit
 
-from zoofleet import _catalog
 from zoofleet._catalog import download
-from zoofleet._catalog.custom import Preprocessing
-from zoofleet._client.label_files import Labels, read_labels
+from zoofleet._client.timm_config import Checkpoint, described
 from zoofleet._serving.storage.schemes import bucket_options
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, WeightsUnavailableError
 
-__all__ = ["Checkpoint", "fetch_checkpoint"]
+__all__ = ["fetch_checkpoint"]
 
 _HUB: Final = re.compile(r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>[^/]+))?(?:/(?P<file>.*))?")
-_HUB_FILES: Final = ("model.safetensors", "pytorch_model.bin")
+_USUAL_FILES: Final = ("model.safetensors", "pytorch_model.bin")
+_INDEX: Final = ".index.json"
+_SHARD: Final = re.compile(r"-(\d{5})-of-(\d{5})(\.\w+)$")
 _SUFFIXES: Final = (".safetensors", ".pth", ".pt", ".ckpt", ".bin")
 _BUCKET_EXTRAS: Final = {"s3": "s3", "gs": "gcs", "az": "azure"}
 
-
-@dataclass(frozen=True, slots=True)
-class Checkpoint:
-    """A local file, with the preprocessing and labels that its source describes."""
-
-    path: Path
-    preprocessing: Preprocessing = field(default_factory=Preprocessing)
-    labels: Labels = field(default_factory=Labels)
+_Fetch: TypeAlias = Callable[[str], Path | None]
 
 
 def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: download.Report) -> Checkpoint:
     """Return a checkpoint, after downloading it if necessary. Blocks.
 
     Args:
-        source: a path, or a `file`, `http`, `https`, `s3`, `gs`, `az` or `hf` URI.
+        source: a file, a folder, or a `file`, `http`, `https`, `s3`, `gs`, `az` or `hf` URI.
         folder: a temporary folder for the download.
         report: called with the progress of an HTTP download.
 
@@ -54,7 +49,11 @@ def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: downl
     text = os.fspath(source)
     scheme = text.partition("://")[0] if "://" in text else ""
     if scheme == "hf":
-        return _from_hub(text)
+        return _from_hub(text, folder)
+    if scheme not in ("", "file") and (_SHARD.search(name := urlsplit(text).path) or name.endswith(_INDEX)):
+        raise InvalidArgumentError(
+            f"{name[-200:]!r} is one of several parts of a checkpoint; download them all into a folder", "source"
+        )
     if scheme in ("http", "https"):
         if download.file_name(text) in ("", ".", ".."):
             raise InvalidArgumentError(f"{text[:200]!r} is not a file path", "source")
@@ -65,10 +64,7 @@ def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: downl
         raise InvalidArgumentError(
             f"source has the scheme {scheme[:20]!r}; accepted: a path, file, http, https, s3, gs, az or hf", "source"
         )
-    path = Path(unquote(urlsplit(text).path) if scheme else text).expanduser()
-    if not path.is_file():
-        raise NotFoundError(f"there is no checkpoint file at {path}")
-    return Checkpoint(path)
+    return _from_disk(Path(unquote(urlsplit(text).path) if scheme else text).expanduser(), folder)
 
 
 def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
@@ -85,7 +81,7 @@ def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
     return path
 
 
-def _from_hub(uri: str) -> Checkpoint:
+def _from_hub(uri: str, folder: Path) -> Checkpoint:
     match = _HUB.fullmatch(uri)
     if match is None:
         raise InvalidArgumentError(f"source is {uri[:200]!r}; accepted: hf://OWNER/REPO[@REVISION][/FILE]", "source")
@@ -96,52 +92,92 @@ def _from_hub(uri: str) -> Checkpoint:
     except ImportError:
         raise FailedPreconditionError("hf:// needs huggingface_hub: pip install '.[huggingface]'") from None
     repo, revision = match["repo"], match["revision"]
-    failures: list[Exception] = []
 
     def fetch(name: str) -> Path | None:
         try:
             return Path(huggingface_hub.hf_hub_download(repo, name, revision=revision))
-        except (EntryNotFoundError, LocalEntryNotFoundError) as error:
-            failures.append(error)
+        except LocalEntryNotFoundError:  # the hub did not answer, and nothing is cached
+            if huggingface_hub.try_to_load_from_cache(repo, name, revision=revision) is None:
+                raise
+            return None  # the hub has said before that there is no such file
+        except EntryNotFoundError:
             return None
 
+    def files() -> list[str]:
+        return huggingface_hub.list_repo_files(repo, revision=revision)
+
     try:
-        path = next(filter(None, map(fetch, [match["file"]] if match["file"] else _HUB_FILES)), None)
-        if path is None and not match["file"]:
-            files = [
-                name for name in huggingface_hub.list_repo_files(repo, revision=revision) if name.endswith(_SUFFIXES)
-            ]
-            if len(files) != 1:
-                raise LookupError(f"it has the checkpoints {files[:10]}; name one as hf://{repo}/FILE")
-            path = fetch(files[0])
-        if path is None:
-            raise failures[-1]
-        config = fetch("config.json")
+        path, config = _locate(match["file"] or "", fetch, files, folder)
     except Exception as error:  # noqa: BLE001 - the errors of the hub and of its HTTP client share no class
         raise WeightsUnavailableError(f"cannot download {uri[:200]}: {' '.join(str(error).split()):.400}") from None
+    return described(path, repo, config)
+
+
+def _from_disk(path: Path, folder: Path) -> Checkpoint:
+    if not path.is_file() and not path.is_dir():
+        raise NotFoundError(f"there is no checkpoint file at {path}")
+    root, name = (path, "") if path.is_dir() else (path.parent, path.name)
     try:
-        return _described(path, repo, json.loads(config.read_bytes())) if config else Checkpoint(path)
-    except (AttributeError, LookupError, TypeError, ValueError, ZeroDivisionError) as error:
-        raise InvalidArgumentError(f"cannot read the config.json of {repo}: {error!r:.200}", "source") from None
+        found, config = _locate(
+            name,
+            lambda each: root / each if (root / each).is_file() else None,
+            lambda: sorted(each.name for each in root.iterdir()),
+            folder,
+        )
+    except LookupError as error:
+        raise NotFoundError(f"cannot read {path}: {error}") from None
+    except (OSError, ValueError) as error:
+        raise InvalidArgumentError(f"cannot read {path}: {error!s:.300}", "source") from None
+    if config and name and not name.startswith(("model.safetensors", "model-", "pytorch_model")):
+        note = f"{config} was not read, because it may describe another file than {name}"
+        return Checkpoint(found, notes=(note,))
+    return described(found, str(root), config)
 
 
-def _described(path: Path, repo: str, config: dict[str, Any]) -> Checkpoint:
-    """Return a checkpoint with what timm's `config.json` says about it."""
-    timm = config.get("pretrained_cfg")
-    if timm is None:
-        return Checkpoint(path)
-    size = timm["input_size"][-1]
-    preprocessing = Preprocessing(
-        input_size=size,
-        resize_size=int(size / timm.get("crop_pct", 0.875)),
-        mean=tuple(timm["mean"]),
-        std=tuple(timm["std"]),
-        interpolation=timm.get("interpolation", "bicubic"),
-    )
-    labels = Labels()
-    if config.get("label_names"):
-        labels = read_labels(config["label_names"])
-    elif repo.startswith("timm/") and "in1k" in repo.rpartition(".")[2] and config.get("num_classes") == 1000:
-        # Only timm's own repositories: a fine-tuned copy keeps the tag of the model that it began with.
-        labels = Labels(_catalog.category_lists()["imagenet"])
-    return Checkpoint(path, preprocessing, labels)
+def _locate(name: str, fetch: _Fetch, files: Callable[[], list[str]], folder: Path) -> tuple[Path, Path | None]:
+    """Return the checkpoint of a folder or repository as one file, and the `config.json` that goes with it.
+
+    Args:
+        name: the checkpoint's path within it, or empty to find the only one.
+        fetch: returns a file by its path within it, or None if there is none.
+        files: lists those paths.
+        folder: a temporary folder, in which shards are packed into a tar archive.
+
+    Raises:
+        LookupError: a file is missing, or there are several checkpoints.
+        ValueError: the index of the shards is not valid.
+    """
+
+    def required(each: str) -> Path:
+        if (path := fetch(each)) is None:
+            raise LookupError(f"it has no file {each!r:.200}")
+        return path
+
+    name = name or next((each for each in _USUAL_FILES if fetch(each)), "")
+    if not name:
+        found = sorted({_SHARD.sub(r"-00001-of-\2\3", each) for each in files() if each.endswith(_SUFFIXES)})
+        if len(found) != 1:
+            raise LookupError(f"it has the checkpoints {found[:10]}; accepted: exactly one, or the name of a file")
+        name = found[0]
+    path, parent = required(name), posixpath.dirname(name)
+    shards = []
+    if name.endswith(_INDEX):
+        shards = [posixpath.join(parent, each) for each in _shards_of(path)]
+    elif match := _SHARD.search(name):
+        stem, count = name[: match.start()], match[2]
+        shards = [f"{stem}-{number:05}-of-{count}{match[3]}" for number in range(1, int(count) + 1)]
+    if shards:
+        with tarfile.open(path := folder / "shards.tar", "w", dereference=True) as archive:
+            for number, shard in enumerate(shards):
+                archive.add(required(shard), str(number))
+    return path, fetch(posixpath.join(parent, "config.json")) or (fetch("config.json") if parent else None)
+
+
+def _shards_of(index: Path) -> list[str]:
+    try:
+        names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+    except (AttributeError, LookupError, TypeError):
+        names = []
+    if not names or not all(isinstance(name, str) and name == Path(name).name for name in names):
+        raise ValueError("the index has no weight_map that names files beside it")
+    return names

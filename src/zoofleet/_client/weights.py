@@ -66,6 +66,9 @@ class WeightsCalls(Connection):
         keypoint_names: Sequence[str] = (),
         like: str = "",
         preprocessing: Preprocessing | None = None,
+        activation: str = "",
+        select: str = "",
+        drop_unused: bool = False,
         tenant: str = "",
         on_progress: _Progress | None = None,
     ) -> CustomWeights:
@@ -77,20 +80,26 @@ class WeightsCalls(Connection):
         Args:
             model: a float builder and a lowercase name, such as `resnet18@parts`.
             source: a safetensors or `torch.save` file: a path, a `file`, `http`, `https`, `s3`, `gs` or `az` URI, or
-                `hf://OWNER/REPO[@REVISION][/FILE]`. This client downloads it.
+                `hf://OWNER/REPO[@REVISION][/FILE]`. This client downloads it. A path may also be a timm folder, or
+                the index of a sharded checkpoint.
             categories: the class names, with or without the background: a list, a mapping between labels and names, a
-                text, JSON or COCO file, or a built-in list such as `imagenet`. None to number the classes.
+                text, CSV, JSON, YAML or COCO file, or a built-in list such as `imagenet`. None for the checkpoint's own
+                names, or else numbers.
             keypoint_names: the keypoint names by index. By default those of a COCO file, or numbers.
             like: the weight set that training began with, or `random` for none. It decides the preprocessing and what
                 no tensor reveals. Empty for the builder's default set.
             preprocessing: overrides for the input size, normalization and anchors.
+            activation: `softmax`, or `sigmoid` for a multi-label classifier. Empty to infer it from the checkpoint.
+            select: the key or prefix of one of several models in the file, such as `model_ema` or `student`.
+            drop_unused: whether to ignore trained layers that the builder does not have, instead of refusing them.
             tenant: the owner. Empty for the caller's own tenant, or `default`.
             on_progress: called with the stage (`downloading`, `waiting`, `uploading`, `converting` or `storing`), the
                 bytes done, and the total bytes or None. It may be called from another thread.
 
         Raises:
             InvalidWeightsError: the file is damaged, has NaN weights, is a pickled model, or does not fit the builder.
-            InvalidArgumentError: the name, the categories or the preprocessing are not accepted.
+            InvalidArgumentError: the name, the categories or the preprocessing are not accepted, or the checkpoint
+                needs `select` or `drop_unused`.
             NotFoundError: there is no such file, builder or `like` weight set.
             ResourceExhaustedError: the tenant's quota for weights is full.
             FailedPreconditionError: the cluster has no blob store, or no worker joined in time.
@@ -98,31 +107,33 @@ class WeightsCalls(Connection):
         """
         report = on_progress or (lambda *_: None)
         given = preprocessing or Preprocessing()
-        checked_spec(models_pb2.WeightsSpec(model=model, like=like, preprocessing=preprocessing_to_proto(given)))
+        spec = models_pb2.WeightsSpec(
+            model=model,
+            tenant=tenant,
+            like=like,
+            preprocessing=preprocessing_to_proto(given),
+            activation=activation,
+            select=select,
+            drop_unused=drop_unused,
+        )
+        builder = checked_spec(spec)[0].builder
         labels = None if categories is None else await asyncio.to_thread(read_labels, categories)
         with tempfile.TemporaryDirectory(prefix="zoofleet-") as folder:
             checkpoint = await asyncio.to_thread(
                 fetch_checkpoint, source, Path(folder), lambda done, total: report("downloading", done, total)
             )
-            labels, found = labels or checkpoint.labels, checkpoint.preprocessing
-            if given.input_size and found.input_size and found.resize_size:  # keep the source's crop ratio
-                resize_size = round(given.input_size * found.resize_size / found.input_size)
-                found = dataclasses.replace(found, resize_size=resize_size)
-            spec = models_pb2.WeightsSpec(
-                model=model,
-                tenant=tenant,
-                like=like,
-                categories=labels.names,
-                category_ids=labels.ids,
-                keypoint_names=keypoint_names or labels.keypoint_names,
-                preprocessing=preprocessing_to_proto(dataclasses.replace(found, **given.given())),
-            )
+            checkpoint.check_builder(builder)
+            labels = labels or checkpoint.labels
+            spec.categories.extend(labels.names)
+            spec.category_ids.extend(labels.ids)
+            spec.keypoint_names.extend(keypoint_names or labels.keypoint_names)
+            spec.preprocessing.CopyFrom(preprocessing_to_proto(checkpoint.overridden(given)))
             checked_spec(spec)
             try:
                 with checkpoint.path.open("rb") as file, _needs_scheduler():
                     spec.size_bytes = os.fstat(file.fileno()).st_size
                     added = await self._add_weights(spec, file, report)
-                    return dataclasses.replace(added, notes=(*labels.notes, *added.notes))
+                    return dataclasses.replace(added, notes=(*checkpoint.notes, *labels.notes, *added.notes))
             except ZoofleetError:
                 raise
             except OSError as error:

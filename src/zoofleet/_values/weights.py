@@ -8,9 +8,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from zoofleet._catalog import RANDOM, ModelName
+from zoofleet._catalog import RANDOM, ModelName, builders
 from zoofleet._catalog.custom import (
     MAX_CALIBRATION_IMAGES,
+    MAX_CATEGORIES,
     MIN_CALIBRATION_IMAGES,
     CustomConfig,
     Preprocessing,
@@ -24,14 +25,16 @@ __all__ = [
     "CustomWeights",
     "Preprocessing",
     "Quantization",
+    "check_names",
     "checked_spec",
     "described",
     "max_calibration_images",
     "preprocessing_to_proto",
 ]
 
-MAX_CATEGORIES: Final = 50_000
 _MAX_NAME_CHARACTERS: Final = 256
+_CLASSIFIERS: Final = ("classification", "video")
+_BACKBONE_SETS: Final = ("IMAGENET1K_V1", "IMAGENET1K_V2")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,7 @@ class CustomWeights:
         quantization: the speed and agreement of an INT8 model. None for a float model.
         category_ids: for each label of a detector or segmentation model, its id in the file of categories, or -1 if it
             has none, like an added background. Empty if the ids are the labels or none were given, and in listings.
+        activation: how a classifier's logits become scores: `softmax` or `sigmoid`. Empty for other models.
     """
 
     model: str
@@ -69,10 +73,12 @@ class CustomWeights:
     notes: tuple[str, ...] = ()
     quantization: Quantization | None = None
     category_ids: tuple[int, ...] = ()
+    activation: str = ""
 
     @classmethod
     def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:
         """Convert the message of the same name."""
+        builder = builders().get(proto.pinned_model.partition("@")[0])
         return cls(
             model=proto.model,
             pinned_model=proto.pinned_model,
@@ -87,6 +93,7 @@ class CustomWeights:
             notes=tuple(proto.notes),
             quantization=_quantization(proto.quantization) if proto.HasField("quantization") else None,
             category_ids=tuple(proto.category_ids),
+            activation=(proto.activation or "softmax") if builder and builder.task in _CLASSIFIERS else "",
         )
 
     @property
@@ -128,17 +135,32 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
         )
     if spec.HasField("calibration"):
         _check_calibration(model, spec)
-    like = ModelName.parse(f"{builder}@{spec.like}") if spec.like else None
+    # A pretrained backbone alone brings none of the settings of the builder's own weight sets.
+    is_backbone = spec.like in _BACKBONE_SETS and task in ("detection", "segmentation")
+    like = ModelName.parse(f"{builder}@{RANDOM if is_backbone else spec.like}") if spec.like else None
     if like is not None and like.is_custom:
         raise like.unknown()
     for field in ("categories", "keypoint_names"):
-        _check_names(field, getattr(spec, field))
+        check_names(field, getattr(spec, field))
     if len(set(spec.category_ids)) != len(spec.category_ids) or len(spec.category_ids) not in (0, len(spec.categories)):
         raise InvalidArgumentError("category_ids must be empty, or hold a distinct id per category", "category_ids")
     preprocessing = _preprocessing(spec.preprocessing)
     preprocessing.check(task)
+    if spec.activation and (spec.activation not in ("softmax", "sigmoid") or task not in _CLASSIFIERS):
+        raise InvalidArgumentError(
+            f"activation is {spec.activation[:80]!r} for a {task} model; accepted: softmax or sigmoid, for classifiers",
+            "activation",
+        )
+    preprocessing = replace(
+        preprocessing,
+        mean=preprocessing.mean * 3 if len(preprocessing.mean) == 1 else preprocessing.mean,
+        std=preprocessing.std * 3 if len(preprocessing.std) == 1 else preprocessing.std,
+        resize_mode="squash" if preprocessing.resize_mode == "squash" else "",
+    )
     names = tuple(spec.categories), tuple(spec.keypoint_names)
-    return model, CustomConfig(spec.tenant, like.weights if like else "", *names, preprocessing)
+    return model, CustomConfig(
+        spec.tenant, like.weights if like else "", *names, preprocessing, activation=spec.activation
+    )
 
 
 def max_calibration_images(source: ModelName) -> int:
@@ -162,9 +184,10 @@ def _check_calibration(model: ModelName, spec: models_pb2.WeightsSpec) -> None:
         raise InvalidArgumentError(
             f"size_bytes is {spec.size_bytes}; accepted: the images' total, {size}", "size_bytes"
         )
-    if spec.like or spec.categories or spec.keypoint_names or spec.preprocessing.ByteSize():
+    names = spec.categories or spec.keypoint_names
+    if spec.like or names or spec.preprocessing.ByteSize() or spec.activation or spec.select or spec.drop_unused:
         raise InvalidArgumentError(
-            "a quantized model keeps its source's like, names and preprocessing; leave them unset"
+            "a quantized model keeps its source's tensors, like, names and preprocessing; leave them unset"
         )
 
 
@@ -179,7 +202,8 @@ def _quantization(proto: models_pb2.Quantization) -> Quantization:
     )
 
 
-def _check_names(field: str, names: list[str]) -> None:
+def check_names(field: str, names: list[str]) -> None:
+    """Raise InvalidArgumentError if there are too many names, or one is empty, too long or has control characters."""
     if len(names) > MAX_CATEGORIES:
         raise InvalidArgumentError(f"{len(names)} {field}; accepted: at most {MAX_CATEGORIES}", field)
     for name in names:
@@ -206,7 +230,8 @@ def preprocessing_to_proto(preprocessing: Preprocessing) -> models_pb2.Preproces
 
 
 def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
-    sizes = {name: getattr(proto, name) for name in ("input_size", "resize_size", "max_size") if proto.HasField(name)}
+    optional = ("input_size", "input_width", "resize_size", "max_size")
+    sizes = {name: getattr(proto, name) for name in optional if proto.HasField(name)}
     return Preprocessing(
         **sizes,
         mean=tuple(proto.mean),
@@ -214,4 +239,6 @@ def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
         interpolation=proto.interpolation,
         anchor_sizes=tuple(tuple(group.sizes) for group in proto.anchor_sizes),
         aspect_ratios=tuple(proto.aspect_ratios),
+        resize_mode=proto.resize_mode,
+        grayscale=proto.grayscale,
     )

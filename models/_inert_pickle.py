@@ -1,0 +1,187 @@
+"""Reads a file of `torch.save` as plain data.
+
+`torch.load(weights_only=True)` refuses pickle protocol 4 and most training metadata. Here no class or function that
+a file names is ever imported or called: each becomes an `Inert` record, and tensors are built from those records.
+"""
+
+from __future__ import annotations
+
+import io
+import mmap
+import pickle
+import struct
+import sys
+import zipfile
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import IO, Any, Final
+
+import torch
+from torch import Tensor
+
+from zoofleet.errors import InvalidWeightsError
+
+__all__ = ["REMEDY", "Inert", "TorchFile", "entries_of"]
+
+REMEDY: Final = "save the weights alone with torch.save(model.state_dict(), path)"
+
+_LEGACY_MAGIC: Final = 0x1950A86A20F9469CFC6C
+_ZIP_HEADER: Final = struct.Struct("<26xHH")
+"""A local file header, which ends with the lengths of the name and the extra field."""
+
+_DTYPES: Final = {
+    "FloatStorage": torch.float32,
+    "DoubleStorage": torch.float64,
+    "HalfStorage": torch.float16,
+    "BFloat16Storage": torch.bfloat16,
+    "LongStorage": torch.int64,
+    "IntStorage": torch.int32,
+    "ShortStorage": torch.int16,
+    "CharStorage": torch.int8,
+    "ByteStorage": torch.uint8,
+    "BoolStorage": torch.bool,
+    "ComplexFloatStorage": torch.complex64,
+    "ComplexDoubleStorage": torch.complex128,
+    "QInt32Storage": torch.int32,
+}
+_TENSORS: Final = ("_rebuild_tensor", "_rebuild_tensor_v2")
+_WRAPPERS: Final = ("_rebuild_parameter", "_rebuild_parameter_with_state", "_rebuild_device_tensor_from_cpu_tensor")
+
+
+class Inert:
+    """Stands for an object of a pickle, and records how it would have been built."""
+
+    name = ""
+    arguments: tuple[Any, ...]
+    entries: dict[Any, Any]
+    state: Any
+
+    def __new__(cls, *arguments: Any, **_: Any) -> Any:
+        self = super().__new__(cls)
+        self.arguments, self.entries, self.state = arguments, {}, None
+        return self
+
+    def __call__(self, *_: Any) -> Inert:
+        return Inert()
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.entries[key] = value
+
+    def extend(self, _: Iterable[Any]) -> None:
+        """Ignore the items of a list-like object."""
+
+    def append(self, _: Any) -> None:
+        """Ignore an item of a list-like object."""
+
+    @property
+    def is_module(self) -> bool:
+        """Whether this is a pickled `nn.Module`."""
+        return isinstance(self.state, dict) and "_modules" in self.state
+
+
+def entries_of(value: Any) -> Mapping[Any, Any]:
+    """Return the items of a dict of any class, or the attributes of an object other than a module."""
+    if not isinstance(value, Inert):
+        return value if isinstance(value, dict) else {}
+    if value.name == "OrderedDict" and value.arguments:  # as Python 2 pickled it
+        return dict(value.arguments[0])
+    return value.entries or (value.state if isinstance(value.state, dict) and not value.is_module else {})
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, file: IO[bytes], storage_types: dict[str, Any]) -> None:
+        super().__init__(file, encoding="utf-8", errors="replace")
+        self._storage_types = storage_types
+
+    def find_class(self, module: str, name: str) -> type[Inert]:
+        if module in ("posix", "nt") and not name.endswith("_result"):
+            raise InvalidWeightsError(f"the checkpoint holds pickled code that calls os.{name:.80}; {REMEDY}")
+        return type("Inert", (Inert,), {"name": name})
+
+    def persistent_load(self, identifier: Any) -> Any:
+        if identifier[0] == "module":  # the legacy format saves a class with its source
+            return identifier[1]
+        self._storage_types[identifier[2]] = identifier[1]
+        return identifier
+
+
+class TorchFile:
+    """A file of `torch.save`. It is mapped, so that optimizer state is never read into memory.
+
+    Attributes:
+        content: what was saved, with `Inert` objects in place of all but built-in values.
+
+    Raises:
+        InvalidWeightsError: it is a TorchScript program, another kind of archive, or calls the operating system.
+        Exception: of any class, if it is damaged.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._storage_types: dict[str, Any] = {}
+        self._storages: dict[str, memoryview] = {}
+        with path.open("rb") as file:
+            self._data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+            self.content = self._read_zip(file) if self._data[:2] == b"PK" else self._read_legacy(file)
+
+    def tensor(self, value: Any) -> Tensor | None:
+        """Return the dense tensor that a value of `content` stands for, without copying it, or None."""
+        if not isinstance(value, Inert):
+            return None
+        name, arguments = value.name, value.arguments
+        if name == "_rebuild_from_type_v2":  # a subclass of Tensor
+            name, arguments = arguments[0].name, arguments[2]
+        if name in _WRAPPERS:
+            return self.tensor(arguments[0])
+        if name not in _TENSORS or any(arguments[6:]):  # the last marks a negated or conjugated view
+            return None
+        (_, storage_type, key, *_), offset, shape, strides = arguments[:4]
+        dtype, data = _DTYPES[storage_type.name], self._storages[key]
+        if not data or 0 in shape:
+            return torch.empty(0, dtype=dtype)
+        flat = torch.frombuffer(data, dtype=dtype)
+        if flat.data_ptr() % dtype.itemsize:
+            data = self._storages[key] = memoryview(bytearray(data))
+            flat = torch.frombuffer(data, dtype=dtype)
+        return flat.as_strided(shape, strides, offset)
+
+    def _load(self, file: IO[bytes]) -> Any:
+        return _Unpickler(file, self._storage_types).load()
+
+    def _slice(self, start: int, size: int) -> memoryview:
+        if start + size > len(self._data):
+            raise EOFError
+        return self._data[start : start + size]
+
+    def _read_zip(self, file: IO[bytes]) -> Any:
+        with zipfile.ZipFile(file) as archive:
+            members = {member.filename.partition("/")[2]: member for member in archive.infolist()}
+        if "constants.pkl" in members:
+            raise InvalidWeightsError(f"the checkpoint is a TorchScript program; {REMEDY}")
+        if "data.pkl" not in members or members["data.pkl"].compress_type != zipfile.ZIP_STORED:
+            raise InvalidWeightsError("the file is a zip archive that torch.save did not write; unpack it first")
+
+        def read(name: str) -> memoryview:
+            start = members[name].header_offset
+            start += _ZIP_HEADER.size + sum(_ZIP_HEADER.unpack_from(self._data, start))
+            return self._slice(start, members[name].file_size)
+
+        if "byteorder" in members and bytes(read("byteorder")) != sys.byteorder.encode():
+            raise InvalidWeightsError("the checkpoint has another byte order than the worker; save it as safetensors")
+        content = self._load(io.BytesIO(read("data.pkl")))
+        self._storages = {key: read(f"data/{key}") for key in self._storage_types}
+        return content
+
+    def _read_legacy(self, file: IO[bytes]) -> Any:
+        if (magic := self._load(file)) != _LEGACY_MAGIC or not isinstance(magic, int):
+            raise InvalidWeightsError(f"the file is a pickle that torch.save did not write; {REMEDY}")
+        _version, _system, content, keys = (self._load(file) for _ in range(4))
+        start = file.tell()
+        for key in keys:  # each storage follows its number of elements
+            dtype = _DTYPES.get(self._storage_types[key].name, torch.uint8)
+            size = int.from_bytes(self._slice(start, 8), "little") * dtype.itemsize
+            self._storages[key] = self._slice(start + 8, size)
+            start += 8 + size
+        return content

@@ -1,0 +1,101 @@
+"""Adapts the tensors of common fine-tuning recipes to a builder, and infers what they reveal about their training."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from zoofleet import _catalog
+from zoofleet._catalog import RANDOM
+from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.models._checkpoint_keys import Found
+
+__all__ = ["adapt"]
+
+_LUMA: Final = (0.299, 0.587, 0.114)
+"""The weights of R, G and B in a gray value (ITU-R BT.601). They sum to 1."""
+
+_NORMALIZATION: Final = re.compile(r"(.*\.)?((img|image|imagenet|input|norm|pixel)_)?(?P<name>mean|std)")
+
+
+def adapt(builder: str, found: Found, probe: Mapping[str, Tensor], config: CustomConfig) -> CustomConfig:
+    """Change a model's tensors in place to those that the builder has, and return the config that serves them.
+
+    Args:
+        builder: the builder.
+        found: the model.
+        probe: the builder's state dict.
+        config: what the user specified, with the inferred arguments.
+
+    Raises:
+        InvalidArgumentError: a setting is missing, or contradicts the tensors.
+    """
+    task = _catalog.builders()[builder].task
+    if task == "optical_flow":
+        return config
+    if task != "detection":
+        _add_bias(found, probe)
+    preprocessing = _normalization(found, config.preprocessing)
+    if _add_channels(found, probe, preprocessing):
+        preprocessing = dataclasses.replace(preprocessing, grayscale=True)
+        if builder in ("googlenet", "inception_v3"):  # their input transform needs three channels
+            config = dataclasses.replace(config, like=RANDOM)
+    activation = _activation(found, config) if task in ("classification", "video") else ""
+    return dataclasses.replace(config, preprocessing=preprocessing, activation=activation)
+
+
+def _add_bias(found: Found, probe: Mapping[str, Tensor]) -> None:
+    head, _, part = list(probe)[-1].rpartition(".")
+    weight = found.state.get(f"{head}.weight")
+    if part == "bias" and f"{head}.bias" not in found.state and weight is not None and weight.ndim:
+        found.state[f"{head}.bias"] = torch.zeros(len(weight))
+        found.notes.append(f"{head} has no bias; it runs as a plain linear layer")
+
+
+def _normalization(found: Found, given: Preprocessing) -> Preprocessing:
+    """Use the mean and deviation that a wrapper around the model saved as buffers, unless the user gave some."""
+    keys = [(match["name"], key) for key in found.outside if (match := _NORMALIZATION.fullmatch(key))]
+    if given.mean or given.std or sorted(name for name, _ in keys) != ["mean", "std"]:
+        return given
+    tensors = {name: found.outside[key] for name, key in keys}
+    if not all(t.numel() in (1, 3) and t.is_floating_point() and ((t > 0) & (t <= 1)).all() for t in tensors.values()):
+        return given
+    for _, key in keys:
+        del found.outside[key]
+    found.notes.append(f"read the normalization from {' and '.join(f'{key!r:.80}' for _, key in keys)}")
+    mean, std = (tuple(round(x, 6) for x in tensors[name].flatten().expand(3).tolist()) for name in ("mean", "std"))
+    return dataclasses.replace(given, mean=mean, std=std)
+
+
+def _add_channels(found: Found, probe: Mapping[str, Tensor], given: Preprocessing) -> bool:
+    """Spread a first layer that has one channel over R, G and B, and return whether it had one."""
+    key, wanted = next((key, tensor) for key, tensor in probe.items() if tensor.ndim > 3 and tensor.shape[1] == 3)
+    weight = found.state.get(key)
+    if weight is None or weight.shape != (len(wanted), 1, *wanted.shape[2:]):
+        return False
+    if len(set(given.mean)) != 1 or len(set(given.std)) != 1:
+        raise InvalidArgumentError(
+            f"the checkpoint takes grayscale images ({key} has 1 channel), whose normalization it does not store; give "
+            "--mean and --std as one number each, or --mean 0 --std 1 for none",
+            "mean",
+        )
+    found.state[key] = torch.cat([weight.float() * share for share in _LUMA], dim=1)
+    found.notes.append(f"{key} has 1 channel, so images are converted to grayscale")
+    return True
+
+
+def _activation(found: Found, config: CustomConfig) -> str:
+    if config.arguments["num_classes"] == 1:
+        if config.activation == "softmax":
+            raise InvalidArgumentError("the checkpoint has one logit, whose softmax is always 1; accepted: sigmoid")
+        return "sigmoid"
+    if not config.activation and (key := next((key for key in found.outside if key.endswith("pos_weight")), None)):
+        found.notes.append(f"{key!r:.80} belongs to a multi-label loss, so scores are sigmoids; see --activation")
+        return "sigmoid"
+    return "sigmoid" if config.activation == "sigmoid" else ""

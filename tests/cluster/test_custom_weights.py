@@ -265,7 +265,7 @@ def test_a_squashed_gray_multi_label_model_is_right_everywhere(up, client, home,
     (result,) = client.read_results(job.name)
     check(result.outcome.scores, photo)
     assert job.tasks[0].model_name == result.model_name == name and len(result.outcome.embedding) == 1024
-    assert name in zoofleet("jobs", "list", address=up.address, COLUMNS="200").stdout
+    assert f"{name} (sha256:" in zoofleet("jobs", "list", address=up.address).stdout
     photo.resize((1280, 1024)).save(tmp_path / "large.jpg", quality=95)
     fast = client.classify(tmp_path / "large.jpg", model=name, precision=Precision.FAST)
     check(fast.scores, Image.open(tmp_path / "large.jpg"), atol=0.05)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from zoofleet._catalog import shown_name
 from zoofleet._wire.status import from_status
 from zoofleet.scheduler.queue.job_reader import JobReader, job_not_found, reach_end
 from zoofleet.scheduler.queue.records import JobRecord
@@ -61,4 +62,4 @@ def _row(data: bytes) -> tuple[str, str, str, str] | None:
     if not result.HasField("error"):
         return None
     error = from_status(result.error)
-    return result.item_id, result.model, type(error).__name__, str(error)
+    return result.item_id, shown_name(result.model, result.model_name), type(error).__name__, str(error)

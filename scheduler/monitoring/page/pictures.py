@@ -19,6 +19,7 @@ from typing import Final
 
 import numpy as np
 
+from zoofleet._catalog import shown_name
 from zoofleet._media.image.images import decode_image
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
@@ -157,7 +158,8 @@ def _draw(new: NewResult) -> tuple[Picture, bytes] | None:
     picture.thumbnail((_SIDE, _SIDE))
     file = io.BytesIO()
     picture.save(file, "JPEG", quality=80)
-    about = Picture(new.name, result.item_id, result.model, _words(result.outcome), *picture.size)
+    model = shown_name(result.model, result.model_name)
+    about = Picture(new.name, result.item_id, model, _words(result.outcome), *picture.size)
     return about, file.getvalue()
 
 

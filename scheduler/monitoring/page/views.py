@@ -15,6 +15,7 @@ from typing import Any, Final
 import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from zoofleet._catalog import shown_name
 from zoofleet.errors import JobNotFoundError, NotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
@@ -30,7 +31,7 @@ from zoofleet.scheduler.queue.stats import Censuses
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.store import StreamStore
-from zoofleet.v1 import jobs_pb2, models_pb2
+from zoofleet.v1 import jobs_pb2, models_pb2, vision_pb2
 
 __all__ = ["Views", "render"]
 
@@ -273,6 +274,17 @@ def _ago(when: Timestamp) -> str:
     return f"{_span(seconds)} ago" if seconds >= 60 else "just now"
 
 
+def _label(task: vision_pb2.Task) -> str:
+    return shown_name(task.model, task.model_name)
+
+
+@jinja2.pass_context
+def _named(context: jinja2.runtime.Context, model: str) -> str:
+    """Return a model that queues and workers know only by its digest with the name that a listed job has for it."""
+    tasks = (task for job in context.get("jobs") or () for task in job.tasks)
+    return next((_label(task) for task in tasks if task.model == model and task.model_name), model)
+
+
 _templates: Final = jinja2.Environment(
     loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"),
     autoescape=True,
@@ -282,4 +294,5 @@ _templates: Final = jinja2.Environment(
     auto_reload=False,
 )
 _templates.filters |= {"count": _count, "size": _size, "span": _span, "left": _left, "ago": _ago}
+_templates.filters |= {"label": _label, "named": _named}
 _templates.globals |= {"version": metadata.version("zoofleet"), "JobState": jobs_pb2.Job, "PlanState": models_pb2.Plan}

@@ -171,7 +171,7 @@ def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
             job_state(job),
             f"{job.committed_count}/{job.result_count}{'+' if job.expanding else ''}",
             f"[red]{job.error_count}[/]" if job.error_count else "0",
-            escape(", ".join(task.model for task in job.tasks) + (f" (pool {job.pool})" if job.pool else "")),
+            escape(", ".join(task.label for task in job.tasks) + (f" (pool {job.pool})" if job.pool else "")),
             escape(job.tenant),
             ago(job.create_time),
         )

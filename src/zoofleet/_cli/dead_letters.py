@@ -59,7 +59,7 @@ def _table(letters: Sequence[DeadLetter]) -> Table:
         listing.add_row(
             escape(letter.name),
             escape(letter.item_id),
-            escape(letter.task.model),
+            escape(letter.task.label),
             escape(letter.tenant),
             escape(letter.job),
             str(letter.attempt_count),

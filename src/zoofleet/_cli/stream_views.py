@@ -73,7 +73,7 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
 
 
 def _task(task: VideoTask) -> str:
-    parts = [task.task.model]
+    parts = [task.task.label]
     if task.frames_per_second:
         parts.append(f"{task.frames_per_second:g} frames/s")
     elif task.key_frames or task.frame_step > 1:

@@ -185,7 +185,7 @@ def _jobs(jobs: Iterable[Job], rates: _Rates) -> Table:
             f"{job.committed_count}/{job.result_count}{'+' if job.expanding else ''}",
             _rate(rates.of(job.name, job.committed_count)),
             f"[red]{job.error_count}[/]" if job.error_count else "0",
-            _one_line(", ".join(task.model for task in job.tasks)),
+            _one_line(", ".join(task.label for task in job.tasks)),
         )
     return view
 

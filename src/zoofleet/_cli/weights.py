@@ -66,15 +66,25 @@ def add(
         str,
         typer.Option(
             metavar="WEIGHTS",
-            help="The weight set that training began with, such as IMAGENET1K_V1, or 'random' for none. By default, "
-            "the builder's default set.",
+            help="The weight set that training began with, such as IMAGENET1K_V1, or 'random' for none or a backbone "
+            "alone. By default, the builder's default set.",
         ),
     ] = "",
     select: Annotated[
-        str, typer.Option(metavar="KEY", help="Choose among several models in the file, such as model_ema or student.")
+        str,
+        typer.Option(
+            metavar="KEY",
+            help="Choose among several models in the file, such as model_ema or student.",
+            rich_help_panel="Architecture",
+        ),
     ] = "",
     drop_unused: Annotated[
-        bool, typer.Option("--drop-unused", help="Ignore trained layers that the builder does not have.")
+        bool,
+        typer.Option(
+            "--drop-unused",
+            help="Ignore trained layers that the builder does not have.",
+            rich_help_panel="Architecture",
+        ),
     ] = False,
     activation: Annotated[
         str,
@@ -82,6 +92,7 @@ def add(
             metavar="NAME",
             help="A classifier's scores: softmax, or sigmoid for a multi-label model. By default softmax, unless the "
             "checkpoint has one logit or a pos_weight.",
+            rich_help_panel="Classes",
         ),
     ] = "",
     resize_mode: Annotated[

@@ -35,6 +35,8 @@ def _columns(value: object) -> dict[str, Any]:
 @_columns.register
 def _(result: Result) -> dict[str, Any]:
     names = {"item": result.item_id, "model": result.model}
+    if result.model_name:
+        names["model_name"] = result.model_name
     if isinstance(result.outcome, ZoofleetError):
         return names | {"error": [str(result.outcome)]}
     return names | _columns(result.outcome) | {"error": None}

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import ClassVar, Final
 
+from zoofleet._catalog import shown_name
 from zoofleet._values.enums import member
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
@@ -73,6 +74,11 @@ class Task:
     model: str
     precision: Precision | None = field(default=None, kw_only=True)
     model_name: str = field(default="", kw_only=True, compare=False, repr=False)
+
+    @property
+    def label(self) -> str:
+        """The model for display: custom weights as `resnet18@parts (sha256:1a2b3c4d)`."""
+        return shown_name(self.model, self.model_name)
 
     def to_proto(self) -> vision_pb2.Task:
         """Return the message of the same name.

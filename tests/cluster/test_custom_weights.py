@@ -275,9 +275,11 @@ def test_a_squashed_gray_multi_label_model_is_right_everywhere(up, client, home,
         response = server.infer(name, [triton.InferInput("pixels", pixels.shape, "UINT8").set_data_from_numpy(pixels)])
         check(response.as_numpy("scores")[0], photo)
     (tmp_path / "clip.mp4").write_bytes(clip := small_clip(media / "bigbuckbunny.mp4", 1))
-    run = zoofleet("video", tmp_path / "clip.mp4", "-m", MODEL, "-m", name, "--out", tmp_path, address=up.address)
+    run = zoofleet(
+        "video", tmp_path / "clip.mp4", "-m", MODEL, "-m", name, "--out", tmp_path / "out", address=up.address
+    )
     assert run.returncode == 0, run.stderr
-    record = json.loads((tmp_path / "clip.jsonl").read_text())["results"][1]
+    record = json.loads((tmp_path / "out/clip.jsonl").read_text())["results"][1]
     check(record["scores"], next(iter(frames_of_clip(clip, 1, 10**8))), atol=1e-3)
     assert record["model_name"] == name
 

@@ -102,6 +102,7 @@ def test_exports_of_annotation_tools(tmp_path, export):
     [
         ("\ufeff1.0\t0.25  0.5 0.3 0.2 \r\n\r\n" + LINE, "", None),
         ("1 0,25 0,5 0,3 0,2", "", None),
+        ("1 0.25 0.5 0.3 0.2 0.2 0.5", "nc: 2\rkpt_shape: [1, 2]", "Keypoints"),
         ("1 0.25 0.5 0.3 0.2 17", "", "sixth column"),
         ("1 0.1 0.4 0.4 0.4 0.4 0.6 0.1 0.6", "", "Polygons"),
         ("1 0.25 0.5 0.3 0.2 0.2 0.5 2 0 0 0", "", "Keypoints"),

@@ -73,6 +73,11 @@ def test_some_of_the_indices_need_the_option(tmp_path):
             open_dataset("resnet18", tmp_path, **options)
 
 
+def test_accents_match_as_macos_spells_them(tmp_path):
+    dataset = open_dataset(custom(("tea", "caf\u00e9")), folders(tmp_path, ["cafe\u0301", "tea"]))
+    assert [sample.truth for sample in dataset.samples] == [1, 0]
+
+
 def test_folders_without_a_name_in_common_get_a_warning(tmp_path):
     scores = measured(open_dataset(custom(("dog", "cat")), folders(tmp_path, ["Hund", "Katze"])), lambda _: 0)
     assert "Hund → dog, Katze → cat" in scores.matching

@@ -133,5 +133,5 @@ def read_text(path: Path) -> str:
         encodings.append(declared[1].decode())
     for encoding in encodings:
         with suppress(UnicodeError, LookupError):
-            return data.decode(encoding)
+            return re.sub(r"\r+\n?", "\n", data.decode(encoding))
     return data.decode("cp1252", "replace")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -71,7 +72,7 @@ def categories_of(model: ModelName) -> tuple[str, ...]:
 
 def normalized(name: str) -> str:
     """Return a category's name for comparison: in lower case, with one space for spaces and underscores."""
-    return re.sub(r"[\s_]+", " ", name).strip().casefold()
+    return re.sub(r"[\s_]+", " ", unicodedata.normalize("NFC", name)).strip().casefold()
 
 
 def finder(categories: Sequence[str]) -> Callable[[str], int | None]:

@@ -180,7 +180,7 @@ def _worst_images(evaluation: Evaluation) -> Figure:
         if isinstance(image, str):
             cell[0].text(0.5, 0.5, _short(image, 40), ha="center", transform=cell[0].transAxes)
         else:
-            legend |= _draw_mistake(cell, mistake, image)
+            legend |= _draw_mistake(list(cell), mistake, image)
     if legend:
         handles = [Patch(facecolor=color, edgecolor="0.3") for color in legend.values()]
         figure.legend(handles, list(map(_short, legend)), loc="outside lower center", ncols=4 * across, frameon=False)

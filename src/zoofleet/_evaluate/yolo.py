@@ -65,13 +65,13 @@ def read_yolo(
     paths = [path for group in stems.values() for path in group]
     lines = [(at, *line) for at, path in enumerate(paths) if path in paired for line in _lines(paired[path])]
     is_pose = is_pose or _look_like_poses([values for *_, values in lines])
-    annotations = []
+    annotations: list[dict[str, Any]] = []
     for image_id, where, number, values in lines:
         if names is not None and number not in names:
             raise InvalidArgumentError(f"{where} has the class {number}, but the class names are for {listed(names)}")
         ids = {"id": len(annotations) + 1, "image_id": image_id, "category_id": number, "iscrowd": 0}
         annotations.append(ids | _shape(where, values[:4] if is_pose or len(values) == 5 else values))
-    counts = {
+    counts: dict[str, Sequence[object]] = {
         "YOLO label files without an image are ignored": unpaired,
         "Images without a YOLO label file count as having no objects": [path for path in paths if path not in paired],
         "Keypoints in YOLO labels are ignored": [line[1] for line in lines if is_pose],

@@ -21,7 +21,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from zoofleet._catalog import builders
 from zoofleet.errors import InvalidArgumentError, UnimplementedError
-from zoofleet.v1 import vision_pb2
+from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _RELEASED: Final = json.loads(resources.files(__package__).joinpath("released.json").read_bytes())
 _LEVELS: Final[dict[str, int]] = _RELEASED["levels"]
@@ -46,6 +46,10 @@ def level_of(*messages: Message) -> int:
     """Return the level that a server needs for tasks, jobs, streams, video headers or weights specs."""
     level = BASIC
     for message in messages:
+        if isinstance(message, jobs_pb2.Job) and message.output.format == jobs_pb2.Output.FORMAT_COCO:
+            # 0.3 writes labels in place of these IDs, and leaves out the crops.
+            is_new = any(task.category_ids or task.detect.HasField("crop_task") for task in message.tasks)
+            level = max(level, EXTENDED + 1 if is_new else BASIC)
         for field, value in _values(message):
             if field.name in DESCRIPTIVE_FIELDS and isinstance(message, vision_pb2.Task):
                 continue

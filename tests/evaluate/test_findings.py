@@ -73,6 +73,17 @@ def test_some_of_the_indices_need_the_option(tmp_path):
             open_dataset("resnet18", tmp_path, **options)
 
 
+@pytest.mark.parametrize(("name", "accuracy"), [("defect", 1), ("class_0", 0)])
+def test_one_logit_decides_between_two_folders(tmp_path, name, accuracy):
+    dataset = open_dataset(custom((name,)), folders(tmp_path, ["defect", "good"]))
+    metric = dataset.new_metric()
+    for sample, score in zip(dataset.samples, (0.6, 0.4), strict=True):
+        metric.add(sample, Classification(np.array([0]), np.array([score], np.float32), (name,)))
+    scores = metric.result()
+    assert scores.metrics["acc@1"] == accuracy and sorted(scores.per_category) == ["defect", "good"]
+    assert ("that of the second, good" in scores.notes[0]) == (name == "class_0")
+
+
 def test_accents_match_as_macos_spells_them(tmp_path):
     dataset = open_dataset(custom(("tea", "caf\u00e9")), folders(tmp_path, ["cafe\u0301", "tea"]))
     assert [sample.truth for sample in dataset.samples] == [1, 0]

@@ -178,6 +178,8 @@ def match_classifier(
     def by(how: ClassOrder) -> Matching:
         return matched(model, what, classes, how, ids)
 
+    if len(categories) == 1 and len(classes) == 2:
+        return [_match_one_logit(categories[0], what, classes, order, ids)]
     if order not in (None, ClassOrder.NAME):
         return [by(ClassOrder(order))]
     named = by(ClassOrder.NAME)
@@ -202,6 +204,25 @@ def match_classifier(
         f"{len(unknown)} of {len(classes)} {what} in {source} match no category of {model}: {listed(unknown)}; "
         f"its {len(categories)} categories are {listed(categories)}; pass --class-order index if they are the model's "
         "label numbers, or --class-order text or number to match by order, which needs one folder per category"
+    )
+
+
+def _match_one_logit(
+    name: str, what: str, classes: Sequence[str], order: ClassOrder | None, ids: Mapping[str, int] | None
+) -> Matching:
+    """Give the label 1 to the class that a single score stands for, and 0 to the other."""
+    ranked = sorted(classes, key=ids.__getitem__) if ids else sorted(classes, key=_natural)
+    ranked = sorted(classes) if order is ClassOrder.TEXT else ranked
+    named = [one for one in classes if normalized(one) == normalized(name) and order in (None, ClassOrder.NAME)]
+    if not named and order is ClassOrder.NAME:
+        raise InvalidArgumentError(f"none of the {what} is named {name}, like the model's class: {listed(classes)}")
+    positive = named[0] if named else ranked[1]
+    note = f"None of the {what} is named {name}, so the model's score is taken to be that of the second, {positive}."
+    return Matching(
+        ClassOrder.NAME if named else order or ClassOrder.NUMBER,
+        {one: int(one == positive) for one in classes},
+        f"The model has one score. From 0.5 up it predicts {positive}, and below that the other class.",
+        () if named or order else (note,),
     )
 
 

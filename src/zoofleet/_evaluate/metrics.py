@@ -127,7 +127,9 @@ class TopK:
     """
 
     def __init__(self, categories: Sequence[str], matchings: Sequence[Matching] = ()) -> None:
-        self._names = distinct(categories)
+        labels = matchings[0].labels if matchings else {}
+        self._is_one_logit = len(categories) == 1 and len(labels) == 2
+        self._names = distinct(sorted(labels, key=labels.__getitem__) if self._is_one_logit else categories)
         self._matchings = matchings
         self._results: list[tuple[Sample, list[int], float]] = []  # with the five best labels and the best score
 
@@ -136,7 +138,10 @@ class TopK:
         found = expect(outcome, Classification)
         if not 0 <= sample.index < len(self._names) or not found.labels.size:
             raise InvalidArgumentError(f"the label {sample.index} or its result does not fit the model")
-        self._results.append((sample, found.labels[:5].tolist(), float(found.scores[0])))
+        labels, score = found.labels[:5].tolist(), float(found.scores[0])
+        if self._is_one_logit:
+            labels, score = ([1, 0], score) if score >= 0.5 else ([0, 1], 1 - score)
+        self._results.append((sample, labels, score))
 
     def result(self) -> Scores:
         """Return `acc@1` and `acc@5`. Each category that has items also gets `count` and `precision`."""
@@ -186,7 +191,7 @@ class TopK:
             notes.append(
                 f"acc@5 is always 1, since the model has only {len(self._names)} classes."
                 if len(self._names) > 1
-                else "The accuracy is always 1 and meaningless, since the model has only one class."
+                else "The accuracy is always 1 and meaningless: a model with one score needs images of two classes."
             )
         if len(predicted) == 1 < len(per_category):
             notes.append(f"The model predicts {self._name(*predicted)} for every item. Check its preprocessing.")

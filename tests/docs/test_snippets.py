@@ -65,7 +65,10 @@ def test_every_program_is_run_or_says_what_it_needs() -> None:
     for page, count in PICKED.items():
         assert len(programs(page, *PROGRAMS)) == count, page
     for page, test in RUN.items():
-        assert page.rpartition("/")[2] in (ROOT / test).read_text(encoding="utf-8"), f"{test} does not run {page}"
+        source, text = ((ROOT / each).read_text(encoding="utf-8") for each in (test, page))
+        assert page.rpartition("/")[2] in source, f"{test} does not run {page}"
+        if "tests.support.docs" not in source:
+            assert len(snippets(page)) == text.count("```") // 2, f"{test} runs only the fenced blocks of {page}"
 
 
 def test_indented_examples_count_like_fenced_ones() -> None:

@@ -23,7 +23,7 @@ from zoofleet.errors import InvalidArgumentError, NotFoundError
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-    from zoofleet import CustomWeights, Plan
+    from zoofleet import CustomWeights, LoadedModel, Plan
     from zoofleet._catalog import ModelName, WeightsInfo
 
 app = typer.Typer(no_args_is_help=True, help="List models, add your own weights, and load or unload models on workers.")
@@ -118,7 +118,7 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
     from zoofleet import TaskName
 
     listing = table("model", "task", ">memory", "worker", "pinned", "fast")
-    places = []
+    places: list[LoadedModel] = []
     with connect(address) as client:
         for model in client.list_models(task=TaskName[kind.name] if kind else None):
             if _wanted(model.name.removeprefix("models/"), patterns):

@@ -19,7 +19,7 @@ _FAILING: Final = ("DOWN", "WAITING")
 
 def stream_table(streams: Sequence[Stream]) -> Table:
     """Return a table with a row for each stream."""
-    result = table("stream", "state", "tenant", ">frames/s", ">frames", ">dropped", ">last frame", "source or error")
+    result = table("camera", "state", "tenant?", ">frames/s", ">frames?", ">dropped?", ">last frame?", "source or error")
     result.columns[0].no_wrap = result.columns[1].no_wrap = True
     for stream in streams:
         is_failing = stream.state.name in _FAILING
@@ -38,7 +38,7 @@ def stream_table(streams: Sequence[Stream]) -> Table:
 
 def describe(stream: Stream) -> Iterator[tuple[str, str]]:
     """Yield the labels and values of a stream, as markup."""
-    yield "stream", escape(stream.name)
+    yield "camera", escape(stream.name)
     yield "tenant", escape(stream.tenant)
     since = f", no frames since {ago(stream.outage.start_time)}" if stream.outage else ""
     yield "state", state(stream.state.name) + (escape(f" on {stream.worker}") if stream.worker else since)

@@ -19,7 +19,9 @@ _FAILING: Final = ("DOWN", "WAITING")
 
 def stream_table(streams: Sequence[Stream]) -> Table:
     """Return a table with a row for each stream."""
-    result = table("camera", "state", "tenant?", ">frames/s", ">frames?", ">dropped?", ">last frame?", "source or error")
+    result = table(
+        "camera", "state", "tenant?", ">frames/s", ">frames?", ">dropped?", ">last frame?", "source or error"
+    )
     result.columns[0].no_wrap = result.columns[1].no_wrap = True
     for stream in streams:
         is_failing = stream.state.name in _FAILING

@@ -49,7 +49,7 @@ class Found:
 def some(keys: Collection[str]) -> str:
     """Return the number of keys and the first few."""
     shown = ", ".join(f"{key!r:.80}" for key in islice(keys, 3))
-    return f"{len(keys)} keys ({shown}{', ...' if len(keys) > 3 else ''})"
+    return f"{len(keys)} key{'s' * (len(keys) != 1)} ({shown}{', ...' if len(keys) > 3 else ''})"
 
 
 def is_averaged(key: str) -> bool:

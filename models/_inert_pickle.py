@@ -61,7 +61,7 @@ class Inert:
         self.arguments, self.entries, self.state = arguments, {}, None
         return self
 
-    def __call__(self, *_: Any) -> Inert:
+    def __call__(self, *_: Any) -> Any:
         return Inert()
 
     def __setstate__(self, state: Any) -> None:
@@ -124,7 +124,7 @@ class TorchFile:
         self._storages: dict[str, memoryview] = {}
         with path.open("rb") as file:
             self._data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-            self.content = self._read_zip(file) if self._data[:2] == b"PK" else self._read_legacy(file)
+            self.content = self._read_zip(file) if bytes(self._data[:2]) == b"PK" else self._read_legacy(file)
 
     def tensor(self, value: Any) -> Tensor | None:
         """Return the dense tensor that a value of `content` stands for, without copying it, or None."""

@@ -95,7 +95,8 @@ def _text(path: Path) -> str:
         ) from None
     if "\0" in text:
         raise InvalidArgumentError(f"{path} is not UTF-8 text; save it as UTF-8", "categories")
-    return re.sub(r"\r+\n?", "\n", text).replace("\ufeff", "").rstrip("\x1a")
+    text = re.sub(r"\r+\n?", "\n", text).replace("\ufeff", "").rstrip("\x1a")
+    return re.sub(r"^```\w*$", "", text, flags=re.MULTILINE)  # copied from Markdown
 
 
 def _unique(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:

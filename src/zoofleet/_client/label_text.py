@@ -12,12 +12,14 @@ __all__ = ["AmbiguousError", "as_index", "index_column", "read_lines"]
 _Read: TypeAlias = tuple[Sequence[str], Sequence[str], list[str]]
 """The names, their indices or none, and notes for the user."""
 
-_INDEX: Final = r"\d+(?:\.0+)?"
+_INDEX: Final = r"\d+(?:\.0+|(?:\.\d+)?[eE]\+0\d)?"
+"""An integer, also as a spreadsheet or NumPy prints one."""
+
 _SEPARATOR: Final = r"\s*[\t,;:=|]\s*|\s+(?:-|->|=>)\s+"
 _INDEX_FIRST: Final = re.compile(rf"(?P<index>{_INDEX})(?:(?P<mark>{_SEPARATOR}|[.)]\s+)|\s+)(?P<name>\S.*)")
 _INDEX_LAST: Final = re.compile(rf"(?P<name>.*?\S)(?:(?P<mark>{_SEPARATOR})|\s+)(?P<index>{_INDEX})")
 _COLORED: Final = (
-    re.compile(r"(?P<name>[^:]+):\s*\d+,\s*\d+,\s*\d+\s*(:[^:]*){0,2}"),  # CVAT's labelmap.txt
+    re.compile(r'"?(?P<name>[^:]+):(\s*\d+,\s*\d+,\s*\d+\s*|[^:]*:[^:]*:[^:]*)'),  # CVAT's labelmap.txt
     re.compile(r"\d{1,3}\s+\d{1,3}\s+\d{1,3}\s+(?P<name>\D.*)"),  # CamVid's label_colors.txt
 )
 _NAME_HEADERS: Final = (r"displayname", r"(class|label|category|sign)?names?", r"(class|label|category|species)(e?s)?")
@@ -33,8 +35,8 @@ class AmbiguousError(Exception):
 def as_index(value: Any) -> int | None:
     """Return the index that a value such as `3`, `3.0` or `"3"` stands for, or None."""
     text = str(value).strip() if isinstance(value, str) or hasattr(value, "__float__") else ""
-    index = int(text.partition(".")[0]) if len(text) < 20 and re.fullmatch(_INDEX, text) else None
-    return index if index is not None and index < 2**32 else None
+    number = float(text) if re.fullmatch(_INDEX, text) else -1.0
+    return int(number) if 0 <= number < 2**32 and number.is_integer() else None
 
 
 def index_column(first: Sequence[Any], second: Sequence[Any]) -> int:
@@ -94,8 +96,14 @@ def _label_map(text: str) -> _Read:
 
 def _colored(lines: list[str]) -> _Read | None:
     for pattern in _COLORED:
-        if len(found := [match for line in lines if (match := pattern.fullmatch(line.strip()))]) == len(lines):
-            return [match["name"].strip() for match in found], (), ["ignored the colors"]
+        matches = [pattern.fullmatch(line.strip()) for line in lines]
+        names = [match["name"].strip() for match in matches if match]
+        if len(set(names)) < len(names):  # a hierarchy such as animal:mammal:cat:tabby
+            continue
+        if len(names) == len(lines):
+            return names, (), ["ignored the colors"]
+        if 2 * len(names) > len(lines):
+            raise AmbiguousError(f"most lines have a color, but {lines[matches.index(None)]!r:.80} has none; {_ESCAPE}")
     return None
 
 

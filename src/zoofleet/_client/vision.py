@@ -69,7 +69,7 @@ class VisionCalls(Connection):
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
-            The categories, best first, with their softmax probabilities.
+            The categories, best first, with their probabilities.
 
         Raises:
             MediaNotFoundError: the path names no file. This is a FileNotFoundError, too.
@@ -234,7 +234,7 @@ class VisionCalls(Connection):
             timeout: seconds to wait for the result at most. None for no limit.
 
         Returns:
-            The categories, best first, with their softmax probabilities.
+            The categories, best first, with their probabilities.
 
         Raises:
             MediaNotFoundError: the path names no file. This is a FileNotFoundError, too.

@@ -79,7 +79,7 @@ class Classification(_Viewable):
 
     Attributes:
         labels: int64 (top_k,), category indices, best first.
-        scores: float32 (top_k,), their softmax probabilities.
+        scores: float32 (top_k,), their probabilities: a softmax, or sigmoids for multi-label custom weights.
         categories: their top_k names.
         embedding: float32 (D,), the input of the model's last layer. None unless the task has `embed`.
     """

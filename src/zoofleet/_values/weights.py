@@ -230,7 +230,7 @@ def preprocessing_to_proto(preprocessing: Preprocessing) -> models_pb2.Preproces
 
 
 def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
-    optional = ("input_size", "input_width", "resize_size", "max_size")
+    optional: Final = ("input_size", "input_width", "resize_size", "max_size")
     sizes = {name: getattr(proto, name) for name in optional if proto.HasField(name)}
     return Preprocessing(
         **sizes,

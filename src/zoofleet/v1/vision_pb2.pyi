@@ -1002,7 +1002,7 @@ class Classification(message.Message):
 
     @builtins.property
     def scores(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
-        """Their softmax probabilities, parallel to `labels`."""
+        """Their probabilities, parallel to `labels`: a softmax, or sigmoids if `CustomWeights.activation` says so."""
 
     @builtins.property
     def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:

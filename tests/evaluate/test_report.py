@@ -153,7 +153,7 @@ def test_compare_refuses_different_tasks(tmp_path: Path) -> None:
     [
         (["resnt50", "."], 1, "did you mean resnet50"),
         (["resnet50", "missing"], 1, "'missing' is not a folder"),
-        (["resnet50", ".", "--num-flow-updates", "3"], 2, "is for optical flow; resnet50 has the task 'classify'"),
+        (["resnet50", ".", "--num-flow-updates", "3"], 2, "--num-flow-updates is for optical flow"),
         (["resnet50", ".", "--json", "missing/a.json"], 2, "missing is not a folder"),
         (["resnet50", ".", "--baseline", "missing.json"], 1, "cannot read missing.json: No such file"),
         (["resnet50", ".", "--limit", "0"], 2, "--limit"),

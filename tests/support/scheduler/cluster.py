@@ -33,10 +33,10 @@ import asyncio, json, logging, os, signal, sys
 from zoofleet.scheduler import SchedulerConfig, serve
 from zoofleet.scheduler.store.store import Store
 
-def run(store, name, *arguments, run=Store.run):
+def run(store, name, *arguments, run=Store.run, **named):
     if name == sys.argv[2]:
         os.kill(os.getpid(), signal.SIGKILL)
-    return run(store, name, *arguments)
+    return run(store, name, *arguments, **named)
 
 Store.run = run
 logging.basicConfig(level="INFO", format="%(message)s")

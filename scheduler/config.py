@@ -294,6 +294,15 @@ class SchedulerConfig(LimitSettings):
         minimum=1,
         panel=_LIMITS,
     )
+    reader_memory_bytes: int | None = setting(
+        None,
+        "Memory that all readers of manifests, shards and earlier outputs share. A Parquet page needs 2.2 times its "
+        "size.",
+        unit="bytes",
+        minimum=128 * _MIB,
+        unset="two thirds of the container's or machine's memory, at most 6 GiB",
+        panel=_LIMITS,
+    )
     max_tenant_jobs: int = setting(1_000, "Maximum unfinished jobs per tenant.", unit="jobs", minimum=1, panel=_LIMITS)
     max_tenant_items: int = setting(
         1_000_000_000,

@@ -24,6 +24,7 @@ from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AbortedError,
     DataLossError,
+    InternalError,
     InvalidArgumentError,
     JobNotFoundError,
     ResourceExhaustedError,
@@ -33,12 +34,15 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.budget import SETTING
 from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.manifests.video_reader import VideoReader
 from zoofleet.scheduler.manifests.window import Extension, Window
 from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
@@ -49,8 +53,17 @@ _PAGE_ITEMS: Final = 1024
 _LONGEST_HOLD: Final = 5.0
 """Most seconds after which another scheduler goes on with the manifests of one that died."""
 
-_READERS: Final = 4
-"""Most manifests that are read at the same moment, since their threads take time from the event loop."""
+_MAX_DEATHS: Final = 3
+"""Schedulers that may die while they read one place of a manifest before its job fails."""
+
+_ALONE_SECONDS: Final = 20.0
+"""How long a manifest at which a scheduler has died is read before the next such one starts."""
+
+_NOTICE_SECONDS: Final = 2.0
+"""Time without an item after which a job has a wait reason."""
+
+_YIELD_SECONDS: Final = 0.5
+"""How often a reader that waits for room checks whether others need its memory."""
 
 _LEAST_PAUSE: Final = 0.05
 """Seconds after a change of a job in which further ones are waited for, since every commit is one."""
@@ -85,7 +98,8 @@ class Expander:
         self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
         self._window = Window(store, config)
         self._name = uuid.uuid4().hex
-        self._reading = asyncio.Semaphore(_READERS)
+        self._turns = Turns()
+        self._suspects = asyncio.Lock()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -127,17 +141,26 @@ class Expander:
                         storage = self._storage.of(job.spec.tenant)
                         weight = weight_of(job.spec.tasks[0])
                         if job.spec.tasks[0].HasField("video"):
-                            reader: ManifestReader = VideoReader(storage, job, self._config, self._reading, self._fleet)
+                            reader: ManifestReader = VideoReader(storage, job, self._config, self._turns, self._fleet)
                         else:
-                            reader = ManifestReader(storage, job, self._config, self._reading)
+                            reader = ManifestReader(storage, job, self._config, self._turns)
                         size = functools.partial(self._window_size, weight)
                         expansion = _Expansion(
-                            job, reader, self._window, self._config, size, self._window_bytes, change
+                            job,
+                            reader,
+                            self._window,
+                            self._config,
+                            size,
+                            self._window_bytes,
+                            change,
+                            self._queue.counts,
                         )
+                        guard = _DeathGuard(self._window, job_id, self._name, self._suspects)
                         try:
-                            failure = await expansion.run()
+                            failure = await expansion.run(guard)
                         finally:
                             reader.rest()
+                            await guard.end()
                         if failure is not None:
                             await self._queue.fail(job_id, failure)
                     return
@@ -163,6 +186,49 @@ class Expander:
         return min(wanted, self._config.max_tenant_bytes // 4)
 
 
+class _DeathGuard:
+    """Counts the schedulers that die while they read a job's manifest, so that one file cannot kill them all in turn.
+
+    Args:
+        window: the steps in Redis.
+        job_id: the job.
+        scheduler: this scheduler's name.
+        suspects: held by the job that is read after such a death, so that the next one is not blamed on others.
+    """
+
+    def __init__(self, window: Window, job_id: str, scheduler: str, suspects: asyncio.Lock) -> None:
+        self._note = functools.partial(window.note_reading, job_id, scheduler)
+        self._suspects = suspects
+        self._release: asyncio.TimerHandle | None = None
+        self._is_noted = False
+
+    async def begin(self) -> int:
+        """Note that a read starts, and return the deaths so far."""
+        self._is_noted = True
+        deaths = await self._note(is_reading=True)
+        if 0 < deaths < _MAX_DEATHS and self._release is None:
+            await self._note(is_reading=False)
+            await self._suspects.acquire()
+            self._release = asyncio.get_running_loop().call_later(_ALONE_SECONDS, self._unlock)
+            await self._note(is_reading=True)
+        return deaths
+
+    async def end(self, *, has_added: bool = False) -> None:
+        """Note that the read has ended. Adding items has done so already."""
+        self._unlock()
+        is_noted, self._is_noted = self._is_noted, False
+        if is_noted and not has_added:
+            with suppress(ZoofleetError, TimeoutError):
+                async with asyncio.timeout(_LONGEST_HOLD):
+                    await self._note(is_reading=False)
+
+    def _unlock(self) -> None:
+        if self._release is not None:
+            self._release.cancel()
+            self._release = None
+            self._suspects.release()
+
+
 class _Expansion:
     """One job whose manifest is read.
 
@@ -174,6 +240,7 @@ class _Expansion:
         size: returns the most items that the job may have from the first one on that lacks a result.
         max_bytes: returns the most bytes of those items, if they are members of shards.
         change: set at each change of the job.
+        counts: the scheduler's metrics.
     """
 
     def __init__(
@@ -185,6 +252,7 @@ class _Expansion:
         size: Callable[[], int],
         max_bytes: Callable[[], int],
         change: asyncio.Event,
+        counts: Counts,
     ) -> None:
         self._job = job
         self._reader = reader
@@ -193,10 +261,11 @@ class _Expansion:
         self._size = size
         self._max_bytes = max_bytes
         self._change = change
+        self._counts = counts
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
 
-    async def run(self) -> ZoofleetError | None:
+    async def run(self, guard: _DeathGuard) -> ZoofleetError | None:
         """Add items until the manifest ends, and return None; or return why the job cannot go on.
 
         Raises:
@@ -207,9 +276,16 @@ class _Expansion:
         while True:
             try:
                 room = await self._wait_for_room()
+                if (deaths := await guard.begin()) >= _MAX_DEATHS:
+                    return InternalError(
+                        f"{deaths} schedulers have died while reading {self._reader.uri} after item "
+                        f"{self._reader.first}; check the file, and the scheduler's memory limit and {SETTING}"
+                    )
+                first = self._reader.first
                 error = await self._read(min(room, _PAGE_ITEMS))
-                if error is None:
-                    state = await self._extend(self._reader.page)
+                state = await self._extend(self._reader.page) if error is None else None
+                await guard.end(has_added=self._reader.first > first)
+                if state is not None:
                     if self._reader.is_complete and not self._reader.page:
                         return None
                     if state.full is not None and not state.alone:  # what else is stored will go
@@ -246,22 +322,29 @@ class _Expansion:
         while (state := await self._extend(())).room < max(1, self._size() // 4) or (
             self._reader.cursor and state.item_bytes > self._max_bytes()
         ):
-            try:
-                async with asyncio.timeout(self._config.stream_idle):
-                    await self._change.wait()
-            except TimeoutError:
+            idle_at = time.monotonic() + self._config.stream_idle
+            while not self._change.is_set() and (left := idle_at - time.monotonic()) > 0:
+                self._reader.yield_memory()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(left, _YIELD_SECONDS) if self._reader.holds_memory else left):
+                        await self._change.wait()
+            if not self._change.is_set():
                 self._reader.rest()
             self._change.clear()
             await asyncio.sleep(_LEAST_PAUSE)
+        self._reader.yield_memory()
         return state.room
 
     async def _read(self, most: int) -> ZoofleetError | None:
         """Have the reader's page filled, and return what keeps it from that."""
         reader, limit = self._reader, self._config.max_manifest_items
+        notices = asyncio.create_task(self._explain_waits())
         try:
             await reader.read(most)
         except ZoofleetError as error:
             return error
+        finally:
+            notices.cancel()
         if reader.is_complete and not reader.first + len(reader.page) + done_count(json.loads(reader.skipped or "{}")):
             skipped = reader.listing.describe_skipped() if reader.listing else ""
             return InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more")
@@ -269,12 +352,39 @@ class _Expansion:
             return ResourceExhaustedError(f"{reader.uri} lists more than {limit} items; split it")
         return None
 
+    async def _explain_waits(self) -> None:
+        said = ""
+        while True:
+            await asyncio.sleep(_NOTICE_SECONDS)
+            if (reason := self._reader.wait_reason) is not None and str(reason) != said:
+                with suppress(ZoofleetError):
+                    await self._window.hinder(self._job.job_id, reason)
+                    said = str(reason)
+
     async def _extend(self, items: Sequence[StagedItem]) -> Extension:
         reader = self._reader
         complete = reader.is_complete and len(items) == len(reader.page)
         skipped = reader.skipped if complete else ""
         state = await self._window.extend(
-            self._job, reader.first, items, window=self._size(), complete=complete, skipped=skipped
+            self._job,
+            reader.first,
+            items,
+            window=self._size(),
+            complete=complete,
+            skipped=skipped,
+            findings=reader.choices.findings,
         )
         reader.drop(state.items - reader.first)
         return state
+
+    def _count(self, items: Sequence[StagedItem]) -> None:
+        """Count the shards and members among items that the job has taken."""
+        if not items or not items[-1].cursor:
+            return
+        last = json.loads(self._reader.cursor)["shard"] if self._reader.cursor else ""
+        for item in items:
+            if shard := json.loads(item.cursor)["shard"]:
+                self._counts.shards += shard != last
+                self._counts.shard_members["error" if item.status else "queued"] += 1
+                self._counts.shard_bytes += len(item.data)
+                last = shard

@@ -3,51 +3,80 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
-from collections.abc import Iterator
-from itertools import chain
+from collections.abc import Callable, Iterator
+from itertools import chain, dropwhile
 from typing import Final
 from urllib.parse import unquote
 
-from zoofleet._media.discovery import HEAD_BYTES, FileKind, describe, frame_pairs, kind_of, output_folders, selects_type
+from zoofleet._media.braces import expand, has_braces, unquote_braces
+from zoofleet._media.discovery import (
+    HEAD_BYTES,
+    FileKind,
+    describe,
+    frame_pairs,
+    is_hidden,
+    kind_of,
+    output_folders,
+    selects_type,
+)
+from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import LINK_MARK, split_pattern
+from zoofleet._serving.storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
-from zoofleet.scheduler.manifests.formats import is_listing
+from zoofleet.scheduler.manifests.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
+from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices
+from zoofleet.scheduler.manifests.formats.members import Repeats
+from zoofleet.scheduler.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet.scheduler.manifests.formats.rows import to_row
-from zoofleet.scheduler.manifests.shards import Shards, is_shard
-from zoofleet.scheduler.manifests.source import ManifestItem, to_item
+from zoofleet.scheduler.manifests.shards import Shards
+from zoofleet.scheduler.manifests.source import ManifestItem, read_parts, to_item
 from zoofleet.v1 import jobs_pb2
 
 _NOTHING: Final = "{}"
+
+_LISTS_CURSOR: Final = json.dumps({"shard": "", "position": 0, "damaged": []})
+"""The cursor of every item of a list in parts, which is always read from its start."""
+
+_PART: Final = re.compile(r"^part[-_.]?\d|-\d+-of-\d+")
 
 
 class Listing:
     """The items of a job whose manifest is a folder or pattern, chosen by the same rules as on the command line.
 
-    The items are the members of shards if the manifest names shards, or if it has no other items.
+    The items are those inside shards or lists if the manifest names such files, or if it has no other items.
 
     Args:
         storage: lists the files.
         job: the job's spec.
         max_item_bytes: the size above which a member of a shard is not read.
+        choices: the job's options and findings; None for those of `job`.
 
     Attributes:
         total: `Job.skipped` as JSON, once `items` has reached the end.
     """
 
-    def __init__(self, storage: Storage, job: jobs_pb2.Job, max_item_bytes: int = DEFAULT_MAX_ITEM_BYTES) -> None:
+    def __init__(
+        self,
+        storage: Storage,
+        job: jobs_pb2.Job,
+        max_item_bytes: int = DEFAULT_MAX_ITEM_BYTES,
+        choices: Choices | None = None,
+    ) -> None:
         self._storage = storage
         self._uri = job.manifest_uri
         self._max_item_bytes = max_item_bytes
-        self._root, pattern = split_pattern(self._uri)
+        self._choices = choices or Choices(job)
+        self._has_braces = is_brace_pattern(self._uri)
+        self._root, pattern = split_pattern(self._uri.replace("{", "*") if self._has_braces else self._uri)
+        self._names_lists = is_list(self._uri)
         self._names_shards = is_shard(self._uri) or not is_listing(self._uri)
         self._is_named = selects_type(pattern)
         self._is_local = self._uri.startswith("file:")
-        takes_videos = any(task.HasField("video") or task.HasField("classify_clip") for task in job.tasks)
-        self._wanted = FileKind.VIDEO if takes_videos else FileKind.IMAGE
-        self._takes_pairs = not takes_videos and any(task.HasField("estimate_flow") for task in job.tasks)
+        self._wanted = self._choices.wanted
+        self._takes_pairs = self._wanted is FileKind.IMAGE and any(task.HasField("estimate_flow") for task in job.tasks)
         self._takes_members = not self._takes_pairs and not any(task.HasField("video") for task in job.tasks)
         folders = (job.output.uri, *job.result_folders, *job.skip_done)
         outputs = (self._decoded(uri).rstrip("/") + "/" for uri in folders if uri)
@@ -65,24 +94,39 @@ class Listing:
         Raises:
             ZoofleetError: what `Storage.list` raises, also after some items.
         """
-        if self._names_shards:
-            yield from self.members()
+        if self._names_shards or self._names_lists:
+            yield from self._contents(start)
             return
         counts: Counter[str] = Counter(json.loads(skipped) if after and skipped else {})
-        files = self._files(after, counts)
+        # Options choose from shards and lists, so a dataset's loose images do not hide those.
+        if self._choices.is_set and not any(self._parts(Counter(), lambda uri: is_shard(uri) or _is_part(uri))):
+            self._choices.require_none("a folder without shards", columns=True, image=True, suffix=True)
+        files = self._files(after, counts) if not self._choices.is_set else iter(())
         entries = self._pairs(files, counts) if self._takes_pairs else files
-        text, counted, line = _NOTHING, 0, start
+        text, counted, line = _NOTHING, 0, start if after else 0
         for line, entry in enumerate(entries, start + 1 if after else 1):
             if counted != counts.total():
                 text, counted = json.dumps(counts), counts.total()
             if line > start:
                 yield to_item(to_row(line, entry, ""), skipped=text)
         self.total = json.dumps(counts)
-        if not line and self._takes_members and (counts[FileKind.ARCHIVE] or counts[FileKind.SIDECAR]):
-            yield from self.members()
+        if not line and (counts[FileKind.SHARD] or counts[FileKind.SIDECAR] or self._choices.is_set):
+            yield from self._contents(start)
 
-    def members(self, cursor: str = "", skipped: str = "") -> Iterator[ManifestItem]:
+    def resume(self, index: int, cursor: str, skipped: str) -> Iterator[ManifestItem]:
+        """Yield the items from the one on that has this index, cursor and counts."""
+        if cursor == _LISTS_CURSOR:
+            return self._lists(index)
+        is_file = not is_listing(self._uri) and not self._has_braces
+        return self.members(cursor, skipped, is_listed=is_file and json.loads(cursor)["shard"] != self._uri)
+
+    def members(self, cursor: str = "", skipped: str = "", *, is_listed: bool = False) -> Iterator[ManifestItem]:
         """Yield the items of the shards, starting with the one that has this cursor and these counts, if given.
+
+        Args:
+            cursor: the cursor of the first item.
+            skipped: its counts.
+            is_listed: whether the manifest is a list of shards.
 
         Raises:
             InvalidArgumentError: the job's tasks cannot take members.
@@ -93,18 +137,77 @@ class Listing:
                 "shards cannot be used for optical flow or for the frames of videos; extract them and submit the folder"
             )
         counts: Counter[str] = Counter(json.loads(skipped or _NOTHING))
-        shards = Shards(self._storage, self._wanted, self._max_item_bytes, counts, cursor)
-        if is_listing(self._uri):
-            later = self._storage.list(self._uri, shards.first, everything=True)
-            for uri in chain([shards.first] if cursor else [], later):
-                kind = self._kind(uri)
-                if is_shard(uri) and kind not in (FileKind.OUTPUT, FileKind.HIDDEN):
-                    yield from shards.items(uri, is_named=self._names_shards)
-                else:
-                    counts[kind] += 1
+        shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor)
+        if is_listed:
+            uris: Iterator[str] = dropwhile(lambda uri: cursor and uri != shards.first, self._listed_shards())
         else:
-            yield from shards.items(self._uri, is_named=True)
+            uris = self._parts(counts, is_shard, shards.first)
+        for uri in uris:
+            yield from shards.items(uri, is_named=self._names_shards)
         self.total = json.dumps(counts)
+
+    def _contents(self, start: int) -> Iterator[ManifestItem]:
+        """Yield the items inside the manifest's files: those of shards if there are any, otherwise those of lists."""
+        is_file = not is_listing(self._uri) and not self._has_braces
+        if not is_file and (self._names_lists or self._has_only_lists()):
+            yield from self._lists(start)
+        elif self._takes_members or self._names_shards:
+            yield from self.members()
+
+    def _has_only_lists(self) -> bool:
+        """Return whether some files are parts of a list, and none is a shard."""
+        found = False
+        for uri in self._parts(Counter(), lambda uri: is_shard(uri) or _is_part(uri)):
+            if is_tar(uri):
+                return False
+            try:
+                choices = Choices(jobs_pb2.Job(image_column=self._choices.image_column))
+                choices.wanted = self._wanted
+                found |= next(read_rows(self._storage, uri, choices=choices), None) is not None
+            except (EmbeddedImagesError, ChoiceError):
+                return False
+            except (InvalidArgumentError, NotFoundError, PermissionDeniedError):
+                continue  # the reader that is chosen reports it
+        return found
+
+    def _lists(self, start: int) -> Iterator[ManifestItem]:
+        counts: Counter[str] = Counter()
+        is_part = is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri)
+        for entry in read_parts(self._storage, self._parts(counts, is_part), self._root, start, self._choices):
+            yield ManifestItem(entry.item_id, entry.item, _NOTHING, _LISTS_CURSOR, entry.uris, entry.columns)
+        self.total = json.dumps(counts)
+
+    def _parts(self, counts: Counter[str], is_part: Callable[[str], bool], first: str = "") -> Iterator[str]:
+        """Yield the manifest's shards or lists from `first` on, and count its other files."""
+        if self._has_braces or not is_listing(self._uri):
+            yield from dropwhile(lambda uri: first and uri != first, self._expanded(self._uri))
+            return
+        for uri in chain([first] if first else [], self._storage.list(self._uri, first, everything=True)):
+            kind = self._kind(uri)
+            if is_part(uri) and kind not in (FileKind.OUTPUT, FileKind.HIDDEN):
+                yield uri
+            else:
+                counts[kind] += 1
+
+    def _listed_shards(self) -> Iterator[str]:
+        seen = Repeats()
+        for row in read_rows(self._storage, self._uri):
+            if row.error is not None or len(row.uris) != 1 or not is_shard(row.uris[0]):
+                problem = row.error or f"line {row.line}: {redacted(row.item_id)!r} is not a shard"
+                raise InvalidArgumentError(f"{problem}; a list has either shards or items, not both")
+            # Relative paths were percent-encoded as they were joined.
+            uri = row.uris[0] if "://" in row.item_id else unquote_braces(row.uris[0])
+            yield from self._expanded(uri, seen)
+
+    def _expanded(self, pattern: str, seen: Repeats | None = None) -> Iterator[str]:
+        """Yield the files of a brace pattern, which may also be a glob."""
+        seen = seen or Repeats()
+        for each in expand(pattern) if is_brace_pattern(pattern) else (pattern,):
+            for uri in self._storage.list(each) if is_listing(each) else (each,):
+                progress()
+                if seen.add(location(uri)) > 1:
+                    raise InvalidArgumentError(f"{shown(uri)} is named twice; its items would have the same ids")
+                yield uri
 
     def describe_skipped(self) -> str:
         """Return `total` for an error message: ` (skipped 3 videos)`. Empty if nothing was skipped."""
@@ -121,7 +224,7 @@ class Listing:
     def _kind(self, uri: str) -> FileKind:
         if self._left_out and self._decoded(uri).startswith(self._left_out):
             return FileKind.OUTPUT
-        if "/." in uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]:
+        if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]):
             return FileKind.HIDDEN
         if uri.endswith(LINK_MARK):
             return FileKind.LINKED_FOLDER
@@ -145,6 +248,16 @@ class Listing:
 
     def _decoded(self, uri: str) -> str:
         return unquote(uri) if self._is_local else uri
+
+
+def is_brace_pattern(uri: str) -> bool:
+    """Return whether a manifest names shards or lists with braces."""
+    return has_braces(location(uri)) and (is_shard(uri) or is_list(uri))
+
+
+def _is_part(uri: str) -> bool:
+    """Return whether a file in a folder is named as Spark, Dask and Beam name the parts of a list in text."""
+    return is_list(uri) and _PART.search(uri.rpartition("/")[2]) is not None
 
 
 def _by_folder(files: Iterator[str]) -> Iterator[list[str]]:

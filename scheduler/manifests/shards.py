@@ -13,11 +13,12 @@ from zoofleet._serving.storage.uris import shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.sources import content_version
 from zoofleet.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError, ZoofleetError
-from zoofleet.scheduler.manifests.formats import shortened
+from zoofleet.scheduler.manifests.formats import is_tar, location, shortened
+from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices
 from zoofleet.scheduler.manifests.formats.embedded import NoImagesError, read_embedded
 from zoofleet.scheduler.manifests.formats.members import Member
 from zoofleet.scheduler.manifests.formats.rows import to_row
-from zoofleet.scheduler.manifests.formats.tar import TAR_SUFFIXES, read_tar
+from zoofleet.scheduler.manifests.formats.tar import read_tar
 from zoofleet.scheduler.manifests.identities import Identities
 from zoofleet.scheduler.manifests.source import ManifestItem, to_item
 from zoofleet.v1 import vision_pb2
@@ -26,27 +27,12 @@ _NAMED_DAMAGES: Final = 10
 """Maximum entries of `Job.damaged_shards`. Every damage is also an error result."""
 
 
-def is_tar(uri: str) -> bool:
-    """Return whether a URI or pattern ends with the suffix of a tar shard."""
-    return _location(uri).lower().endswith(TAR_SUFFIXES)
-
-
-def is_shard(uri: str) -> bool:
-    """Return whether a URI or pattern ends with the suffix of a tar or Parquet shard."""
-    return is_tar(uri) or _location(uri).lower().endswith(".parquet")
-
-
-def _location(uri: str) -> str:
-    """Return a URI without the query of a web server, which may hold a signature."""
-    return uri.partition("?")[0] if uri.startswith("http") else uri
-
-
 class Shards:
     """Turns shards into items, each with a cursor from which another scheduler can continue.
 
     Args:
         storage: reads the shards.
-        wanted: the kind of the members that are items.
+        choices: the job's options.
         max_item_bytes: the size above which a member is an error.
         counts: the skipped files by reason, which this adds to.
         cursor: the cursor of the item to start with; empty for the first.
@@ -56,11 +42,11 @@ class Shards:
     """
 
     def __init__(
-        self, storage: Storage, wanted: FileKind, max_item_bytes: int, counts: Counter[str], cursor: str
+        self, storage: Storage, choices: Choices, max_item_bytes: int, counts: Counter[str], cursor: str
     ) -> None:
         self._storage = storage
         self._identities = Identities(storage)
-        self._wanted = wanted
+        self._choices = choices
         self._max_item_bytes = max_item_bytes
         self._counts = counts
         state: Any = json.loads(cursor) if cursor else {"shard": "", "position": 0, "damaged": []}
@@ -79,7 +65,7 @@ class Shards:
             UnavailableError: the storage has failed.
             FailedPreconditionError: pyarrow is not installed.
         """
-        source, _ = self._identities.of(_location(uri))
+        source, _ = self._identities.of(location(uri))
         for member in self._members(uri, is_named=is_named):
             content = member.content
             if isinstance(content, FileKind):
@@ -87,18 +73,30 @@ class Shards:
                 continue
             item: vision_pb2.Item | ZoofleetError
             uris: Sequence[str] = ()
-            if member.link:
-                linked = to_item(to_row(member.position, member.link, uri[: _location(uri).rfind("/") + 1]))
+            columns, refusal = self._encoded(member)
+            if refusal is not None and not isinstance(content, ZoofleetError):
+                item = refusal
+            elif member.link:
+                row = to_row(member.position, member.link, uri[: location(uri).rfind("/") + 1])
+                linked = to_item(row._replace(columns=columns))
                 item, uris = linked.item, linked.uris
             elif isinstance(content, bytes):
                 item = vision_pb2.Item(media=[vision_pb2.Media(data=content)])
+                item.source.MergeFromString(columns)
                 item.source.name = shortened(source + (member.name or member.item_id), 16 * MAX_ITEM_ID_BYTES)
                 item.source.version = content_version(content)
             else:
                 item = self._noted(uri, content) if isinstance(content, DataLossError) else content
             cursor = json.dumps({"shard": uri, "position": member.position, "damaged": self._damaged})
-            item_id = shortened(_location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
-            yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris)
+            item_id = shortened(location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
+            yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns)
+
+    def _encoded(self, member: Member) -> tuple[bytes, InvalidArgumentError | None]:
+        """Return a member's pass-through values, or why they cannot be passed."""
+        try:
+            return self._choices.encode(member.values) if member.values else b"", None
+        except ValueError as error:
+            return b"", InvalidArgumentError(str(error))
 
     def _members(self, uri: str, *, is_named: bool) -> Iterator[Member]:
         start = self._start if uri == self.first else 0
@@ -110,14 +108,16 @@ class Shards:
         with file:
             try:
                 if is_tar(uri):
-                    yield from read_tar(file, start, self._wanted, self._max_item_bytes)
+                    yield from read_tar(file, start, self._max_item_bytes, self._choices)
                 else:
-                    yield from read_embedded(file, start)
+                    yield from read_embedded(file, start, self._max_item_bytes, self._choices)
             except NoImagesError as error:
                 yield Member(0, "", InvalidArgumentError(f"{shown(uri)}: {error}") if is_named else FileKind.SIDECAR)
+            except ChoiceError as error:
+                raise InvalidArgumentError(f"shard {shown(uri)}: {error}") from None
 
     def _noted(self, uri: str, damage: DataLossError) -> DataLossError:
-        message = f"{_location(uri)}: {damage}"[:1000]
+        message = f"{location(uri)}: {damage}"[:1000]
         if len(self._damaged) < _NAMED_DAMAGES and message not in self._damaged:
             self._damaged.append(message)
         return DataLossError(f"damaged shard {message}")

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
+from urllib.parse import unquote
 
 import numpy as np
 from numpy.typing import NDArray
 
+from zoofleet._media.discovery import SHARD_SUFFIXES
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats import Row, is_listing, read_rows
+from zoofleet.scheduler.manifests.budget import keep
+from zoofleet.scheduler.manifests.formats import Row, is_listing, is_shard, location, read_rows, shortened
+from zoofleet.scheduler.manifests.formats.choices import Choices
+from zoofleet.scheduler.manifests.formats.rows import to_row
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["ManifestItem", "read_manifest", "to_item"]
+__all__ = ["ManifestItem", "ShardListError", "read_manifest", "read_parts", "to_item"]
 
 _BLOCK_ITEMS: Final = 8192
-"""Items whose ids are compared at once with those of all items before."""
+_BLOCK_BYTES: Final = 4 * 1024 * 1024
+"""Items, and their bytes, whose ids are compared at once with those of all items before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +42,7 @@ class ManifestItem:
         skipped: `Job.skipped` up to this item, as JSON. It may be empty if the manifest is a list.
         cursor: for a member of a shard, where `Shards` finds it again; otherwise empty.
         uris: the item's URIs as they were listed.
+        columns: if `item` is an error, the pass-through values of its result, from `Choices.encode`.
     """
 
     item_id: str
@@ -40,9 +50,16 @@ class ManifestItem:
     skipped: str = ""
     cursor: str = ""
     uris: Sequence[str] = ()
+    columns: bytes = b""
 
 
-def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> Iterator[ManifestItem]:
+class ShardListError(InvalidArgumentError):
+    """The file lists shards, not items."""
+
+
+def read_manifest(
+    storage: Storage, uri: str, start: int, after: str = "", choices: Choices | None = None
+) -> Iterator[ManifestItem]:
     """Read the items of a manifest while they are asked for. docs/manifests.md describes the formats.
 
     Each call gives the same items in the same order while the files stay as they are. A file is always read from its
@@ -54,28 +71,96 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
         start: number of items to leave out.
         after: the last one of these, where it is a file of a folder or pattern. These have no two files of one name, so
             that they are listed from there on.
+        choices: the job's options; None for none.
 
     Raises:
+        EmbeddedImagesError, ShardListError: the file is a shard, or a list of shards.
         InvalidArgumentError: the file as a whole is not in its format.
         ZoofleetError: what `Storage.open` and `Storage.list` raise, also after some items.
     """
-    rows = read_rows(storage, uri, start if after else 0, after)
-    start = 0 if after else start
     if is_listing(uri):  # paths are unique, so items need not wait for a block of ids to be compared
-        yield from (to_item(row) for row in islice(rows, start, None))
+        rows = read_rows(storage, uri, start if after else 0, after)
+        yield from (to_item(row) for row in islice(rows, 0 if after else start, None))
         return
+    if choices is not None and choices.is_set and not start:  # the options may be meant for the listed shards
+        plain = None
+        with suppress(InvalidArgumentError):
+            plain = next(read_rows(storage, uri), None)
+        _refuse_shards(plain)
+    rows = read_rows(storage, uri, choices=choices)
+    if (first := next(rows, None)) is not None:
+        _refuse_shards(None if start else first)
+        yield from _unique_items(chain([first], rows), start, "line {}".format)
+
+
+def read_parts(
+    storage: Storage, uris: Iterable[str], root: str, start: int, choices: Choices
+) -> Iterator[ManifestItem]:
+    """Read lists as one manifest, as `read_manifest` does. Ids that are relative paths start at the folder `root`."""
+    firsts: list[int] = []
+    names: list[str] = []
+
+    def place(line: int) -> str:
+        part = bisect_left(firsts, line) - 1
+        return shortened(f"line {line - firsts[part]} of {names[part]}", MAX_ITEM_ID_BYTES)
+
+    def rows() -> Iterator[Row]:
+        line = 0
+        for uri in uris:
+            name = location(uri).removeprefix(root)
+            name = unquote(name) if uri.startswith("file:") else name
+            firsts.append(before := line)
+            names.append(name)
+            folder = name[: name.rfind("/") + 1]
+            for row in read_rows(storage, uri, choices=choices):
+                line = before + row.line
+                if row.error is not None:
+                    yield row._replace(
+                        line=line, item_id=place(line), error=InvalidArgumentError(f"{name}: {row.error}")
+                    )
+                elif folder and _is_relative_path(row, uri):
+                    yield row._replace(line=line, item_id=shortened(folder + row.item_id, MAX_ITEM_ID_BYTES))
+                else:
+                    yield row._replace(line=line)
+
+    return _unique_items(rows(), start, place)
+
+
+def _is_relative_path(row: Row, manifest: str) -> bool:
+    """Return whether a row's id is its path as written, relative to its list."""
+    folder = location(manifest).rpartition("/")[0] + "/"
+    return "://" not in row.item_id and row.item_id[0] != "/" and to_row(0, row.item_id, folder).uris == row.uris
+
+
+def _refuse_shards(first: Row | None) -> None:
+    if first is not None and len(first.uris) == 1 and is_shard(first.uris[0]):
+        raise ShardListError("the file lists shards")
+
+
+def _unique_items(rows: Iterator[Row], start: int, place: Callable[[int], str]) -> Iterator[ManifestItem]:
+    """Yield the items after the first `start`. `place` names a line."""
     ids = _Ids()
     while True:
         block: list[Row] = []
         failure: ZoofleetError | None = None
+        room = _BLOCK_BYTES
         try:
             for row in islice(rows, _BLOCK_ITEMS):
-                block.append(row)  # noqa: PERF402 - those before a failure stay
+                block.append(row)
+                if (room := room - len(row.columns) - sum(map(len, row.uris))) < 0:
+                    break
         except ZoofleetError as error:
             failure = error
         earlier = ids.add([row.item_id for row in block], [row.line for row in block])
         for position in range(min(start, len(block)), len(block)):
-            yield to_item(block[position], earlier.get(position))
+            row = block[position]
+            if position in earlier and row.error is None:
+                problem = f"item_id {redacted(row.item_id)!r} is already used on {place(earlier[position])}"
+                row = row._replace(item_id=place(row.line), error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
+            elif row.uris and row.uris[0].endswith(SHARD_SUFFIXES):
+                problem = f"{redacted(row.uris[0])[:200]!r} is a shard; a list has either shards or items, not both"
+                row = row._replace(error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
+            yield to_item(row)
         start -= min(start, len(block))
         if failure is not None:
             raise failure
@@ -83,18 +168,17 @@ def read_manifest(storage: Storage, uri: str, start: int, after: str = "") -> It
             return
 
 
-def to_item(row: Row, earlier_line: int | None = None, skipped: str = "") -> ManifestItem:
-    """Return the item of a row. It is an error if the row is one, or if `earlier_line` has the same id."""
+def to_item(row: Row, skipped: str = "") -> ManifestItem:
+    """Return the item of a row. It is an error if the row is one."""
     if row.error is not None:
-        return ManifestItem(row.item_id, row.error, skipped)
-    if earlier_line is not None:
-        said = f"line {row.line}: item_id {redacted(row.item_id)!r} is already used on line {earlier_line}"
-        return ManifestItem(f"line {row.line}", InvalidArgumentError(said))
+        return ManifestItem(row.item_id, row.error, skipped, columns=row.columns)
     item = vision_pb2.Item()
     for uri in row.uris:
         item.media.add().uri = uri
     if row.deadline is not None:
         item.deadline.CopyFrom(row.deadline)
+    if row.columns:
+        item.source.MergeFromString(row.columns)
     return ManifestItem(row.item_id, item, skipped, uris=row.uris)
 
 
@@ -125,6 +209,7 @@ class _Ids:
             is_known = run_hashes[found] == hashes
             earlier[is_known] = run_lines[found[is_known]]
         is_new = earlier == 0
+        keep(self, 12 * int(is_new.sum()))
         self._insert(hashes[is_new], at[is_new])
         return dict(zip(order[~is_new].tolist(), earlier[~is_new].tolist(), strict=True))
 

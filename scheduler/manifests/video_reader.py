@@ -32,6 +32,7 @@ from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.formats import shortened
 from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest
 from zoofleet.scheduler.manifests.source import ManifestItem
+from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
@@ -52,20 +53,24 @@ class VideoReader(ManifestReader):
         storage: the files that manifests may be. Videos are read by workers, under their own rules.
         job: the job as it stands.
         config: the scheduler's limits and times.
-        reading: held while the manifest is read.
+        turns: admits its reads.
         fleet: the workers that cut.
     """
 
-    def __init__(
-        self, storage: Storage, job: JobRecord, config: SchedulerConfig, reading: asyncio.Semaphore, fleet: Fleet
-    ) -> None:
-        super().__init__(storage, job, config, reading)
+    def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns, fleet: Fleet) -> None:
+        super().__init__(storage, job, config, turns)
         self._tasks = job.spec.tasks
         self._tenant = job.spec.tenant
         self._pool = job.spec.pool
         self._last = job.last
         self._fleet = fleet
         self._segments: AsyncGenerator[StagedItem] | None = None
+        self._is_listing = False
+
+    @property
+    def wait_reason(self) -> ZoofleetError | None:
+        """Why `read` has not returned yet; None if it waits for a worker."""
+        return super().wait_reason if self._is_listing else None
 
     async def read(self, most: int) -> None:
         """Read on until the page has `most` segments or some MiB, or the manifest ends.
@@ -99,12 +104,13 @@ class VideoReader(ManifestReader):
     def rest(self) -> None:
         """Let the worker close the video until the job has room again."""
         self._segments = None
+        super().rest()
 
     async def _remaining(self) -> AsyncGenerator[StagedItem]:
         """Yield the segments after those that the job has and the page."""
         last, tail = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
         video, start, end = span_of(last)
-        listed = self._open(0)
+        listed = self._typed(self._open(0))
         if last:
             listed = dropwhile(lambda row: _name_of(row.item_id) != video, listed)
         skipped = self.page[-1].skipped if self.page else self._skipped
@@ -127,8 +133,13 @@ class VideoReader(ManifestReader):
             raise DataLossError(f"{self.uri} has changed: {video[:200]!r} no longer exists")
 
     async def _next_row(self, rows: Any) -> ManifestItem | None:
-        async with self._reading:
-            return await in_thread(lambda: next(rows, None))
+        self._is_listing = True
+        end_turn = await self._take_turn()
+        try:
+            return await in_thread(lambda: self._account.run(lambda: next(rows, None)))
+        finally:
+            self._is_listing = False
+            end_turn()
 
     async def _cut(self, row: ManifestItem, name: str, start: int) -> AsyncGenerator[StagedItem]:
         """Yield the segments of a video from a frame on. Where a worker is lost, another one goes on.
@@ -172,6 +183,8 @@ class VideoReader(ManifestReader):
             with typed_errors():
                 async for response in call:
                     for item_id, item in joiner.take(response):
+                        if video.source.columns and isinstance(item, vision_pb2.Item):
+                            item.source.columns.extend(video.source.columns)
                         yield StagedItem.of(item_id, item, self._max_item_bytes)
         finally:
             call.cancel()

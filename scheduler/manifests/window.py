@@ -76,7 +76,15 @@ class Window:
         return frozenset(job.decode() for job in jobs)
 
     async def extend(
-        self, job: JobRecord, first: int, items: Sequence[StagedItem], *, window: int, complete: bool, skipped: str = ""
+        self,
+        job: JobRecord,
+        first: int,
+        items: Sequence[StagedItem],
+        *,
+        window: int,
+        complete: bool,
+        skipped: str = "",
+        findings: str = "",
     ) -> Extension:
         """Add the next items to a job, as many as it has room for, and drop those that are done.
 
@@ -87,6 +95,7 @@ class Window:
             window: the most items that the job may have from the first one on that lacks a result.
             complete: whether the manifest ends with these items.
             skipped: `Job.skipped` at the end of the manifest, as JSON, if `complete`.
+            findings: `Choices.findings`.
 
         Raises:
             JobNotFoundError: there is no such job, or it expects no items.
@@ -105,7 +114,7 @@ class Window:
             _share(config.max_tenant_bytes),
             _share(config.max_stored_bytes),
             *fields,
-            json.dumps([*notes, [skipped]]),
+            json.dumps([*notes, [skipped, findings]]),
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":
@@ -137,6 +146,10 @@ class Window:
             max_stored_bytes=_share(config.max_stored_bytes),
         )
         return await make_room(self._store, limits, job.spec.tenant, size)
+
+    async def note_reading(self, job_id: str, scheduler: str, *, is_reading: bool) -> int:
+        """Note whether a scheduler reads a job's manifest. Return how many have died at it since its last items."""
+        return int(await self._store.run("reading", job_id, scheduler, int(is_reading)))
 
     async def hinder(self, job_id: str, error: ZoofleetError) -> None:
         """Note what keeps a job's manifest from being read on, until further items come."""

@@ -9,6 +9,7 @@ from typing import Final
 from google.rpc import status_pb2
 
 from zoofleet._wire.names import job_name
+from zoofleet._wire.splice import find_field
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import CancelledError, DataLossError, FailedPreconditionError, JobNotFoundError, NotFoundError
 from zoofleet.scheduler.queue.blobs import Blobs
@@ -205,4 +206,8 @@ def _status_result(job: JobRecord, status: bytes, task: int, item_id: bytes) -> 
         precision=job.spec.tasks[task].precision,
         error=status_pb2.Status.FromString(status),
     )
+    if (source := find_field(status, vision_pb2.Item.SOURCE_FIELD_NUMBER)) is not None:  # see `StagedItem.status`
+        result.source.SetInParent()
+        result.source.MergeFromString(source)
+        result.error.DiscardUnknownFields()
     return result.SerializeToString()

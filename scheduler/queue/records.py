@@ -32,6 +32,7 @@ class StagedItem:
         item_id: the item's id, unique in its job.
         data: the serialized `Item` without its id; empty where `status` is set.
         status: the serialized `google.rpc.Status` that stands for the item's results; empty where the item can run.
+            An item's field `source` may follow it, with the pass-through values of these results.
         skipped: for a manifest, `Job.skipped` up to this item, as JSON; may be empty.
         cursor: for a member of a shard, where it is found again, as JSON; otherwise empty.
         source_bytes: the size of the field `source`, with which `data` ends.
@@ -50,13 +51,16 @@ class StagedItem:
         return self.data[: len(self.data) - self.source_bytes]
 
     @classmethod
-    def of(cls, item_id: str, item: vision_pb2.Item | ZoofleetError, max_bytes: int) -> StagedItem:
+    def of(
+        cls, item_id: str, item: vision_pb2.Item | ZoofleetError, max_bytes: int, columns: bytes = b""
+    ) -> StagedItem:
         """Make one of an item, whose message loses its id, trace and source, or of the error that is its result.
 
         Args:
             item_id: the item's id.
             item: the item, or why there is none.
             max_bytes: the most bytes of a serialized item; a larger one becomes an ItemTooLargeError.
+            columns: a serialized `Source` with the pass-through values of an error.
         """
         if isinstance(item, vision_pb2.Item):
             item.ClearField("item_id")
@@ -68,7 +72,8 @@ class StagedItem:
                 return cls(item_id, data + source, source_bytes=len(source))
             size = item.oversized_bytes or len(data)
             item = item_too_large(size, max_bytes)
-        return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True))
+        values = bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, columns) if columns else b""
+        return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True) + values)
 
 
 def _source_field(item_id: str, source: vision_pb2.Source) -> bytes:
@@ -133,6 +138,7 @@ class JobRecord:
         waits_for_output: whether nothing of it is leased until more of its results are written.
         skipped: `Job.skipped` up to its last item, as JSON; never empty if its items are from a filtered folder.
         cursor: the `StagedItem.cursor` of that item.
+        warnings: the notes on unused parts of its manifest.
     """
 
     job_id: str
@@ -158,6 +164,7 @@ class JobRecord:
     waits_for_output: bool = False
     skipped: str = ""
     cursor: str = ""
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, job_id: str, fields: Mapping[bytes, bytes]) -> JobRecord:
@@ -167,9 +174,12 @@ class JobRecord:
             return int(fields.get(name, 0))
 
         error, hindrance = fields.get(b"error"), fields.get(b"hindrance")
+        spec, findings = _current_spec(fields), json.loads(fields[b"findings"]) if b"findings" in fields else {}
+        for column, kind in zip(spec.columns, findings.get("types", ()), strict=False):
+            column.type = kind
         return cls(
             job_id=job_id,
-            spec=_current_spec(fields),
+            spec=spec,
             state=jobs_pb2.Job.State.ValueType(number(b"state")),
             items=number(b"items"),
             results=number(b"results"),
@@ -191,6 +201,7 @@ class JobRecord:
             output=OutputRecord.parse(fields),
             skipped=fields.get(b"skipped", b"").decode(),
             cursor=fields.get(b"cursor", b"").decode(),
+            warnings=tuple(findings.get("warnings", ())),
         )
 
     @classmethod
@@ -244,6 +255,7 @@ class JobRecord:
             paused=self.paused,
             skipped=json.loads(self.skipped) if self.skipped else None,
             damaged_shards=json.loads(self.cursor)["damaged"] if self.cursor else None,
+            warnings=self.warnings,
         )
         job.MergeFrom(self.spec)
         if self.output is not None:

@@ -26,6 +26,11 @@ _FIELDS: Final = MappingProxyType(
 _PUNCTUATION: Final = re.compile(r"[\s_.:#*\u200b-]+")
 
 
+def normalized(name: str) -> str:
+    """Return a column's name in lower case, without spaces and punctuation."""
+    return _PUNCTUATION.sub("", name).lower()
+
+
 def match_columns(names: Sequence[str]) -> dict[str, tuple[int, int]]:
     """Return the rank and position of the best column for each field. Lower ranks are better matches.
 
@@ -33,7 +38,7 @@ def match_columns(names: Sequence[str]) -> dict[str, tuple[int, int]]:
     """
     best: dict[str, tuple[int, int]] = {}
     for position, name in enumerate(names):
-        if found := _FIELDS.get(_PUNCTUATION.sub("", name).lower()):
+        if found := _FIELDS.get(normalized(name)):
             field, rank = found
             rank = 0 if name.strip().lower() == field else rank
             if field not in best or rank <= best[field][0]:

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, Final
 
 from zoofleet._media.discovery import HEAD_BYTES, FileKind, kind_of
-from zoofleet.errors import DataLossError, FailedPreconditionError, InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats.members import Member
+from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
+from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices, listed, position_of
+from zoofleet.scheduler.manifests.formats.columns import positions
+from zoofleet.scheduler.manifests.formats.members import Member, Repeats
+from zoofleet.scheduler.manifests.formats.parquet_file import ParquetColumn, ParquetFile, UnreadableError
 
-_NAMES: Final = ("image", "img", "images", "jpg", "jpeg", "png", "webp", "image_bytes", "image_data", "video", "mp4")
-"""Names of the column with the media, the most likely first."""
+_USUAL_NAMES: Final = {
+    FileKind.IMAGE: ("image", "img", "images", "jpg", "jpeg", "png", "webp", "image_bytes", "image_data"),
+    FileKind.VIDEO: ("video", "mp4"),
+}
+"""Names of the column with the media. The first is the convention of Hugging Face."""
+
+_DERIVED: Final = re.compile(r"(?i)mask|label|annotation|(?<![a-z])seg|depth|thumb|preview|conditioning|trimap")
+"""Names of images that are made from another one."""
 
 _BATCH_ROWS: Final = 64
-_BATCH_BYTES: Final = 4 * 1024 * 1024
-_BUFFER_BYTES: Final = 1024 * 1024
+_SAMPLE_ROWS: Final = 16
 _ROW_POSITIONS: Final = 1 << 20
 """Positions that each row has for the images of a list."""
 
@@ -23,111 +32,115 @@ class NoImagesError(InvalidArgumentError):
     """A Parquet file has no column of embedded images."""
 
 
-def load_pyarrow() -> Any:
-    """Return the module, or raise FailedPreconditionError if it is not installed."""
-    try:
-        import pyarrow.parquet
-    except ImportError:
-        raise FailedPreconditionError(
-            "Parquet manifests require pyarrow: run pip install '.[parquet]' in a clone of Zoofleet"
-        ) from None
-    return pyarrow
+def uri_names(table: ParquetFile) -> list[str]:
+    """Return the names of the columns, with an empty one for each that cannot have URIs."""
+    return ["" if column.media else column.name for column in table.columns]
 
 
-def open_parquet(file: BinaryIO) -> Any:
-    """Open a Parquet file so that it is read a page at a time, not a row group at a time."""
-    return load_pyarrow().parquet.ParquetFile(
-        file, buffer_size=_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
-    )
+def image_column(table: ParquetFile, choices: Choices) -> str | None:
+    """Return the column with the embedded media, and warn of the other candidates. None if the file is no shard.
 
-
-def image_column(table: Any, *, by_content: bool = True) -> str | None:
-    """Return the column with the images: binary, a struct with `bytes`, or a list of either. None if there is none.
-
-    Args:
-        table: the open file.
-        by_content: also accept a binary column of an unusual name if its first value is an image or video.
+    Raises:
+        ChoiceError: the chosen column does not exist, or there are several candidates and none is chosen.
     """
-    types = load_pyarrow().types
+    if choices.image_column:
+        column = table.columns[position_of(choices.image_column, [c.name for c in table.columns], "--image-column")]
+        return column.name if column.media in ("struct", "binary") else None
+    wanted = choices.wanted
+    binary = [column for column in table.columns if _may_be_media(column, table.features.get(column.name))]
+    usual = [column.name for column in binary if column.name.lower() in _USUAL_NAMES[wanted]]
+    if usual:  # the others are not worth decoding a page
+        found = [column.name for column in binary]
+        best = [name for name in usual if name.lower() == _USUAL_NAMES[wanted][0]] or usual
+    else:
+        found = [column.name for column in binary if column.media == "struct" or _has_media(table, column.name)]
+        best = [name for name in found if not _DERIVED.search(name)]
+    names = uri_names(table)
+    uris = [names[place] for field, place in positions(names).items() if field == "uri"]
+    # `uri` is the name that Zoofleet defines, so it makes the file a list.
+    best = uris if uris and (uris[0].lower() == "uri" or not best) else best or found
+    if len(best) > 1:
+        raise ChoiceError(f"the columns {listed(best)} all have {wanted}s; choose one with --image-column")
+    if unused := [name for name in (*found, *uris) if name not in best]:
+        choices.warn(f"read column {best[0]!r} and did not use {listed(unused)}; choose with --image-column")
+    return best[0] if best and best != uris else None
 
-    def is_binary(kind: Any) -> bool:
-        return bool(types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind))
 
-    ranked: list[tuple[int, bool, int, str]] = []
-    for column in table.schema_arrow:
-        kind = getattr(column.type, "value_type", column.type)  # of a list or a dictionary
-        is_struct = types.is_struct(kind) and any(part.name == "bytes" and is_binary(part.type) for part in kind)
-        if is_struct or is_binary(kind):
-            rank = _NAMES.index(column.name.lower()) if column.name.lower() in _NAMES else len(_NAMES)
-            ranked.append((rank, not is_struct, len(ranked), column.name))
-    for rank, is_plain, _, name in sorted(ranked):
-        if rank < len(_NAMES) or not is_plain or (by_content and _starts_with_media(table, name)):
-            return name
-    return None
+def _may_be_media(column: ParquetColumn, feature: object) -> bool:
+    declared = feature.get("_type") if isinstance(feature, dict) else None
+    return column.media in ("struct", "binary") and declared not in ("Audio", "Pdf", "Nifti")
 
 
-def _starts_with_media(table: Any, column: str) -> bool:
-    for batch in table.iter_batches(1, columns=[column], use_threads=False):
-        for member in _members(0, batch.column(0)[0].as_py()):
+def _has_media(table: ParquetFile, column: str) -> bool:
+    """Return whether a binary column's first value is an image or video, or cannot be read."""
+    for rows in table.read([column], 0, _SAMPLE_ROWS, batch_rows=1):
+        if isinstance(rows.columns, ZoofleetError):
+            return True
+        for member in _members(0, rows.columns[0][0], ()):
             if isinstance(data := member.content, bytes):
                 return kind_of("", lambda _: data[:HEAD_BYTES]) in (FileKind.IMAGE, FileKind.VIDEO)
     return False
 
 
-def read_embedded(file: BinaryIO, start: int) -> Iterator[Member]:
+def passed_columns(table: ParquetFile, choices: Choices) -> list[str]:
+    """Return the file's names of the pass-through columns, and settle their types. Raises as `position_of`."""
+    names = [column.name for column in table.columns]
+    columns = [table.columns[position_of(name, names, "--column")] for name in choices.names]
+    choices.settle(column.type for column in columns)
+    return [column.name for column in columns]
+
+
+def read_embedded(file: BinaryIO, start: int, max_bytes: int, choices: Choices) -> Iterator[Member]:
     """Yield the images from position `start` on. A damaged row group costs only its own unread rows.
 
     Raises:
         NoImagesError: the file has no column of images.
+        ChoiceError: the job's options do not fit the file.
         FailedPreconditionError: pyarrow is not installed.
-        ZoofleetError: the storage has failed. Damage is not raised, but yielded.
+        ZoofleetError: the storage has failed, or the decoder keeps dying. Damage is not raised, but yielded.
     """
     try:
-        table = open_parquet(file)
-        column = image_column(table)
-        groups = [table.metadata.row_group(index) for index in range(table.num_row_groups)]
-    except ZoofleetError:
-        raise
-    except Exception as error:  # noqa: BLE001 - pyarrow raises many classes for a damaged file
-        yield Member(0, "", DataLossError(f"all rows are unreadable: {_reason(error)}"))
+        table = ParquetFile(file)
+    except UnreadableError as error:
+        yield Member(0, "", DataLossError(f"all rows are unreadable: {error}"))
         return
-    if column is None:
+    if (column := image_column(table, choices)) is None:
         raise NoImagesError(
-            f"its columns are {str(table.schema_arrow.names)[:200]}; accepted: a column of images, either binary or a "
-            "struct with 'bytes'"
+            f"its columns are {listed(each.name for each in table.columns)}; accepted: a column of images, either "
+            "binary or a struct with 'bytes'"
         )
-    end = 0
-    for index, group in enumerate(groups):
-        row, end = end, end + group.num_rows
-        if end <= max(row, start // _ROW_POSITIONS):
+    choices.require_none("a Parquet shard", suffix=True)
+    names = [column, *passed_columns(table, choices)]
+    start_row, repeats = start // _ROW_POSITIONS, Repeats()
+    if start_row and (leaf := next(each.path_leaf for each in table.columns if each.name == column)):
+        _count_paths(table, leaf, start_row, repeats)
+    for first, end, columns in table.read(names, start_row, batch_rows=_BATCH_ROWS, max_bytes=max_bytes):
+        if isinstance(columns, ZoofleetError):
+            lost = type(columns)(f"rows {first} to {end - 1} are unreadable: {columns}")
+            yield Member(first * _ROW_POSITIONS, f"#{first}", lost)
             continue
-        size = max(1, min(_BATCH_ROWS, _BATCH_BYTES * group.num_rows // max(group.total_byte_size, 1)))
-        reason = "the row group ends early"
-        try:
-            for batch in table.iter_batches(size, [index], [column], use_threads=False):
-                for value in batch.column(0):
-                    if row >= start // _ROW_POSITIONS:
-                        yield from (member for member in _members(row, value.as_py()) if member.position >= start)
-                    row += 1
-        except ZoofleetError:
-            raise
-        except Exception as error:  # noqa: BLE001 - as above
-            reason = _reason(error)
-        if row < end:
-            lost = DataLossError(f"rows {row} to {end - 1} are unreadable: {reason}")
-            yield Member(row * _ROW_POSITIONS, f"#{row}", lost)
+        for row, (value, *values) in enumerate(zip(*columns, strict=True), first):
+            for member in _members(row, value, values):
+                copies = repeats.add(member.name) if member.name else 1
+                if member.position >= start:
+                    yield member if copies == 1 else member._replace(name=f"#{copies}{member.name}")
 
 
-def _reason(error: Exception) -> str:
-    return ascii(str(error).partition("\n")[0][:160])[1:-1]
+def _count_paths(table: ParquetFile, leaf: str, stop: int, repeats: Repeats) -> None:
+    """Count the paths of the rows before `stop`. Base names repeat, so a source's name includes its path's count."""
+    for first, _, columns in table.read([leaf], 0, stop):
+        for value in () if isinstance(columns, ZoofleetError) else columns[0][: stop - first]:
+            for member in _members(0, value, ()):
+                if member.name:
+                    repeats.add(member.name)
 
 
-def _members(row: int, value: Any) -> Iterator[Member]:
+def _members(row: int, value: Any, values: Sequence[object]) -> Iterator[Member]:
     for index, image in enumerate(value if isinstance(value, list) and value else [value]):
-        data, path = (image["bytes"], image.get("path")) if isinstance(image, dict) else (image, None)
+        data, path = (image.get("bytes"), image.get("path")) if isinstance(image, dict) else (image, None)
         position = row * _ROW_POSITIONS + index
         item_id = f"#{row}.{index}" if isinstance(value, list) else f"#{row}"
         if not (isinstance(path, str) and path):
-            yield Member(position, item_id, data or InvalidArgumentError(f"row {row} has no image"))
+            yield Member(position, item_id, data or InvalidArgumentError(f"row {row} has no image"), values=values)
         else:  # the path identifies the image even if rows before it are removed
-            yield Member(position, f"{item_id}/{path}", data or b"", f"/{path}", "" if data else path)
+            yield Member(position, f"{item_id}/{path}", data or b"", f"/{path}", "" if data else path, values)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from functools import lru_cache
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache, partial
 from typing import Final
 
+from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices, common_type, listed, type_of
 from zoofleet.scheduler.manifests.formats.columns import positions
 from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
 from zoofleet.scheduler.manifests.formats.text import MAX_LINE, parse_lines
@@ -23,20 +24,39 @@ def looks_like_json(head: str) -> bool:
     return _START.match(head) is not None
 
 
-def read_json(head: str, blocks: Iterator[str], *, prefer_lines: bool) -> Entries:
+def read_json(head: str, blocks: Iterator[str], choices: Choices, *, prefer_lines: bool) -> Entries:
     """Yield the lines of JSON Lines, or the elements of an array, numbered by their position.
 
     Args:
         head: the first of the blocks.
         blocks: the whole text.
+        choices: the job's options.
         prefer_lines: whether a file with a single line is JSON Lines if it can be, so that two URIs are a pair.
 
     Raises:
         FormatError: a document is malformed or is not a list of items. In JSON Lines, only the line is an error.
     """
+    fields = partial(_chosen_fields, choices.image_column, choices.names) if choices.is_set else _fields
     if _is_document(head.strip(), prefer_lines=prefer_lines):
-        return enumerate(map(_fields, _Document(blocks).values()), 1)
-    return parse_lines(blocks, _parse_line)
+        return enumerate(map(fields, _Document(blocks).values(choices.image_column)), 1)
+    return parse_lines(blocks, partial(_parse_line, fields))
+
+
+def settle_types(entries: Entries, choices: Choices) -> None:
+    """Give the pass-through columns the types that hold all values of a manifest.
+
+    Raises:
+        ChoiceError: no entry has one of the columns.
+    """
+    types: list[set[str]] = [set() for _ in choices.columns]
+    for _, entry in entries:
+        if isinstance(entry, dict):
+            for seen, value, is_present in zip(types, entry["columns"], entry["present"], strict=True):
+                if is_present:
+                    seen.add(type_of(value))
+    if missing := [name for name, seen in zip(choices.names, types, strict=True) if not seen]:
+        raise ChoiceError(f"--column {listed(missing)}: no entry has this key")
+    choices.settle(map(common_type, types))
 
 
 def _is_document(head: str, *, prefer_lines: bool) -> bool:
@@ -58,11 +78,21 @@ def _is_document(head: str, *, prefer_lines: bool) -> bool:
     return not prefer_lines or (isinstance(value, list) and not is_pair)
 
 
-def _parse_line(text: str) -> object:
+def _parse_line(fields: Callable[[object], object], text: str) -> object:
     value, end = _DECODER.raw_decode(text)
     if end != len(text):
         raise ValueError(f"extra data at character {end + 1}")
-    return _fields(value)
+    return fields(value)
+
+
+def _chosen_fields(uri_key: str, keys: Sequence[str], value: object) -> object:
+    """Return `_fields`, with the URI from `uri_key`, if given, and the values of the pass-through columns."""
+    fields = _fields(value)
+    if isinstance(value, dict) and isinstance(fields, dict):
+        fields |= {"columns": [value.get(key) for key in keys], "present": [key in value for key in keys]}
+        if uri_key:
+            fields["uri"] = value.get(uri_key)
+    return fields
 
 
 def _fields(value: object) -> object:
@@ -86,7 +116,7 @@ class _Document:
         self._lines_before = 0
         self._is_complete = False
 
-    def values(self) -> Iterator[object]:
+    def values(self, uri_key: str) -> Iterator[object]:
         """Yield the elements of top-level arrays, and top-level objects as `jq` prints them."""
         is_first = True
         while start := self._peek():
@@ -94,7 +124,7 @@ class _Document:
                 yield from self._elements()
             else:
                 value = self._value()
-                if is_first and isinstance(value, dict) and not _is_item(value):
+                if is_first and isinstance(value, dict) and not _is_item(value, uri_key):
                     raise FormatError(f"the file is a JSON object with keys {short([*value])}; accepted: {_EXPECTED}")
                 yield value
             is_first = False
@@ -139,8 +169,9 @@ class _Document:
         return FormatError(f"cannot read the JSON in {where}: {reason}; accepted: {_EXPECTED}")
 
 
-def _is_item(value: dict[str, object]) -> bool:
+def _is_item(value: dict[str, object], uri_key: str) -> bool:
     """Return whether an object describes one item, unlike a wrapper around a list or a table stored by column."""
     given = list(value.values())
     uri = next((given[position] for field, position in positions([*value]).items() if field == "uri"), None)
+    uri = value.get(uri_key) if uri_key else uri
     return isinstance(uri, str) or (isinstance(uri, list) and len(uri) <= 2)

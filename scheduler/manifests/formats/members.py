@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from zoofleet._media.discovery import FileKind
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.manifests.budget import keep
+
+_NAME_BYTES: Final = 80
+_NAMES_AT_ONCE: Final = 16384
 
 
 class Member(NamedTuple):
@@ -18,6 +24,7 @@ class Member(NamedTuple):
             The error of a damaged shard is a DataLossError.
         name: what follows the shard's URI in the name of the item's source, if that differs from `item_id`.
         link: the path or URI of media that are not embedded, in place of `content`.
+        values: its value of each pass-through column, or a ValueError that says why it cannot be read.
     """
 
     position: int
@@ -25,3 +32,19 @@ class Member(NamedTuple):
     content: bytes | FileKind | ZoofleetError
     name: str = ""
     link: str = ""
+    values: Sequence[object] = ()
+
+
+class Repeats:
+    """Counts how often each name has occurred in a shard."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[int] = Counter()
+
+    def add(self, name: str) -> int:
+        """Count a name, and return its count. Raises as `keep`."""
+        key = hash(name)
+        self._counts[key] = copies = self._counts[key] + 1
+        if copies == 1 and not len(self._counts) % _NAMES_AT_ONCE:
+            keep(self, _NAME_BYTES * _NAMES_AT_ONCE)
+        return copies

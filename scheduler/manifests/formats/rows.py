@@ -19,6 +19,7 @@ from zoofleet._serving.storage.schemes import BUCKETS
 from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.scheduler.manifests.formats.choices import Choices
 from zoofleet.scheduler.manifests.formats.times import parse_time
 
 _MAX_URI: Final = 16 * 1024
@@ -44,13 +45,14 @@ class FormatError(Exception):
 
 
 class Row(NamedTuple):
-    """What a line says of an item; or its error, and `line N` as its id."""
+    """What a line says of an item; or its error, and `line N` as its id. `columns` is from `Choices.encode`."""
 
     line: int
     item_id: str
     uris: Sequence[str] = ()
     deadline: Timestamp | None = None
     error: ZoofleetError | None = None
+    columns: bytes = b""
 
 
 def to_row(line: int, value: object, folder: str) -> Row:
@@ -72,6 +74,15 @@ def to_row(line: int, value: object, folder: str) -> Row:
         return Row(line, item_id, uris, _deadline(given.get("deadline")))
     except ValueError as error:
         return Row(line, f"line {line}", error=InvalidArgumentError(f"line {line}: {redacted(str(error))}"))
+
+
+def with_columns(row: Row, value: object, choices: Choices) -> Row:
+    """Return a row with its entry's pass-through values, or as an error if they cannot be passed."""
+    values = value.get("columns") if isinstance(value, dict) else None
+    try:
+        return row._replace(columns=choices.encode(values or [None] * len(choices.columns)))
+    except ValueError as error:
+        return Row(row.line, f"line {row.line}", error=row.error or InvalidArgumentError(f"line {row.line}: {error}"))
 
 
 def _is_missing(value: object) -> bool:

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from zoofleet.scheduler.manifests.formats.columns import EXPECTED, match_columns, positions
+from zoofleet.scheduler.manifests.formats.choices import Choices, field_positions, position_of
+from zoofleet.scheduler.manifests.formats.columns import EXPECTED, match_columns, normalized
 from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
 from zoofleet.scheduler.manifests.formats.text import MAX_LINE, split_lines
 
@@ -42,32 +43,39 @@ class _Header(NamedTuple):
 
 def looks_like_table(head: str) -> bool:
     """Return whether a text starts with a header rather than with the first line of a list."""
-    header = _find_header(list(islice(split_lines([head]), _HEADER_LINES)), prefer_tabs=True)
+    header = _find_header(list(islice(split_lines([head]), _HEADER_LINES)), "", prefer_tabs=True)
     if header is None or any(_ITEM.fullmatch(name) for name in header.names):
         return False
     return len(header.names) > 1 or (header.line == 1 and _is_explicit(header.names))
 
 
-def read_table(blocks: Iterable[str], *, prefer_tabs: bool) -> Entries:
+def read_table(blocks: Iterable[str], choices: Choices, *, prefer_tabs: bool) -> Entries:
     """Yield the records below the header, numbered by their first line.
 
     Args:
         blocks: the text.
+        choices: the job's options.
         prefer_tabs: whether a header with a single column is tab-separated rather than comma-separated.
 
     Raises:
         FormatError: there is no header with a URI column.
+        ChoiceError: the options do not fit the header.
     """
     lines = split_lines(blocks)
-    top = [(number, line[: MAX_LINE + 1]) for number, line in islice(lines, _HEADER_LINES)]
-    header = _find_header(top, prefer_tabs=prefer_tabs)
+    top: list[_Line] = []
+    size = 0
+    while len(top) < _HEADER_LINES and size <= MAX_LINE and (line := next(lines, None)) is not None:
+        top.append((line[0], line[1][: MAX_LINE + 1]))
+        size += len(line[1])
+    header = _find_header(top, choices.image_column, prefer_tabs=prefer_tabs)
     if header is not None:
-        yield from _Table(header, chain(top[header.line :], lines)).entries()
-    elif first := next(((number, line) for number, line in chain(top, lines) if line.strip()), None):
-        raise FormatError(f"line {first[0]} is {short(first[1])}; accepted: a header with {EXPECTED}")
+        yield from _Table(header, chain(top[header.line :], lines), choices).entries()
+    elif first := next(((number, text) for number, text in chain(top, lines) if text.strip()), None):
+        expected = f"the column {choices.image_column!r} (--image-column)" if choices.image_column else EXPECTED
+        raise FormatError(f"line {first[0]} is {short(first[1])}; accepted: a header with {expected}")
 
 
-def _find_header(lines: Sequence[_Line], *, prefer_tabs: bool) -> _Header | None:
+def _find_header(lines: Sequence[_Line], chosen: str, *, prefer_tabs: bool) -> _Header | None:
     """Return the best header above the first item. Lines above it are a title, so they must not hold items."""
     delimiters = "\t,;|" if prefer_tabs else ",;\t|"
     candidates = []
@@ -80,6 +88,8 @@ def _find_header(lines: Sequence[_Line], *, prefer_tabs: bool) -> _Header | None
         has_items = any(_ITEM.fullmatch(cell) for cells in splits for cell in cells) and not line.startswith("#")
         for place, names in enumerate(splits):
             columns = match_columns(names)
+            if chosen and normalized(chosen) in map(normalized, names):
+                return _Header(0, number, 0, place, delimiters[place], names)
             # A row of data may have a label such as `image`, so such names count only below a narrower title.
             if "uri" in columns and (_is_explicit(names) or (not has_items and len(names) > title_cells)):
                 candidates.append(_Header(columns["uri"][0], number, -len(columns), place, delimiters[place], names))
@@ -107,14 +117,17 @@ def _split(line: str, delimiter: str) -> list[str]:
 class _Table:
     """Reads records. A quote that would swallow other rows is taken as text."""
 
-    def __init__(self, header: _Header, lines: Iterator[_Line]) -> None:
+    def __init__(self, header: _Header, lines: Iterator[_Line], choices: Choices) -> None:
         self._delimiter = header.delimiter
         self._names = header.names
-        self._columns = positions(header.names)
+        self._columns = field_positions(header.names, choices)
+        self._passed = [position_of(name, header.names, "--column") for name in choices.names]
+        choices.settle()
         self._lines = lines
         self._unread: deque[_Line] = deque()
         # If only unused columns follow the used ones, a wrong number of fields cannot shift a used value.
         self._are_leading = max(self._columns.values()) + 1 == len(self._columns) < len(self._names)
+        self._are_leading &= not self._passed
 
     def entries(self) -> Entries:
         """Yield each record that is not blank or a repetition of the header."""
@@ -132,13 +145,16 @@ class _Table:
     def _next(self) -> _Line | None:
         return self._unread.popleft() if self._unread else next(self._lines, None)
 
-    def _values(self, cells: Sequence[str]) -> dict[str, str]:
+    def _values(self, cells: Sequence[str]) -> dict[str, object]:
         width = len(self._names)
         if not self._are_leading and any(cells[width:]):
             raise ValueError(
                 f"it has {len(cells)} fields and the header has {width}; quote values that contain {self._delimiter!r}"
             )
-        return {field: cells[position] for field, position in self._columns.items() if position < len(cells)}
+        values: dict[str, object] = {field: cells[at] for field, at in self._columns.items() if at < len(cells)}
+        if self._passed:
+            values["columns"] = [cells[at] if at < len(cells) else None for at in self._passed]
+        return values
 
     def _quoted(self, first: _Line) -> list[str]:
         """Return the record that starts at a line with quotes."""

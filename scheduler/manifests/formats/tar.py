@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import bz2
-import gzip
 import lzma
-import re
 import tarfile
 import zlib
-from collections import Counter
 from collections.abc import Iterator
 from itertools import count
 from typing import Any, BinaryIO, Final, cast
 
-from zoofleet._media.discovery import HEAD_BYTES, FileKind, kind_of
+from zoofleet._media.discovery import HEAD_BYTES, FileKind, is_hidden, kind_of
+from zoofleet._serving.storage.calls import progress
 from zoofleet._wire.limits import item_too_large
 from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats.members import Member
+from zoofleet.scheduler.manifests.formats.choices import MAX_COLUMN_BYTES, Choices
+from zoofleet.scheduler.manifests.formats.compressed import decompressed, skip
+from zoofleet.scheduler.manifests.formats.members import Member, Repeats
+from zoofleet.scheduler.manifests.formats.samples import Samples, split_name
 
-TAR_SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
-
-_DECOMPRESSORS: Final[dict[bytes, Any]] = {b"\x1f\x8b": gzip.open, b"BZh.1AY&SY": bz2.open, b"\xfd7zXZ": lzma.open}
 _DAMAGE: Final = (
     tarfile.TarError,
     EOFError,
@@ -32,20 +29,30 @@ _DAMAGE: Final = (
     lzma.LZMAError,
 )
 _MAX_HEADER_BYTES: Final = 1024 * 1024
+_MAX_GLOBAL_FIELDS: Final = 64
+_MIN_GAP_BYTES: Final = 32 * 1024 * 1024
+"""Padding that a compressed archive may have between two members, or after the last."""
 
 
-def read_tar(file: BinaryIO, start: int, wanted: FileKind, max_bytes: int) -> Iterator[Member]:
-    """Yield the files of an archive from position `start` on. Only `wanted` files of up to `max_bytes` are read.
+def read_tar(file: BinaryIO, start: int, max_bytes: int, choices: Choices) -> Iterator[Member]:
+    """Yield the files of an archive from position `start` on. Only chosen files of up to `max_bytes` are read.
 
     Raises:
+        ChoiceError: the job's options do not fit a tar shard.
         ZoofleetError: the storage has failed. Damage is not raised, but yielded.
     """
-    magic = file.read(10)
-    file.seek(0)
-    opener = next((opener for pattern, opener in _DECOMPRESSORS.items() if re.match(pattern, magic)), None)
-    stream = _Stream(opener(file) if opener else file)
+    choices.require_none("a tar shard", image=True)
+    samples = Samples(choices, max_bytes)
+    for member in _members(_Stream(file, max_bytes), start, max_bytes, choices, samples):
+        if isinstance(member.content, DataLossError):
+            yield from samples.begin("")
+        yield member
+    yield from samples.begin("")
+
+
+def _members(stream: _Stream, start: int, max_bytes: int, choices: Choices, samples: Samples) -> Iterator[Member]:
     positions, last = count(), ""
-    names: Counter[int] = Counter()
+    repeats = Repeats()
 
     def damage(problem: str) -> Member:
         position = next(positions)
@@ -65,13 +72,22 @@ def read_tar(file: BinaryIO, start: int, wanted: FileKind, max_bytes: int) -> It
                     lost = damage(f"members {after()} and before {name!r} are unreadable")
                     if lost.position >= start:
                         yield lost
-                stream.expect_media(max_bytes)
+                if len(archive.pax_headers) > _MAX_GLOBAL_FIELDS:  # tarfile keeps them, and copies them for each member
+                    raise tarfile.ReadError(f"it has more than {_MAX_GLOBAL_FIELDS} global header fields")
+                stream.expect_media()
                 if not info.isdir():
-                    names[hash(name)] += 1
-                    reading, copies = name, names[hash(name)]
-                    if (position := next(positions)) >= start:
+                    reading, position, kind = name, next(positions), _kind(name, choices)
+                    copies = repeats.add(name) if kind in (choices.wanted, None) else 1
+                    suffix = None if kind is FileKind.HIDDEN or not info.isfile() else samples.suffix_of(name)
+                    if kind is not FileKind.HIDDEN:
+                        yield from samples.begin(name)
+                    if suffix is not None:
+                        data = None if info.size > MAX_COLUMN_BYTES else cast(Any, archive.extractfile(info)).read()
+                        yield from samples.add_value(name, suffix, data)
+                    elif position >= start:
                         item_id = f"/{name}" if copies == 1 else f"/{name}#{copies}"
-                        yield Member(position, item_id, _content(archive, info, name, wanted, max_bytes))
+                        content = _content(archive, info, kind, choices.wanted, max_bytes, samples)
+                        yield from samples.add(Member(position, item_id, content), name)
                     last, reading = name, ""
                 stream.expect_header()
         if stream.found_garbage or not stream.found_end:
@@ -93,12 +109,24 @@ def _name_of(info: tarfile.TarInfo) -> str:
     return "/".join(part for part in path.split("/") if part not in ("", "."))
 
 
-def _content(
-    archive: tarfile.TarFile, info: tarfile.TarInfo, name: str, wanted: FileKind, max_bytes: int
-) -> bytes | FileKind | ZoofleetError:
-    if "/." in f"/{name}".replace("/../", "/"):
+def _kind(name: str, choices: Choices) -> FileKind | None:
+    """Return what a member is; None if its name does not tell."""
+    if is_hidden(f"/{name}".replace("/../", "/")):
         return FileKind.HIDDEN
     kind = kind_of(name)
+    if choices.suffixes and kind in (choices.wanted, None) and split_name(name)[1] not in choices.suffixes:
+        return FileKind.OTHER_SUFFIX
+    return kind
+
+
+def _content(
+    archive: tarfile.TarFile,
+    info: tarfile.TarInfo,
+    kind: FileKind | None,
+    wanted: FileKind,
+    max_bytes: int,
+    samples: Samples,
+) -> bytes | FileKind | ZoofleetError:
     if kind not in (wanted, None):
         return kind
     if kind and (info.islnk() or info.issym()):
@@ -110,9 +138,12 @@ def _content(
     if file is None:
         return FileKind.UNSUPPORTED
     head = b"" if kind else file.read(HEAD_BYTES)
-    if not kind and (kind := kind_of(name, lambda _: head)) is not wanted:
+    if not kind and (kind := kind_of("", lambda _: head)) is not wanted:
         return kind or FileKind.UNSUPPORTED
-    return item_too_large(info.size, max_bytes) if info.size > max_bytes else head + file.read()
+    if info.size > max_bytes:
+        return item_too_large(info.size, max_bytes)
+    samples.reserve(info.size)
+    return head + file.read()
 
 
 class _Stream:
@@ -123,25 +154,55 @@ class _Stream:
         found_end: whether there was a block of zeros, which ends an archive.
     """
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, max_bytes: int) -> None:
         self._file = file
-        self.seek, self.tell = file.seek, file.tell
+        self._inner = decompressed(file)
+        self._max_bytes = max_bytes
+        self._at = 0
         self.expect_header()
 
     def expect_header(self) -> None:
         self.found_garbage = self.found_end = False
         self._is_searching, self._max_read = True, _MAX_HEADER_BYTES
+        # After a damaged header, the search passes over that member's data.
+        self._gap_left = max(self._max_bytes, _MIN_GAP_BYTES)
+        self._header_left: float = 4 * _MAX_HEADER_BYTES
 
-    def expect_media(self, max_bytes: int) -> None:
-        self._is_searching, self._max_read = False, max(max_bytes, _MAX_HEADER_BYTES)
+    def expect_media(self) -> None:
+        self._is_searching = self.found_garbage = False
+        self._max_read = max(self._max_bytes, _MAX_HEADER_BYTES)
+        self._header_left = float("inf")
 
     def seekable(self) -> bool:
         return True
 
+    def tell(self) -> int:
+        return self._at
+
+    def seek(self, offset: int) -> int:
+        if self._inner is None:
+            self._file.seek(offset)
+        elif offset < self._at:
+            raise tarfile.ReadError("a header points backwards")
+        else:
+            skip(self._inner, offset - self._at)
+        self._at = offset
+        return offset
+
     def read(self, size: int) -> bytes:
         if not 0 <= size <= self._max_read:
             raise tarfile.ReadError(f"a header claims {size} bytes")
-        data = self._file.read(size)
+        progress()
+        data = (self._inner or self._file).read(size)
+        self._at += len(data)
+        if self._is_searching or (self.found_garbage and size == tarfile.BLOCKSIZE):
+            self._gap_left -= size if self._inner else 0
+        else:
+            self._header_left -= size
+        if self._gap_left < 0:
+            raise tarfile.ReadError(f"no header in {max(self._max_bytes, _MIN_GAP_BYTES)} decompressed bytes")
+        if self._header_left < 0:
+            raise tarfile.ReadError(f"a header has more than {4 * _MAX_HEADER_BYTES} bytes")
         if self._is_searching and size == tarfile.BLOCKSIZE and data:
             if data.count(0) == tarfile.BLOCKSIZE:
                 self.found_end = True

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from typing import BinaryIO, Final
 
+from zoofleet._serving.storage.calls import progress
 from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
 
 MAX_LINE: Final = 1024 * 1024
 """Maximum characters in a line, or in an element of a JSON array."""
 
 _BLOCK: Final = 256 * 1024
-"""Characters per read."""
+"""Bytes per read."""
 
 _SAMPLE: Final = 4096
 """Bytes that decide whether a file is text."""
@@ -72,8 +73,19 @@ def decode(file: BinaryIO, suffix: str) -> tuple[str, Iterator[str]]:
     # Invalid UTF-8 affects only its own line.
     errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
     _require_text(sample, sample.decode(encoding, errors), suffix)
-    blocks = iter(partial(io.TextIOWrapper(file, encoding, errors).read, _BLOCK), "")
+    blocks = _blocks(file, encoding, errors)
     return next(blocks, ""), blocks
+
+
+def _blocks(file: BinaryIO, encoding: str, errors: str) -> Iterator[str]:
+    # Unlike TextIOWrapper, this leaves the file open.
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
+    while data := file.read(_BLOCK):
+        progress()  # a compressed block of the file may be a gigabyte of blank lines
+        if text := decoder.decode(data):
+            yield text
+    if text := decoder.decode(b"", final=True):
+        yield text
 
 
 def _require_text(sample: bytes, text: str, suffix: str) -> None:

@@ -15,6 +15,7 @@ from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from zoofleet.errors import InvalidMediaError, MediaNotFoundError
@@ -25,6 +26,20 @@ HEAD_BYTES: Final = 16
 RESULT_FOLDERS: Final = ("annotated", "flows", "label_maps")
 """The subfolders that commands and job outputs write images to."""
 
+TAR_SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
+SHARD_SUFFIXES: Final = (*TAR_SUFFIXES, ".parquet")
+
+_SYSTEM_FOLDERS: Final = (
+    *("@eaDir", "@tmp", "@sharesnap", "#recycle", "#snapshot"),  # Synology
+    *("@Recycle", "@Recently-Snapshot", "@__thumb", "@Transcode"),  # QNAP
+    *("~snapshot", "$RECYCLE.BIN", "$Recycle.Bin", "System Volume Information", "__MACOSX"),
+)
+"""Folders of thumbnails, deleted files and snapshots, which their systems hide from users."""
+
+_SYSTEM_FOLDER: Final = re.compile(
+    "/(?:{})/".format("|".join(re.escape(form) for name in _SYSTEM_FOLDERS for form in (name, quote(name))))
+)
+
 
 class FileKind(StrEnum):
     """What a file is. The values are the keys of `Job.skipped`, so they never change."""
@@ -34,6 +49,8 @@ class FileKind(StrEnum):
     SIDECAR = "sidecar"
     RAW = "raw"
     ARCHIVE = "archive"
+    SHARD = "shard"
+    OTHER_SUFFIX = "other_suffix"
     UNSUPPORTED = "unsupported"
     HIDDEN = "hidden"
     OUTPUT = "output"
@@ -50,6 +67,8 @@ _NOUNS: Final[Mapping[str, str]] = {
     FileKind.SIDECAR: "sidecar file{s}",
     FileKind.RAW: "camera raw file{s}",
     FileKind.ARCHIVE: "archive{s}",
+    FileKind.SHARD: "shard{s}",
+    FileKind.OTHER_SUFFIX: "member{s} with another suffix",
     FileKind.UNSUPPORTED: "file{s} of an unsupported type",
     FileKind.HIDDEN: "hidden file{s}",
     FileKind.OUTPUT: "file{s} in the output folder",
@@ -61,10 +80,11 @@ _NOUNS: Final[Mapping[str, str]] = {
 }
 
 _OTHER_SUFFIXES: Final = {
-    FileKind.SIDECAR: "aae ass cfg cls csv db dop idx ini json jsonl log lrf lrv md md5 ndjson parquet pp3 sha256 srt "
+    FileKind.SIDECAR: "aae ass cfg cls csv db dop idx ini json jsonl log lrf lrv md md5 ndjson pp3 sha256 srt "
     "thm toml tsv txt vtt xml xmp yaml yml",
     FileKind.RAW: "3fr arw cr2 cr3 crw dng erf gpr iiq mrw nef nrw orf pef raf raw rw2 rwl sr2 srw x3f",
-    FileKind.ARCHIVE: "7z bz2 gz rar tar tgz xz zip zst",
+    FileKind.ARCHIVE: "7z bz2 gz rar xz zip zst",
+    FileKind.SHARD: "parquet tar tgz",
     FileKind.UNSUPPORTED: "aac doc docx flac flo htm html m4a mp3 npy npz pdf psd svg wav xls xlsx",
 }
 _KINDS: Final = (
@@ -88,6 +108,11 @@ def suffix_of(path: str) -> str:
     return os.path.splitext(path)[1].lower()  # noqa: PTH122 - several times faster than Path, for millions of files
 
 
+def is_hidden(path: str) -> bool:
+    """Return whether a path or percent-encoded URI, from the `/` after a search's root on, is a hidden file."""
+    return "/." in path or (path.count("/") > 1 and _SYSTEM_FOLDER.search(path) is not None)
+
+
 def kind_of(path: str, head: Callable[[str], bytes] | None = None) -> FileKind | None:
     """Return what a file is, by its name or, if the name does not tell, by its content.
 
@@ -99,7 +124,10 @@ def kind_of(path: str, head: Callable[[str], bytes] | None = None) -> FileKind |
         The kind. None if the name does not tell and there is no `head`.
     """
     if (kind := _KINDS.get(suffix_of(path))) is not None:
-        return kind
+        if kind is FileKind.ARCHIVE and path.lower().endswith(TAR_SUFFIXES):
+            return FileKind.SHARD
+        # Hugging Face's image folders keep their labels in this file.
+        return FileKind.SIDECAR if kind is FileKind.SHARD and path.endswith("metadata.parquet") else kind
     if path.rpartition("/")[2].lower() in _SIDECAR_NAMES:
         return FileKind.SIDECAR
     if head is None:
@@ -260,7 +288,7 @@ class _Search:
 
     def add_named(self, path: str, *, is_alone: bool) -> None:
         kind = kind_of_file(path) if Path(path).is_file() else kind_of(path)
-        if is_alone or kind not in (FileKind.SIDECAR, FileKind.ARCHIVE):
+        if is_alone or kind not in (FileKind.SIDECAR, FileKind.ARCHIVE, FileKind.SHARD):
             kind = self._named_as or (FileKind.VIDEO if kind is FileKind.VIDEO else FileKind.IMAGE)
             self.inputs.named.add(path)
         self.inputs.left[path] = kind
@@ -276,6 +304,8 @@ class _Search:
                 continue
             if left_out and _real(match.parent).startswith(left_out):
                 self._add(str(match), FileKind.OUTPUT)
+            elif _SYSTEM_FOLDER.search("/" + str(match).removeprefix(str(Path(root)))):
+                self._add(str(match), FileKind.HIDDEN)
             elif selects_type(pattern):
                 self.add_named(str(match), is_alone=True)
             else:
@@ -301,6 +331,7 @@ class _Search:
                 path = entry.name if folder == "." else entry.path
                 kind = inherited or (FileKind.HIDDEN if entry.name.startswith(".") else None)
                 if entry.is_dir(follow_symlinks=False):
+                    kind = kind or (FileKind.HIDDEN if entry.name in _SYSTEM_FOLDERS else None)
                     below.append((path, f"{real}{entry.name}/", kind))
                 elif path not in self._roots:
                     is_file = entry.is_file(follow_symlinks=False) or os.path.isfile(path)  # noqa: PTH113 - never raises

@@ -49,7 +49,9 @@ class Column:
 
     def to_proto(self) -> jobs_pb2.Column:
         """Return the message of the same name."""
-        return jobs_pb2.Column(name=self.name, type=f"TYPE_{self.type.upper() or 'UNSPECIFIED'}")
+        return jobs_pb2.Column(
+            name=self.name, type=jobs_pb2.Column.Type.Value(f"TYPE_{self.type.upper() or 'UNSPECIFIED'}")
+        )
 
     def arrow_type(self) -> Any:
         """Return the `pyarrow.DataType` that holds the values. JSON is stored as text."""

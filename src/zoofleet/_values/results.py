@@ -397,7 +397,11 @@ class Result(_Viewable):
         outcome = from_status(proto.error) if field == "error" else _OUTCOMES[field].from_proto(getattr(proto, field))
         duration = proto.duration.ToNanoseconds() / 1e9
         precision = vision_pb2.Precision.Name(proto.precision)
-        source = (proto.source.name or proto.item_id) if proto.HasField("source") else ""
+        # The error of an item that was never queued has pass-through values, but no source.
+        has_source = proto.HasField("source") and (
+            proto.source.version or proto.task_digest or not proto.source.columns
+        )
+        source = proto.source.name or (proto.item_id if has_source else "")
         version, columns = proto.source.version, values_of(proto.source)
         identity = source, version, proto.task_digest, columns, proto.model_name, proto.source.by_source
         return cls(proto.item_id, proto.model, outcome, duration, precision, *identity)

@@ -335,7 +335,7 @@ class Flaky:
     def __init__(self, error: Exception, after: int, times: int) -> None:
         self.error, self.after, self.times = error, after, times
 
-    def __call__(self, storage: Storage, uri: str, start: int) -> Iterator[ManifestItem]:
+    def __call__(self, storage: Storage, uri: str, start: int, **_: Any) -> Iterator[ManifestItem]:
         for number, item in enumerate(read_manifest(storage, uri, start)):
             if number == self.after and self.times:
                 self.times -= 1
@@ -370,7 +370,7 @@ async def test_a_storage_that_hangs_keeps_neither_clients_nor_the_end_waiting(
 ) -> None:
     answering = threading.Event()
 
-    def hang(storage: Storage, uri: str, start: int) -> Iterator[ManifestItem]:
+    def hang(storage: Storage, uri: str, start: int, **_: Any) -> Iterator[ManifestItem]:
         answering.wait()
         yield from read_manifest(storage, uri, start)
 
@@ -391,7 +391,7 @@ async def test_a_storage_that_hangs_keeps_neither_clients_nor_the_end_waiting(
 async def test_a_storage_that_hangs_for_good_fails_the_job(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(manifest_reader, "read_manifest", lambda *_: time.sleep(3600))
+    monkeypatch.setattr(manifest_reader, "read_manifest", lambda *_, **__: time.sleep(3600))
     await start(cluster, tmp_path, load_timeout=1)
     uri = write(tmp_path / "list.txt", uris(10))
     job = await end_of(cluster, await create(cluster.client, uri))

@@ -1,6 +1,5 @@
 """Folder manifests: every file is an item or is counted, whichever schedulers read them."""
 
-import asyncio
 import json
 import random
 from collections import Counter
@@ -17,6 +16,7 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
+from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2
 
@@ -43,7 +43,7 @@ async def rest_of(storage, spec, items, **changes):
     job = JobRecord.parse("job", {b"spec": spec.SerializeToString(), b"priority": b"0", b"ttl": b"1000"})
     if items:
         job = replace(job, items=len(items), tail=digest(items[-1]), last=items[-1].item_id, skipped=items[-1].skipped)
-    reader = ManifestReader(storage, replace(job, **changes), SchedulerConfig(), asyncio.Semaphore())
+    reader = ManifestReader(storage, replace(job, **changes), SchedulerConfig(), Turns())
     while not reader.is_complete:
         await reader.read(1000)
     return reader.page, reader.listing and json.loads(reader.listing.total)
@@ -80,7 +80,7 @@ def test_buckets_are_filtered_by_name_and_patterns_with_a_suffix_are_not():
         {"sidecar": 2, "video": 1, "hidden": 1, "output": 1},
     )
     assert listed(storage, spec_of(f"{top}1*")) == ([f"{top}1.jpg"], {"sidecar": 1})
-    assert listed(storage, spec_of(f"{top}*.txt")) == ([f"{top}1.txt"], {})
+    assert listed(storage, spec_of(f"{top}*.mp4")) == ([f"{top}3.mp4"], {})
 
 
 async def test_a_job_that_an_older_scheduler_began_keeps_all_its_files(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import csv
 import gzip
 import json
@@ -27,6 +26,7 @@ from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests import source as manifest
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
+from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
@@ -257,7 +257,7 @@ async def rest_of(shelf: Shelf, uri: str, items: list[StagedItem]) -> list[Stage
         b"last": items[-1].item_id.encode() if items else b"",
         b"skipped": items[-1].skipped.encode() if items else b"",
     }
-    reader = ManifestReader(shelf.storage, JobRecord.parse("job", fields), SchedulerConfig(), asyncio.Semaphore())
+    reader = ManifestReader(shelf.storage, JobRecord.parse("job", fields), SchedulerConfig(), Turns())
     while not reader.is_complete:
         await reader.read(1000)
     return reader.page

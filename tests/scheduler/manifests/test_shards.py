@@ -1,12 +1,10 @@
 """Tar and Parquet shards as manifests."""
 
-import asyncio
 import gzip
 import io
 import json
 import random
 import tarfile
-from dataclasses import replace
 
 import pyarrow as pa
 import pytest
@@ -14,45 +12,19 @@ from pyarrow import parquet
 from tests.support.scheduler.cluster import answers
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import MODEL
+from tests.support.scheduler.shards import embedded, parquet_of, rest_of, spec_of, tar_of
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, EstimateFlow, JobState, Manifest
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import DataLossError, InvalidArgumentError
-from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing
-from zoofleet.scheduler.manifests.reader import ManifestReader, digest
-from zoofleet.scheduler.queue.records import JobRecord
-from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.v1 import vision_pb2
 
 JPEG = b"\xff\xd8\xff"
 IMAGES = {f"{number}.jpg": JPEG + random.Random(number).randbytes(3000) for number in range(6)}
 BLOCKS = 7 * 512
 """The size of each of these in an archive, with its header."""
-
-
-def tar_of(files, mode="w", **options):
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode=mode, **options) as archive:
-        for name, data in files.items():
-            info = tarfile.TarInfo(name)
-            info.size = len(data)
-            archive.addfile(info, io.BytesIO(data))
-    return buffer.getvalue()
-
-
-def parquet_of(columns, **options):
-    buffer = io.BytesIO()
-    parquet.write_table(pa.table(columns), buffer, **options)
-    return buffer.getvalue()
-
-
-def embedded(files):
-    return {"image": [{"bytes": data, "path": name} for name, data in files.items()], "label": range(len(files))}
-
-
-def spec_of(uri, task=None):
-    return jobs_pb2.Job(manifest_uri=uri, tasks=[(task or Classify(MODEL)).to_proto()])
 
 
 @pytest.fixture
@@ -149,29 +121,6 @@ def test_a_damaged_row_group_costs_only_its_rows(read):
     assert found == {f"#{row}/{row}.jpg": IMAGES[f"{row}.jpg"] for row in (0, 1, 4, 5)}
 
 
-def test_a_large_row_group_is_not_held_in_memory(tmp_path):
-    rng = random.Random(0)
-    images = {"image": [rng.randbytes(100_000) for _ in range(400)]}
-    (tmp_path / "a.parquet").write_bytes(parquet_of(images, use_dictionary=False, write_batch_size=8))
-    listing = Listing(Storage([tmp_path.as_uri()]), spec_of((tmp_path / "a.parquet").as_uri()))
-    before = pa.total_allocated_bytes()
-    held = [pa.total_allocated_bytes() - before for _ in listing.items(0)]
-    assert len(held) == 400 and max(held) < 20_000_000
-
-
-async def rest_of(storage, spec, items):
-    """The items and final counts of a scheduler that takes over a job with these items."""
-    job = JobRecord.parse("job", {b"spec": spec.SerializeToString(), b"priority": b"0", b"ttl": b"1000"})
-    if items:
-        last = items[-1]
-        job = replace(job, items=len(items), tail=digest(last), last=last.item_id)
-        job = replace(job, skipped=last.skipped, cursor=last.cursor)
-    reader = ManifestReader(storage, job, SchedulerConfig(), asyncio.Semaphore())
-    while not reader.is_complete:
-        await reader.read(1000)
-    return reader.page, json.loads(reader.skipped or "{}")
-
-
 SHARDS = {
     "a.tar": tar_of({"0.cls": b"1", **IMAGES, "5.cls": b"2"}),
     "a.parquet": parquet_of({"url": ["https://example.org/1.jpg"]}),
@@ -198,11 +147,10 @@ async def test_another_scheduler_continues_from_any_member(tmp_path, scheme, man
         assert await rest_of(storage, spec, items[:start]) == (items[start:], skipped)
 
 
-@pytest.mark.parametrize("column", ["uri", "url"])
-async def test_a_parquet_file_with_a_released_uri_column_stays_a_list(tmp_path, column):
+async def test_a_parquet_file_with_a_uri_column_stays_a_list(tmp_path):
     storage, top = Storage([tmp_path.as_uri()]), f"{tmp_path.as_uri()}/"
     uris = [f"{top}{number}.jpg" for number in range(6)]
-    storage.write(top + "a.parquet", parquet_of({column: uris, **embedded(IMAGES)}))
+    storage.write(top + "a.parquet", parquet_of({"uri": uris, **embedded(IMAGES)}))
     items, _ = await rest_of(storage, spec_of(top + "a.parquet"), [])
     assert len(items) == 6 and all(uri in str(item) for uri, item in zip(uris, items, strict=True))
 
@@ -218,7 +166,7 @@ async def test_which_manifests_are_shards(tmp_path):
         await rest_of(storage, spec_of(top), items[:1])
     storage.write(top + "z.jpg", JPEG)
     items, skipped = await rest_of(storage, spec_of(top), [])
-    assert ([item.item_id for item in items], skipped) == ([top + "z.jpg"], {"archive": 1})
+    assert ([item.item_id for item in items], skipped) == ([top + "z.jpg"], {"shard": 1})
     for columns in ({"uri": ["z.jpg"], "image": [JPEG]}, {"image": [{"bytes": b"", "path": "z.jpg"}]}):
         storage.write(top + "list.parquet", parquet_of(columns))
         (item,), _ = await rest_of(storage, spec_of(top + "list.parquet"), [])

@@ -6,8 +6,8 @@ import shutil
 from itertools import count
 
 import pytest
-from tests.scheduler.manifests.test_shards import embedded, parquet_of, rest_of, spec_of, tar_of
 from tests.support.scheduler.queue_steps import MODEL
+from tests.support.scheduler.shards import embedded, parquet_of, rest_of, spec_of, tar_of
 
 from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, OutputFormat
 from zoofleet._cli.results.merged_results import MergedResultFile

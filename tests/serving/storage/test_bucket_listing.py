@@ -26,6 +26,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader, check_manifest
+from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.v1 import jobs_pb2
 
 STORAGE = Storage(["s3://", "gs://", "az://", "memory://", "file:///"])
@@ -55,7 +56,7 @@ def listed(uri: str, after: str = "") -> list[str]:
 
 def reader_of(uri: str, **settings: float) -> ManifestReader:
     job = SimpleNamespace(spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="", cursor="")
-    return ManifestReader(STORAGE, job, SchedulerConfig(**settings), asyncio.Semaphore())
+    return ManifestReader(STORAGE, job, SchedulerConfig(**settings), Turns())
 
 
 def test_folders_cost_no_requests(site: Site) -> None:

@@ -19,6 +19,7 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.manifests.video_reader import VideoReader
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -52,14 +53,20 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
     record = SimpleNamespace(worker_id="w", name="workers/w")
     fleet: Any = SimpleNamespace(able=lambda **_: [record], channel=lambda _: channels.pop(0))
     job: Any = SimpleNamespace(
-        items=0, tail="", last="", skipped="", cursor="", spec=jobs_pb2.Job(tasks=TASKS, manifest_uri=f"{uri}list.txt")
+        items=0,
+        tail="",
+        last="",
+        skipped="",
+        cursor="",
+        warnings=(),
+        spec=jobs_pb2.Job(tasks=TASKS, manifest_uri=f"{uri}list.txt"),
     )
     found: list[StagedItem] = []
     reader = None
     while reader is None or not reader.is_complete:
         if reader is None or len(found) % 3 == 0:  # another scheduler goes on
             job.items = len(found)
-            reader = VideoReader(Storage((uri,)), cast(JobRecord, job), config, asyncio.Semaphore(), fleet)
+            reader = VideoReader(Storage((uri,)), cast(JobRecord, job), config, Turns(), fleet)
         await reader.read(2)
         found += reader.page
         job.last, job.tail = reader.page[-1].item_id if reader.page else job.last, ""

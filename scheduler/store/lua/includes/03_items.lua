@@ -27,3 +27,30 @@ local function without_id(item)
   end
   return string.sub(item, first + size), string.sub(item, first, first + size - 1)
 end
+
+local function read_varint(data, place)
+  local number, factor = 0, 1
+  repeat
+    local byte = string.byte(data, place) or 0
+    number, factor, place = number + byte % 128 * factor, factor * 128, place + 1
+  until byte < 128
+  return number, place
+end
+
+-- Returns an item's field `source` with its tag, or '' if it has none or is in the blob store. Appended to a stored
+-- status, it becomes the source of that result.
+local function source_field(item)
+  local SOURCE_TAG, place = 15 * 8 + 2, 1
+  while place <= #item do
+    local tag, after = read_varint(item, place)
+    if tag < 8 or (tag % 8 ~= 0 and tag % 8 ~= 2) then
+      break
+    end
+    local size, data = read_varint(item, after)
+    if tag == SOURCE_TAG then
+      return string.sub(item, place, data + size - 1)
+    end
+    place = data + (tag % 8 == 2 and size or 0)
+  end
+  return ''
+end

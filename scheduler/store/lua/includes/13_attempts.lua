@@ -10,7 +10,8 @@ end
 -- Gives up an item that has had all its attempts.
 local function give_up(job, task, index, status)
   local tasks = tonumber(redis.call('HGET', key('job', job), 'tasks'))
-  local bytes = record_status(job, tasks, task, index, status)
+  local source = source_field(redis.call('HGET', key('job', job, 'items'), index) or '')
+  local bytes = record_status(job, tasks, task, index, status .. source)
   if bytes then
     keep_letter(job, task, index, status)
     count_results(job, task, 1, 1, bytes, status)

@@ -10,7 +10,7 @@
 -- ARGV[7.. in threes]  item id; serialized item without its id; '' or the serialized status that stands for its results;
 --          STEP of them at most
 -- last     a JSON list: for each item [skipped files up to it or '', cursor or '', bytes of the source at its end], and
---          then [skipped files of the whole manifest or '']
+--          then [skipped files of the whole manifest or '', the reader's findings or '']
 --
 -- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0, bytes of its items};
 -- the same with TENANT or ALL, where that limit keeps further ones out, and with 1 for the 0 where nothing else of the tenant will make room; MOVED: the job has another number of items; LOST: Redis has lost some of the job; GONE: there is no
@@ -125,11 +125,14 @@ local function is_deadlocked()
 end
 
 slide()
+if notes[given + 1][2] ~= '' then -- before any result, whose output needs the columns' types
+  redis.call('HSET', name, 'findings', notes[given + 1][2])
+end
 local taken, failed, over = store()
 items = items + taken
 if taken > 0 then
   redis.call('HSET', name, 'items', items, 'results', items * tasks)
-  redis.call('HDEL', name, 'hindrance')
+  redis.call('HDEL', name, 'hindrance', 'reading', 'reader_deaths')
   -- With the items, so that a scheduler that takes over counts each file once.
   for place, field in ipairs({'skipped', 'cursor'}) do
     if notes[taken][place] ~= '' then
@@ -156,7 +159,7 @@ if ARGV[3] == '1' and taken == given then
   if notes[given + 1][1] ~= '' then
     redis.call('HSET', name, 'skipped', notes[given + 1][1])
   end
-  redis.call('HDEL', name, 'expanding', 'hindrance')
+  redis.call('HDEL', name, 'expanding', 'hindrance', 'reading', 'reader_deaths')
   redis.call('ZREM', key('expanding'), job)
   count_results(job, 0, 0, 0, 0) -- they may all be in
 end

@@ -1,0 +1,72 @@
+"""What the readers of one scheduler share: turns to run, and memory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+from zoofleet._serving.host_memory import host_memory
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
+
+_T = TypeVar("_T")
+
+_READERS: Final = 4
+"""Reads that run at once, since their threads take time from the event loop."""
+
+_TENANT_READERS: Final = 8
+"""Reads of one tenant that are under way, including those that have outlasted their turn."""
+
+_TURN_SECONDS: Final = 0.25
+"""Time after which a read no longer counts against `_READERS`. It is then most likely waiting for its storage."""
+
+
+class Turns:
+    """Admits reads, so that slow or endless ones delay only their own tenant."""
+
+    def __init__(self) -> None:
+        self._running = asyncio.Semaphore(_READERS)
+        self._tenants: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    async def take(self, tenant: str) -> Callable[[], None]:
+        """Wait until a read may start, and return the function to call once when it has ended."""
+        own = self._tenants.setdefault(tenant, asyncio.Semaphore(_TENANT_READERS))
+        await own.acquire()
+        try:
+            await self._running.acquire()
+        except BaseException:
+            own.release()
+            raise
+        held = [self._running]
+
+        def end_turn() -> None:
+            timer.cancel()
+            while held:
+                held.pop().release()
+
+        def end() -> None:
+            end_turn()
+            own.release()
+
+        timer = asyncio.get_running_loop().call_later(_TURN_SECONDS, end_turn)
+        return end
+
+
+def budget_of(config: SchedulerConfig) -> MemoryBudget:
+    """Return the memory budget of this process's readers."""
+    return shared_budget(config.reader_memory_bytes or _DEFAULT_BUDGET)
+
+
+async def read_within_budget(config: SchedulerConfig, tenant: str, work: Callable[[], _T]) -> _T:
+    """Run blocking work that reads a tenant's files, as `in_thread` does."""
+    account = Account(budget_of(config), tenant)
+    try:
+        return await in_thread(lambda: account.run(work))
+    finally:
+        account.close()
+
+
+_DEFAULT_BUDGET: Final = min(2 * host_memory()[1] // 3, MAX_BUDGET)

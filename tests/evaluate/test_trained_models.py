@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -123,3 +124,14 @@ def test_pycocotools_on_the_coco_output_agrees_with_evaluate(client, tmp_path, i
     theirs.accumulate()
     theirs.summarize()
     assert 0.7 < ours == pytest.approx(theirs.stats[0], abs=0.002)
+
+
+def test_a_shard(up, tmp_path):
+    with tarfile.open(tmp_path / "val.tar.gz", "w:gz") as archive:
+        for label in range(8):
+            (tmp_path / "label").write_text(str(label or 1))
+            archive.add(INPUTS / "numbered" / str(label) / "1.jpg", f"{label}.jpg")
+            archive.add(tmp_path / "label", f"{label}.cls")
+    report, _ = command(up, tmp_path, f"{CLASSIFIER}@SHAPES_V1", tmp_path / "val.tar.gz", "--plots", tmp_path)
+    assert report["metrics"]["acc@1"] == 7 / 8 and report["confusion"]["square"] == {"circle": 1, "square": 1}
+    assert [row["item"] for row in report["worst"]] == ["val.tar.gz/0.jpg"] and (tmp_path / "worst.png").exists()

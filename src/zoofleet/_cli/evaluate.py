@@ -34,7 +34,9 @@ def evaluate(
             autocompletion=complete_model,
         ),
     ],
-    images: Annotated[Path, typer.Argument(metavar="IMAGES", help="The folder of images or clips.")],
+    images: Annotated[
+        Path, typer.Argument(metavar="IMAGES", help="A folder of images or clips, or labeled tar or Parquet shards.")
+    ],
     annotations: Annotated[
         Path | None,
         typer.Option(
@@ -63,6 +65,21 @@ def evaluate(
             rich_help_panel=_DATASET,
         ),
     ] = None,
+    label_column: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Parquet column or tar member suffix of the labels. By default, label or cls.",
+            rich_help_panel=_DATASET,
+        ),
+    ] = None,
+    image_column: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Parquet column of the images.", rich_help_panel=_DATASET)
+    ] = None,
+    member_suffix: Annotated[
+        str | None,
+        typer.Option(metavar="SUFFIX", help="Suffix of the images in a tar shard.", rich_help_panel=_DATASET),
+    ] = None,
     plots: Annotated[
         Path | None,
         typer.Option(
@@ -83,8 +100,8 @@ def evaluate(
 ) -> None:
     """Measure the accuracy of a model on annotated images or clips, through the cluster.
 
-    For classification, IMAGES has a subfolder for each class. Accuracy and
-    average precision range from 0 to 1. End-point errors are in pixels.
+    For classification, IMAGES has a subfolder for each class, or names shards.
+    Accuracy and average precision range from 0 to 1. End-point errors are in pixels.
 
     The exit code is 1 if some items failed; the metrics exclude them.
     """
@@ -111,6 +128,9 @@ def evaluate(
         class_order=class_order,
         annotation_format=annotation_format,
         categories=categories,
+        label_column=label_column,
+        image_column=image_column,
+        member_suffix=member_suffix,
         **{option: getattr(task, option) for option in options if options[option] is not None},
     )
     evaluation = _run(dataset, address)

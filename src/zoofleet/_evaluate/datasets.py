@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
@@ -17,11 +18,13 @@ from zoofleet._evaluate import boxes
 from zoofleet._evaluate.average_precision import AveragePrecision, require_pycocotools
 from zoofleet._evaluate.boxes import AnnotationFormat
 from zoofleet._evaluate.coco import find_images
+from zoofleet._evaluate.details import Shard
 from zoofleet._evaluate.files import by_stem, files_with, images_of, listed, media_files, only, stem_in
 from zoofleet._evaluate.flow_files import require_png_reader
-from zoofleet._evaluate.matching import ClassOrder, categories_of, match_classifier
+from zoofleet._evaluate.matching import ClassOrder, categories_of, finder, match_classifier
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, TopK
-from zoofleet._media.discovery import FileKind, discover, frame_pairs
+from zoofleet._evaluate.shards import find_shards, read_labeled
+from zoofleet._media.discovery import FileKind, discover, frame_pairs, is_hidden
 from zoofleet._values.tasks import Classify, ClassifyClip, Detect, EstimateFlow, Segment, Task
 from zoofleet._values.weights import CustomWeights, described
 from zoofleet._wire.kinds import TaskKind, kind_of
@@ -73,6 +76,9 @@ class _Request:
     class_order: ClassOrder | None
     annotation_format: AnnotationFormat | None
     categories: Path | None
+    label_column: str | None
+    image_column: str | None
+    member_suffix: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,19 +101,26 @@ def open_dataset(
     class_order: ClassOrder | str | None = None,
     annotation_format: AnnotationFormat | str | None = None,
     categories: str | os.PathLike[str] | None = None,
+    label_column: str | None = None,
+    image_column: str | None = None,
+    member_suffix: str | None = None,
     **options: Any,
 ) -> Dataset:
     """Find the items of a dataset, and check its annotations. docs/evaluate.md describes the layouts.
 
     Args:
         model: a name such as `resnet50@IMAGENET1K_V2`, or custom weights from `Client.get_weights`.
-        images: the folder of images or clips. For classification, it has a folder per class.
+        images: the folder of images or clips. For classification, it has a folder per class, or is a labeled tar or
+            Parquet shard, a pattern of shards or a folder of them.
         annotations: for detection, a COCO JSON file, or a folder of YOLO or Pascal VOC files. For segmentation, a
             folder of label maps. For optical flow, a folder of flows. None for classification.
         limit: number of items to measure, evenly spread over the dataset. None for all.
         class_order: how classes are matched to the model's: `name`, `text`, `number` or `index`. None to infer it.
         annotation_format: `coco`, `yolo` or `voc`, for a folder that has several.
         categories: a file with the class names of YOLO labels. None to look for one near them.
+        label_column: the Parquet column or tar member suffix of the labels. None to detect it.
+        image_column: the Parquet column of the images. None to detect it.
+        member_suffix: the suffix of the tar members that are the images. None if each sample has one image.
         **options: options of the model's task, such as `precision` or `num_flow_updates`. None leaves one unset.
 
     Raises:
@@ -128,8 +141,12 @@ def open_dataset(
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
     if layout.annotations is None and source is not None:
         raise InvalidArgumentError(f"{name} is a classifier: its labels come from folder names, not from {source}")
-    if not images.is_dir():
-        raise InvalidArgumentError(f"{str(images)!r} is not a folder")
+    shards = find_shards(images, layout.shards_of) if layout.shards_of else []
+    if shards:
+        shard_options = ("class_order", "label_column", "image_column", "member_suffix")
+        layout = replace(layout, read=partial(_read_shards, shards, layout.shards_of), options=shard_options)
+    elif not images.is_dir():
+        raise InvalidArgumentError(f"{str(images)!r} is not a folder, or a shard for a classifier")
     if layout.annotations is not None and source is None:
         raise InvalidArgumentError(f"{name} needs annotations: {layout.annotations}")
     request = _Request(
@@ -139,6 +156,9 @@ def open_dataset(
         _choice(ClassOrder, "class_order", class_order),
         _choice(AnnotationFormat, "annotation_format", annotation_format),
         None if categories is None else Path(categories),
+        label_column,
+        image_column,
+        member_suffix,
     )
     task = layout.task(str(name))
     options = {option: value for option, value in options.items() if value is not None}
@@ -162,6 +182,8 @@ def _choice(kind: type[_Choice], option: str, value: str | None) -> _Choice | No
 
 def _skipped(images: Path, files: Iterable[Path], samples: Iterable[Sample]) -> list[str]:
     """Return a note for each kind of file under `images` that is neither an item nor an annotation."""
+    if not images.is_dir():
+        return []
     used: set[object] = set(files)
     for sample in samples:
         used.update(sample.media if isinstance(sample.media, tuple) else (sample.media,), (sample.truth,))
@@ -206,13 +228,38 @@ def _require_files(samples: Sequence[Sample], images: Path, annotations: Path | 
 
 def _read_categories(request: _Request, *, kind: FileKind) -> _Contents:
     model, images = request.model, request.images
-    folders = sorted(path for path in images.iterdir() if path.is_dir() and not path.name.startswith("."))
+    folders = sorted(path for path in images.iterdir() if path.is_dir() and not is_hidden(f"/{path.name}/"))
     if not folders:
         raise InvalidArgumentError(f"{images} has no folders; expected one per category")
     matchings = match_classifier(model, "folders", images, [folder.name for folder in folders], request.class_order)
     found = [(path, matchings[0].labels[folder.name]) for folder in folders for path in media_files(folder, kind)]
     samples = _samples(images, [path for path, _ in found], [truth for _, truth in found])
     return _Contents(samples, partial(TopK, categories_of(model), matchings), class_matching=matchings[0].description)
+
+
+def _read_shards(paths: Sequence[Path], kind: FileKind | None, request: _Request) -> _Contents:
+    options = (request.image_column or "", request.member_suffix or "", kind is FileKind.VIDEO)
+    found = read_labeled([Shard(path, *options) for path in paths], request.label_column)
+    categories = categories_of(request.model)
+    classes = list(dict.fromkeys(name for *_, name in found.items if name is not None))
+    find = finder(categories)
+    if request.class_order not in (None, ClassOrder.NAME) or any(find(name) is None for name in classes):
+        classes = list(dict.fromkeys([*found.ids, *classes]))  # an order includes the classes that have no images
+    matchings = match_classifier(
+        request.model,
+        f"labels in {listed(map(repr, sorted(found.columns)))}",
+        request.images,
+        classes,
+        request.class_order,
+        found.ids if found.ids.keys() >= set(classes) else None,
+        are_indices=not found.ids and all(re.fullmatch("[0-9]+", name) for name in classes),
+    )
+    ids = item_ids(item_id for item_id, *_ in found.items)
+    samples = [
+        Sample(item_id, media, 0 if name is None else matchings[0].labels[name])
+        for item_id, (_, media, name) in zip(ids, found.items, strict=True)
+    ]
+    return _Contents(samples, partial(TopK, categories, matchings), found.notes, matchings[0].description, paths)
 
 
 def _read_boxes(request: _Request) -> _Contents:
@@ -286,6 +333,7 @@ class _Layout:
         annotations: what the annotations are, in words. None where the names of folders are the annotations.
         read: finds the items in the folder of images and the annotations.
         options: the optional arguments of `open_dataset` that `read` uses.
+        shards_of: the kind of media that labeled shards have. None if the task reads no shards.
         names_files: whether the annotations name the images, some of which may not be there.
     """
 
@@ -293,15 +341,24 @@ class _Layout:
     annotations: str | None
     read: Callable[[_Request], _Contents]
     options: tuple[str, ...] = ()
+    shards_of: FileKind | None = None
     names_files: bool = False
 
 
 _LAYOUTS: Final[Mapping[TaskKind, _Layout]] = {
     TaskKind.CLASSIFY: _Layout(
-        partial(Classify, top_k=5), None, partial(_read_categories, kind=FileKind.IMAGE), ("class_order",)
+        partial(Classify, top_k=5),
+        None,
+        partial(_read_categories, kind=FileKind.IMAGE),
+        ("class_order",),
+        FileKind.IMAGE,
     ),
     TaskKind.CLASSIFY_CLIP: _Layout(
-        partial(ClassifyClip, top_k=5), None, partial(_read_categories, kind=FileKind.VIDEO), ("class_order",)
+        partial(ClassifyClip, top_k=5),
+        None,
+        partial(_read_categories, kind=FileKind.VIDEO),
+        ("class_order",),
+        FileKind.VIDEO,
     ),
     # What scores low belongs to the curve of precision over recall, and COCOeval takes 100 of each category: each
     # detector's own limits apply, as where published figures were measured.

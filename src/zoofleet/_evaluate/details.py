@@ -8,12 +8,31 @@ from typing import Final, Literal, TypeAlias
 
 from zoofleet._values.results import Float32, UInt8
 
-__all__ = ["WORST_COUNT", "Box", "Flows", "LabelMaps", "Media", "Mistake", "WorstItems"]
+__all__ = ["WORST_COUNT", "Box", "Flows", "LabelMaps", "Media", "Mistake", "Shard", "ShardImage", "WorstItems"]
 
 WORST_COUNT: Final = 12
 
 
-Media: TypeAlias = Path | tuple[Path, Path]
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """A tar or Parquet file, and the options that choose its images or clips."""
+
+    path: Path
+    image_column: str
+    member_suffix: str
+    has_clips: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ShardImage:
+    """An image inside a shard: the position that the shard's reader gives it, and its estimated bytes."""
+
+    shard: Shard
+    position: int
+    size: int
+
+
+Media: TypeAlias = Path | tuple[Path, Path] | ShardImage
 
 
 @dataclass(frozen=True, slots=True)

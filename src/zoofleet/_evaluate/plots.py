@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import os
 import warnings
@@ -15,7 +16,8 @@ from PIL import Image, ImageEnhance
 from zoofleet._evaluate.details import Box, Flows, LabelMaps, Media, Mistake
 from zoofleet._evaluate.evaluation import Evaluation
 from zoofleet._evaluate.metrics import VOID
-from zoofleet._media.discovery import FileKind, kind_of_file
+from zoofleet._evaluate.shards import contents
+from zoofleet._media.discovery import HEAD_BYTES, FileKind, kind_of
 from zoofleet._media.drawing.render import flow_to_image
 from zoofleet._media.image.images import decode_image
 from zoofleet._media.image.reduction import original_size
@@ -195,13 +197,15 @@ def _thumbnail(media: Media | None) -> Image.Image | str:
         return "no image"
     first = media[0] if isinstance(media, tuple) else media
     try:
-        if isinstance(first, Path) and kind_of_file(str(first)) is FileKind.VIDEO:
+        data = first.read_bytes() if isinstance(first, Path) else next(contents([first]))[1]
+        if not isinstance(data, bytes):
+            return str(data)
+        if kind_of(first.name if isinstance(first, Path) else "", lambda _: data[:HEAD_BYTES]) is FileKind.VIDEO:
             from zoofleet._media.video.videos import sampled
 
-            with first.open("rb") as file:
-                (frame,) = sampled(file, 1, _MAX_PIXELS)
-                return frame.image()
-        return decode_image(first.read_bytes(), _MAX_PIXELS, reduce_to=_THUMBNAIL_PIXELS)
+            (frame,) = sampled(io.BytesIO(data), 1, _MAX_PIXELS)
+            return frame.image()
+        return decode_image(data, _MAX_PIXELS, reduce_to=_THUMBNAIL_PIXELS)
     except (ZoofleetError, OSError, ImportError) as error:
         return str(error)
 

@@ -9,10 +9,12 @@ from typing import Final
 from PIL import Image
 
 from zoofleet._client.items import Item, MediaSource
+from zoofleet._evaluate.details import Media, ShardImage
 from zoofleet._evaluate.metrics import Sample
+from zoofleet._evaluate.shards import contents
 from zoofleet._media.discovery import FileKind, kind_of_file
 from zoofleet._media.sources import unreadable
-from zoofleet.errors import InvalidMediaError
+from zoofleet.errors import InvalidMediaError, ZoofleetError
 
 JOB_BYTES: Final = 512 << 20
 """Most bytes of a job's files. Two jobs at once stay below what a scheduler stores for a tenant by default, 2 GiB."""
@@ -34,7 +36,9 @@ def portions(samples: Sequence[Sample]) -> Iterator[list[Sample]]:
         yield portion
 
 
-def _size(path: Path) -> int:
+def _size(path: Path | ShardImage) -> int:
+    if isinstance(path, ShardImage):
+        return path.size
     try:
         return path.stat().st_size
     except OSError:
@@ -62,9 +66,10 @@ class Portion:
 
     def __iter__(self) -> Iterator[Item]:
         self.unreadable.clear()
-        for count, sample in enumerate(self.samples, start=1):
+        read = contents(sample.media for sample in self.samples)
+        for count, (sample, found) in enumerate(zip(self.samples, read, strict=True), start=1):
             try:
-                media = _media_of(sample)
+                media = _media_of(*found)
             except InvalidMediaError as error:
                 self.unreadable[sample.item_id] = str(error)
             else:
@@ -72,11 +77,15 @@ class Portion:
             self._on_sent(self._sent_before + count)
 
 
-def _media_of(sample: Sample) -> MediaSource | tuple[MediaSource, MediaSource]:
-    if isinstance(sample.media, tuple):
-        first, second = map(_one_media, sample.media)
+def _media_of(media: Media, content: bytes | ZoofleetError | None) -> MediaSource | tuple[MediaSource, MediaSource]:
+    if isinstance(media, tuple):
+        first, second = map(_one_media, media)
         return first, second
-    return _one_media(sample.media)
+    if isinstance(media, Path):
+        return _one_media(media)
+    if not isinstance(content, bytes):
+        raise InvalidMediaError(str(content))
+    return content
 
 
 def _one_media(path: Path) -> MediaSource:

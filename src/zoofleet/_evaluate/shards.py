@@ -1,0 +1,219 @@
+"""Labeled tar and Parquet shards, read in this process by the readers that manifest jobs use."""
+
+from __future__ import annotations
+
+import glob
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from zoofleet._evaluate.details import Media, Shard, ShardImage
+from zoofleet._evaluate.files import listed
+from zoofleet._media.braces import expand, has_braces
+from zoofleet._media.discovery import TAR_SUFFIXES, FileKind, describe, discover, kind_of
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, InvalidMediaError, ZoofleetError
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+if TYPE_CHECKING:
+    from zoofleet.scheduler.manifests.formats.members import Member
+
+_MAX_BYTES: Final = 1 << 28
+_LABEL_NAMES: Final = ("label", "labels", "cls", "class", "class_name", "class_id", "target", "category")
+_SPLIT: Final = re.compile(r"(?<![a-z])(train|validation|valid|val|test)(?![a-z])")
+
+
+@dataclass(slots=True)
+class LabeledShards:
+    """The contents of a dataset's shards.
+
+    Attributes:
+        items: each item's ID, image and class. A damaged part has no class, and fails when it is read again.
+        ids: the index of each class name that the shards declare.
+        columns: the label columns that were used.
+        notes: sentences on what is not evaluated.
+    """
+
+    items: list[tuple[str, Media, str | None]] = field(default_factory=list)
+    ids: dict[str, int] = field(default_factory=dict)
+    columns: set[str] = field(default_factory=set)
+    notes: list[str] = field(default_factory=list)
+
+
+def find_shards(images: Path, wanted: FileKind) -> list[Path]:
+    """Return the shards that a file, a pattern or a folder without class folders stands for. Empty if it has none.
+
+    Raises:
+        InvalidArgumentError: a folder has shards of several splits.
+    """
+    if not images.is_dir():
+        names = expand(str(images)) if has_braces(str(images)) and not images.exists() else [str(images)]
+        patterns = [name for name in names if kind_of(name) is FileKind.SHARD or glob.has_magic(name)]
+        return [Path(path) for path in discover(patterns).left if kind_of(path) is FileKind.SHARD]
+    shards = []
+    for name, kind in discover([str(images)]).left.items():
+        if kind is wanted and Path(name).parent != images:
+            return []
+        shards += [Path(name)] if kind is FileKind.SHARD else []
+    splits = {found[1] for path in shards if (found := _SPLIT.search(str(path.relative_to(images)).lower()))}
+    if len(splits) > 1:
+        raise InvalidArgumentError(
+            f"{images} has shards of the splits {listed(sorted(splits))}; choose one with a pattern such as "
+            f"'{shards[-1].parent}/*{shards[-1].suffix}' or 'data/test-*'"
+        )
+    return shards
+
+
+def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledShards:
+    """Read the labels of all images in shards.
+
+    Raises:
+        InvalidArgumentError: the images or labels are ambiguous or missing, or a label is not one class.
+        FailedPreconditionError: a package that reads shards is not installed.
+    """
+    _require_readers()
+    found, skipped, unlabeled = LabeledShards(), Counter[FileKind](), []
+    are_names_unique = len({shard.path.name for shard in shards}) == len(shards)
+    for shard in shards:
+        column, names = _label_column(shard.path, label_column)
+        found.columns.add(column)
+        found.ids = {name: index for index, name in enumerate(names)} | found.ids
+        rows: list[tuple[str, int, str, str | None]] = []
+        for member in _members(shard, 0, column, found.notes):
+            item_id = f"{shard.path.name if are_names_unique else shard.path}{member.item_id}"
+            if isinstance(member.content, FileKind):
+                skipped[member.content] += 1
+            elif isinstance(member.content, ZoofleetError):
+                rows.append((item_id, member.position, "", None))
+            elif (name := _class_of(member.values[0], names, f"{column!r} of {item_id}")) is None:
+                unlabeled.append(item_id)
+            else:
+                rows.append((item_id, member.position, member.link, name))
+        size = shard.path.stat().st_size // max(len(rows), 1)
+        found.items += [
+            (item_id, shard.path.parent / link if link else ShardImage(shard, position, size), name)
+            for item_id, position, link, name in rows
+        ]
+    if ambiguous := [note for note in found.notes if "--member-suffix" in note]:
+        raise InvalidArgumentError(f"{shards[0].path} has {ambiguous[0].removeprefix('ran ')}")
+    if all(name is None for *_, name in found.items):
+        problem = next(contents([found.items[0][1]]))[1] if found.items else None
+        raise InvalidArgumentError(
+            f"{listed(shard.path for shard in shards)}: "
+            + str(problem or f"no image has a label in {listed(sorted(found.columns))}; choose with --label-column")
+        )
+    found.notes = [note for note in dict.fromkeys(found.notes) if "is null" not in note]
+    found.notes += [f"skipped {describe(kind, count)}" for kind, count in skipped.items()]
+    if unlabeled:
+        found.notes.append(f"Images without a label are ignored: {len(unlabeled)}, such as {unlabeled[0]}.")
+    return found
+
+
+def _require_readers() -> None:
+    try:
+        import zoofleet.scheduler.manifests.formats  # noqa: F401
+    except ImportError as error:
+        raise FailedPreconditionError(
+            f"shards require {error.name}: run pip install '.[scheduler,parquet]' in a clone of Zoofleet"
+        ) from None
+
+
+def _is_tar(path: Path) -> bool:
+    return path.name.lower().endswith(TAR_SUFFIXES)
+
+
+def _label_column(path: Path, chosen: str | None) -> tuple[str, Sequence[str]]:
+    """Return a shard's label column, and the class names that Hugging Face's metadata gives it."""
+    from zoofleet.scheduler.manifests.formats.choices import position_of
+    from zoofleet.scheduler.manifests.formats.parquet_file import ParquetFile, UnreadableError
+
+    if _is_tar(path):
+        return chosen or "cls", ()
+    try:
+        with path.open("rb") as file:
+            table = ParquetFile(file)
+    except (UnreadableError, OSError):  # reading its members reports it
+        return chosen or "label", ()
+    columns = [column.name for column in table.columns]
+    names = {name: each["names"] for name, each in table.features.items() if isinstance(each, dict) and "names" in each}
+    if chosen is not None:
+        found = [columns[position_of(chosen, columns, "--label-column")]]
+    else:
+        found = [name for name in columns if name in names or name.lower() in _LABEL_NAMES]
+        found = [name for name in found if name.lower() == "label"] or found
+    if len(found) != 1:
+        raise InvalidArgumentError(
+            f"{path} has {'several label columns' if found else 'no label column'}; choose one of "
+            f"{', '.join(found or columns)[:500]} with --label-column"
+        )
+    return found[0], [str(name) for name in names.get(found[0], ())]
+
+
+def _class_of(value: object, names: Sequence[str], where: str) -> str | None:
+    """Return a label as a class name or number. None for a missing one, which Hugging Face stores as -1."""
+    if isinstance(value, Mapping):  # a WebDataset member in JSON
+        value = next((value[key] for key in _LABEL_NAMES if key in value), value)
+    if isinstance(value, list) and len(value) == 1:
+        value = value[0]
+    if isinstance(value, bool) or (isinstance(value, float) and value.is_integer()):
+        value = int(value)
+    if value is None or str(value).strip() in ("", "-1", "nan"):
+        return None
+    if isinstance(value, int) and 0 <= value < len(names):
+        return names[value]
+    if isinstance(value, str) or (isinstance(value, int) and not names):
+        return str(value).strip()
+    raise InvalidArgumentError(
+        f"the label {where} is {value!r:.80}; accepted: one class name or index. --label-column chooses the labels"
+    )
+
+
+def _members(shard: Shard, start: int, column: str = "", notes: list[str] | None = None) -> Iterator[Member]:
+    from zoofleet.scheduler.manifests.formats.choices import Choices
+    from zoofleet.scheduler.manifests.formats.embedded import read_embedded
+    from zoofleet.scheduler.manifests.formats.tar import read_tar
+
+    job = jobs_pb2.Job(
+        tasks=[vision_pb2.Task(classify_clip=vision_pb2.ClassifyClipOptions())] if shard.has_clips else [],
+        columns=[jobs_pb2.Column(name=column)] if column else [],
+        image_column=shard.image_column,
+        member_suffix=shard.member_suffix,
+    )
+    choices = Choices(job)
+    try:
+        with shard.path.open("rb") as file:
+            yield from (read_tar if _is_tar(shard.path) else read_embedded)(file, start, _MAX_BYTES, choices)
+    except OSError as error:
+        raise InvalidMediaError(f"cannot read {shard.path}: {error.strerror}") from None
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"{shard.path}: {error}") from None
+    if notes is not None:
+        notes += choices.warnings
+
+
+def contents(media: Iterable[Media]) -> Iterator[tuple[Media, bytes | ZoofleetError | None]]:
+    """Yield each item with its bytes, or why they cannot be read; None for one that is not in a shard.
+
+    Consecutive images of a shard are read in one pass, so they must be in the shard's order.
+    """
+    for shard, group in groupby(media, lambda one: one.shard if isinstance(one, ShardImage) else None):
+        members: Iterator[Member] | None = None
+        for one in group:
+            if shard is None or not isinstance(one, ShardImage):
+                yield one, None
+                continue
+            members = members or _members(shard, one.position)
+            content: object
+            try:
+                content = next((each.content for each in members if each.position == one.position), None)
+            except ZoofleetError as error:
+                content = error
+            yield (
+                one,
+                content
+                if isinstance(content, bytes | ZoofleetError)
+                else InvalidMediaError(f"{shard.path} has changed"),
+            )

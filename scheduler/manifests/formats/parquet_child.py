@@ -149,8 +149,10 @@ def _decode(
         row, skipped, own = first, 0, 0
         began = resumed = time.monotonic()
         for batch in table.iter_batches(rows, [index], names, use_threads=False):
+            if not own:
+                resumed = time.monotonic()
             if row + len(batch) <= start:
-                skipped, resumed = skipped + batch.nbytes, time.monotonic()
+                skipped += batch.nbytes
             else:
                 columns = dict(zip(batch.schema.names, batch.slice(max(start - row, 0)).columns, strict=True))
                 arrays = columns.values() if len(names) == 1 else map(columns.__getitem__, names)  # one may be a leaf
@@ -160,7 +162,9 @@ def _decode(
                 _send("done")
                 return
             # Steps grow with the part that they decode again, which keeps the total time linear.
-            is_due = own > max(_GROUP_BYTES, skipped) or time.monotonic() - resumed > _GROUP_SECONDS + resumed - began
+            is_due = own > max(_GROUP_BYTES, skipped) or time.monotonic() - resumed > _GROUP_SECONDS + 2 * (
+                resumed - began
+            )
             if own and is_due and row < end:
                 _send("more", row, needed)
                 return

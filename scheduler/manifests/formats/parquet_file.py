@@ -263,6 +263,7 @@ class _Child:
         self._process = subprocess.Popen(
             [sys.executable, "-P", parquet_child.__file__],
             bufsize=0,
+            pipesize=_BLOCK_BYTES,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

@@ -21,6 +21,7 @@ from zoofleet._cli.console import counted
 from zoofleet._cli.options import is_uri
 from zoofleet._cli.results.video_jobs import names_videos
 from zoofleet._client.items import item_ids
+from zoofleet._media.braces import has_braces
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
 from zoofleet._wire.sources import LocalSources
@@ -78,7 +79,9 @@ def choose(
     if bool(paths) == bool(manifest):
         raise typer.BadParameter("pass either files or --manifest")
     if manifest:
-        if not (is_uri(manifest) or has_magic(manifest) or Path(manifest).expanduser().exists()):
+        if not (
+            is_uri(manifest) or has_magic(manifest) or has_braces(manifest) or Path(manifest).expanduser().exists()
+        ):
             raise typer.BadParameter(f"--manifest {manifest!r} does not exist")
         return Selection({}, [], [], [], sampled or (names_videos(manifest) and not are_clips(tasks)))
     _refuse_lists(paths)

@@ -121,11 +121,13 @@ def is_uri(text: str) -> bool:
 def to_uri(text: str) -> str:
     """Return the URI of what a user names by a path on this machine, or by a URI, which stays as it is.
 
-    A folder's URI ends with `/`. Where there is no such file, `*`, `?` and `[` are those of a pattern.
+    A folder's URI ends with `/`. Where there is no such file, `*`, `?`, `[` and braces are those of a pattern.
     """
     if is_uri(text):
         return text
-    pattern = ""
+    from zoofleet._media.braces import has_braces, unquote_braces
+
+    pattern, has_parts = "", has_braces(text) and not os.path.lexists(text)
     if not os.path.lexists(text) and has_magic(text):
         # Only what the user wrote is a pattern, not the folder that it is relative to.
         split = re.search(r"[^/]*[*?[]", text)
@@ -134,4 +136,5 @@ def to_uri(text: str) -> str:
     path = os.path.abspath(os.path.expanduser(text))  # noqa: PTH100, PTH111 - it takes `..` out, which URIs may not have
     is_folder = pattern or text.endswith("/") or os.path.isdir(path)  # noqa: PTH112 - unlike Path, it takes a zero byte
     end = "/" if is_folder and path != "/" else ""
-    return f"file://{quote(os.fsencode(path))}{end}{quote(os.fsencode(pattern), safe='/*?[]!')}"
+    uri = f"file://{quote(os.fsencode(path))}{end}{quote(os.fsencode(pattern), safe='/*?[]!')}"
+    return unquote_braces(uri) if has_parts else uri

@@ -23,7 +23,7 @@ _POLL_SECONDS: Final = 0.5
 
 _SKIP_HINTS: Final = {
     "video": " (pass --frame-step 1 to analyze the videos instead)",
-    "archive": " (to read tar shards, pass a glob such as 'shards/*.tar' as --manifest)",
+    "shard": " (to run them, pass a glob such as 'DIR/**/*.parquet' or 'DIR/**/*.tar' as --manifest)",
 }
 
 

@@ -266,6 +266,9 @@ def test_a_squashed_gray_multi_label_model_is_right_everywhere(up, client, home,
     check(result.outcome.scores, photo)
     assert job.tasks[0].model_name == result.model_name == name and len(result.outcome.embedding) == 1024
     assert f"{name} (sha256:" in zoofleet("jobs", "list", address=up.address).stdout
+    options = {"score_threshold": 0, "max_detections": 1, "crop_task": Classify(name)}
+    found = client.detect(photo, model="ssdlite320_mobilenet_v3_large@SHAPES_V1", **options)
+    check(found.crops[0].scores, photo.crop(found.boxes[0].tolist()))
     photo.resize((1280, 1024)).save(tmp_path / "large.jpg", quality=95)
     fast = client.classify(tmp_path / "large.jpg", model=name, precision=Precision.FAST)
     check(fast.scores, Image.open(tmp_path / "large.jpg"), atol=0.05)

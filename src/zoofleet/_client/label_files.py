@@ -132,7 +132,7 @@ def _yaml(path: Path, text: str) -> Any:
         """Keeps all scalars as text, so that the names `no` and `007` stay as they are."""
 
         def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-            return _unique(self.construct_pairs(node, deep))  # type: ignore[no-untyped-call]
+            return _unique(self.construct_pairs(node, deep))
 
     try:
         return yaml.load(text, Loader)  # noqa: S506 - it constructs only text, lists and dicts

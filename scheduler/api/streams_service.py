@@ -22,13 +22,13 @@ from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFo
 from zoofleet.scheduler.api.tenancy import chosen_tenant, tenant_of_job
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.validation import check_tenant
-from zoofleet.scheduler.outputs.folder import check_folder
+from zoofleet.scheduler.outputs.checks import check_output
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.scheduler.streams.log import START, Position
 from zoofleet.scheduler.streams.settings import checked_settings, hide_secrets
 from zoofleet.scheduler.streams.store import StoredStream, StreamStore
+from zoofleet.v1 import jobs_pb2, streams_pb2_grpc
 from zoofleet.v1 import streams_pb2 as pb
-from zoofleet.v1 import streams_pb2_grpc
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -162,7 +162,8 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
         settings = checked_settings(asked, tenant, stored, self._config)
         await self._weights.pin(settings.tasks, tenant)
         if settings.output.uri and (stored is None or stored.output.uri != settings.output.uri):
-            await check_folder(f"{settings.output.uri}/{name}", tenant, self._config)
+            output = jobs_pb2.Output(uri=f"{settings.output.uri}/{name}")
+            await check_output(jobs_pb2.Job(tenant=tenant, output=output), self._config)
         return settings
 
 

@@ -180,7 +180,7 @@ class DeadLetters:
         return sum([await self._store.run("drop_letters", *page) for page in _pages(ids)])
 
     async def requeue(self, ids: Sequence[str], request_id: str) -> list[str]:
-        """Make jobs of dead letters, one for each tenant, task and pool, and return the ids of the jobs.
+        """Make jobs of dead letters, one for each tenant, task, pool and output, and return the ids of the jobs.
 
         Each dead letter goes in the step that publishes its job. So none is lost and none runs in two jobs, wherever
         this is cut off; a second call with the same request id makes the jobs that are still to be made.
@@ -230,19 +230,35 @@ class DeadLetters:
         """Make jobs of dead letters, and add their ids to those of the jobs that the request has made."""
         most = self._config.max_job_items
         groups = defaultdict(list)
+        outputs: dict[str, jobs_pb2.Job | None] = {}
         for letter in letters:
-            groups[letter.tenant, letter.task, letter.pool].append(letter)
+            if letter.job_id not in outputs:
+                outputs[letter.job_id] = await self._output_of(letter)
+            origin = "" if outputs[letter.job_id] is None else letter.job_id
+            groups[letter.tenant, letter.task, letter.pool, origin].append(letter)
         for group in groups.values():
             for start in range(0, len(group), most):
-                jobs.append(await self._make_job(group[start : start + most], _numbered(request_id, len(jobs))))
+                request = _numbered(request_id, len(jobs))
+                jobs.append(await self._make_job(group[start : start + most], request, outputs[group[0].job_id]))
 
-    async def _make_job(self, letters: Sequence[DeadLetter], request_id: str) -> str:
+    async def _output_of(self, letter: DeadLetter) -> jobs_pb2.Job | None:
+        """Return the output and columns of a dead letter's job, or None if it had no output."""
+        data = await self._store.call("HGET", keys.letter(letter.letter_id), "spec")
+        if data is None:  # an older scheduler wrote the dead letter
+            data = await self._store.call("HGET", keys.job(letter.job_id), "spec")
+        spec = jobs_pb2.Job.FromString(data or b"")
+        if not spec.HasField("output"):
+            return None
+        amends = spec.output.amends or job_name(letter.job_id)
+        output = jobs_pb2.Output(uri=spec.output.uri, format=spec.output.format, amends=amends)
+        return jobs_pb2.Job(output=output, columns=spec.columns)
+
+    async def _make_job(self, letters: Sequence[DeadLetter], request_id: str, amended: jobs_pb2.Job | None) -> str:
         """Send the items of dead letters in as a client would, and return the job's id."""
         first = letters[0]
         job = jobs_pb2.Job(tasks=[vision_pb2.Task.FromString(first.task)], tenant=first.tenant, pool=first.pool)
-        upload = Upload(
-            self._queue, self._broken_uploads, self._config, jobs_pb2.JobSpec(job=job, request_id=request_id)
-        )
+        spec = jobs_pb2.JobSpec(job=job, request_id=request_id)
+        upload = Upload(self._queue, self._broken_uploads, self._config, spec, amended=amended)
         names = _Names()
         try:
             await upload.begin()

@@ -8,11 +8,14 @@ from typing import Final
 
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
 from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.sources import identity_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.selection import earlier_outputs
+from zoofleet.scheduler.outputs.folder import Folder
+from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _MAX_NAME_BYTES: Final = 16 * 1024
@@ -39,6 +42,26 @@ class SkippedUploads:
         self.counts: Counter[str] = Counter()
         self.dropped = 0
         self.done: DoneItems | None = None
+        self._inventory: Inventory | None = Inventory()
+
+    def lose_inventory(self) -> None:
+        """Note that an item's source is unknown, so that nothing may be pruned."""
+        self._inventory = None
+
+    async def store_inventory(self, job_id: str) -> None:
+        """If the job prunes, store which items it names, because the skipped ones leave no other trace.
+
+        Raises:
+            InvalidArgumentError: the job has no `prune_scope`.
+            ZoofleetError: the table's folder cannot be written.
+        """
+        output = self._spec.output
+        if output.prune and not output.prune_scope:
+            raise InvalidArgumentError("prune is set for uploaded items without prune_scope; accepted: their folders")
+        if output.prune and self._inventory is not None:
+            folder = Folder(Storage(self._config.output_prefixes).of(self._spec.tenant), output.uri)
+            data = bytes(self._inventory.data)
+            await in_thread(lambda: folder.write(inventory_name(job_id), data))
 
     async def load(self, pinned: jobs_pb2.Job) -> None:
         """Read the earlier outputs for the tasks of `pinned`, or raise as `read_output` does."""
@@ -46,6 +69,7 @@ class SkippedUploads:
 
     def add(self, counts: Mapping[str, int]) -> None:
         """Count the items that the client has left out, or raise InvalidArgumentError."""
+        self.lose_inventory()
         for reason, count in counts.items():
             if reason not in DONE_REASONS or self.counts[reason] + count > _MAX_COUNT:
                 raise InvalidArgumentError(
@@ -70,6 +94,10 @@ class SkippedUploads:
         elif item.media and not is_segment and (self._spec.skip_done or self._spec.HasField("output")):
             name, source.version = identity_of(item)
             source.name = name[: _MAX_NAME_BYTES // 4]
+        if self._spec.output.prune and self._inventory is not None:
+            self._inventory.add(span_of(item_id)[0] if is_segment else item_id, source)
+            if not item.HasField("source"):
+                self.lose_inventory()
         if self.done is None or not item.HasField("source"):
             return False
         own_id = span_of(item_id)[0] if is_segment else item_id

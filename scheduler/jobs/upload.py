@@ -32,7 +32,7 @@ from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs
-from zoofleet.scheduler.outputs.folder import check_folder, checked_output
+from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
 from zoofleet.scheduler.queue.job_policy import set_terms
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, NewJob, StagedItem
@@ -58,6 +58,7 @@ class Upload:
         config: the scheduler's limits.
         spec: what the client asks for.
         may_resume: whether the client can go on with an upload that broke off.
+        amended: for dead letters, the output and columns of the job that they came from, with `output.amends` set.
 
     Raises:
         InvalidArgumentError: a field of the spec is malformed or out of range.
@@ -72,6 +73,7 @@ class Upload:
         spec: jobs_pb2.JobSpec,
         *,
         may_resume: bool = False,
+        amended: jobs_pb2.Job | None = None,
     ) -> None:
         self._queue = queue
         self._broken = broken
@@ -98,6 +100,10 @@ class Upload:
             self._spec.output.CopyFrom(
                 checked_output(spec.job.output, [kind for _, _, kind in tasks], self._spec.tenant, config)
             )
+            if self._spec.output.format == DELTA and self._spec.output.uri not in self._spec.skip_done:
+                self._spec.skip_done.append(self._spec.output.uri)
+        if amended is not None:
+            self._spec.MergeFrom(amended)
         self._job_id = uuid.uuid4().hex
         self._known = False
         self._has_shards = False
@@ -141,16 +147,17 @@ class Upload:
         """
         if is_short and not self._spec.HasField("output") and not self._spec.skip_done:
             return None
-        await self.resolved()  # fails early if the weights do not exist
+        check_models(await self.resolved())  # also fails early if the weights do not exist
         # A job that was made before is compared by its digest, and its items are not stored again.
         made = await self._made()
         if made is None:
             await self._queue.check_tenant(self._spec.tenant)
-            if self._spec.skip_done:
-                await check_earlier_outputs(self._spec, self._config)
             try:
-                if self._spec.HasField("output"):
-                    await check_folder(self._spec.output.uri, self._spec.tenant, self._config)
+                if self._spec.HasField("output") and not self._spec.output.amends:
+                    await self._queue.check_output(self._spec)
+                    await check_output(self._spec, self._config)
+                if self._spec.skip_done:
+                    await check_earlier_outputs(self._spec, self._config)
             except AlreadyExistsError:
                 made = await self._made()  # the same request may have made the job a moment ago
                 if made is None:
@@ -210,6 +217,8 @@ class Upload:
             raise InvalidArgumentError("the job has no items; accepted: 1 or more, or a manifest_uri")
         # After the spec's digest was taken, so that a repeated request matches even if the name has been replaced.
         await self._pin(self._spec)
+        if not self._known and not self._spec.manifest_uri:
+            await self._skipped.store_inventory(self._job_id)
         self._spec.skipped.update(self._skipped.counts)
         last = self._take_batch()
         job = NewJob(
@@ -289,6 +298,8 @@ class Upload:
             raise InvalidArgumentError(f"item_id {item_id[:80]!r} has more than {MAX_ITEM_ID_BYTES} bytes")
         if self._spec.skip_done and self._skipped.done is None and not self._known:
             await self._skipped.load(await self.resolved())
+        if not isinstance(item, vision_pb2.Item):
+            self._skipped.lose_inventory()
         is_done = isinstance(item, vision_pb2.Item) and self._skipped.drops(item_id, item, position)
         staged = StagedItem.of(item_id, item, self._config.max_item_bytes)
         if self._old_digest is None:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
 from zoofleet._formats.earlier_outputs import read_output
 from zoofleet._formats.identity import Entry
@@ -31,7 +32,13 @@ def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator
     """Return lazy readers of a job's `skip_done`. They may be wherever its tenant may read or write."""
     prefixes = (*config.uri_prefixes, *config.output_prefixes)
     storage = Storage(prefixes, config.uri_networks, config.anonymous_prefixes).of(job.tenant)
-    return [read_output(uri, storage.open, shown(uri)) for uri in job.skip_done]
+
+    def read(uri: str) -> Iterator[Entry]:
+        is_own = uri.rstrip("/") == job.output.uri and job.output.format == jobs_pb2.Output.FORMAT_DELTA
+        if not is_own or has_table(lambda name: storage.open(f"{job.output.uri}/{name}")):  # a first job has none yet
+            yield from read_output(uri, storage.open, shown(uri))
+
+    return [read(uri) for uri in job.skip_done]
 
 
 async def check_earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> None:

@@ -115,6 +115,24 @@ class SchedulerMetrics:
             dict.fromkeys(STALLS, 0) | counts.stalls,
             "what",
         )
+        yield counter(
+            "zoofleet_scheduler_table_commits_total",
+            "Commits to Delta tables by this scheduler, by outcome: committed, or conflict if another writer came "
+            "first and the commit was redone.",
+            {"committed": 0, "conflict": 0} | counts.table_commits,
+            "outcome",
+        )
+        yield counter(
+            "zoofleet_scheduler_table_removed_rows_total",
+            "Rows that this scheduler removed from Delta tables, by reason: replaced or pruned.",
+            {"replaced": 0, "pruned": 0} | counts.table_rows,
+            "reason",
+        )
+        yield counter(
+            "zoofleet_scheduler_table_written_bytes_total",
+            "Bytes of the data files that this scheduler committed to Delta tables, including rewritten files.",
+            counts.table_bytes,
+        )
 
     def _workers(self) -> Iterator[Metric]:
         workers = self._fleet.view.values()

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
-from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, BinaryIO, Final
 
+from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.registry import FORMATS
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AlreadyExistsError,
     FailedPreconditionError,
-    InvalidArgumentError,
     NotFoundError,
-    UnavailableError,
 )
-from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT, too_new
-from zoofleet.v1 import jobs_pb2
 
 MANIFEST: Final = "manifest.json"
 _OWNER: Final = "_job.json"
@@ -33,8 +27,9 @@ _VERSION: Final = re.compile(rb'"format_version":\s*(\d+)')
 
 _PROBE: Final = "_probe"
 _OWNER_BYTES: Final = 4096
-_CHECK_SECONDS: Final = 5.0
-"""How long a client waits for a look at the folder."""
+
+TABLE_FILES: Final = "_zoofleet"
+"""The subfolder of a table for files other than its data. Delta's `VACUUM` spares names that begin with `_`."""
 
 
 class Folder:
@@ -52,6 +47,41 @@ class Folder:
     def write(self, name: str, data: bytes) -> None:
         """Write a file, which is complete or absent."""
         self._storage.write(f"{self._uri}/{name}", data)
+
+    def create(self, name: str, data: bytes) -> bool:
+        """Write a file unless it exists with other content, and return whether it now has this content."""
+        # A request that was retried finds the file of its first attempt.
+        return self._storage.create(f"{self._uri}/{name}", data) or self.read(name) == data
+
+    def open(self, name: str) -> BinaryIO:
+        """Open a file."""
+        return self._storage.open(f"{self._uri}/{name}")
+
+    def read(self, name: str) -> bytes:
+        """Return a file's content."""
+        with self.open(name) as file:
+            return file.read()
+
+    def delete(self, name: str) -> None:
+        """Delete a file if it exists."""
+        self._storage.delete(f"{self._uri}/{name}")
+
+    def any_file(self) -> str | None:
+        """Return the name of a file that is not hidden, or None if there are only those of a table yet to be made."""
+        with suppress(NotFoundError):
+            for uri in self._storage.list(f"{self._uri}/"):
+                name = uri[len(self._uri) + 1 :]
+                if name != _PROBE and not name.startswith(f"{TABLE_FILES}/"):
+                    return name
+        return None
+
+    def manifest(self) -> dict[str, Any] | None:
+        """Return the content of `manifest.json`, or None if there is no valid one."""
+        self._check_format()
+        try:
+            return dict(json.loads(self.read(MANIFEST)))
+        except (NotFoundError, ValueError, TypeError):
+            return None
 
     def drop_parts(self, output_format: int, first: int) -> None:
         """Delete the parts from a number on.
@@ -78,6 +108,12 @@ class Folder:
                 raise AlreadyExistsError(
                     f"{self._uri[:200]!r} has the output of another job: {name}; choose an empty folder"
                 )
+        if has_table(self.open):
+            raise AlreadyExistsError(f"{self._uri[:200]!r} has a Delta table; use that format, or an empty folder")
+        self.probe()
+
+    def probe(self) -> None:
+        """Check that the folder can be written."""
         try:
             self.write(_PROBE, b"")
         except NotFoundError:
@@ -112,40 +148,3 @@ class Folder:
                 return file.read(_OWNER_BYTES)
         except NotFoundError:
             return None
-
-
-def checked_output(
-    output: jobs_pb2.Output, kinds: Sequence[TaskKind], tenant: str, config: SchedulerConfig
-) -> jobs_pb2.Output:
-    """Return what a client may ask for of an output, without looking at the folder.
-
-    Args:
-        output: what the client asks for.
-        kinds: the kinds of the job's tasks.
-        tenant: the job's tenant.
-        config: the scheduler's settings, which allow folders.
-
-    Raises:
-        InvalidArgumentError: the URI or the format is none, or the format does not suit the tasks.
-        PermissionDeniedError: the URI is not under a prefix that the operator allows.
-        FailedPreconditionError: the scheduler lacks a package for the format.
-    """
-    Storage(config.output_prefixes).of(tenant).check_folder(output.uri)
-    wanted = output.format or jobs_pb2.Output.FORMAT_JSONL
-    if wanted not in FORMATS:
-        raise InvalidArgumentError(f"output format {wanted} is unknown; accepted: JSONL, PARQUET and COCO")
-    FORMATS[wanted].check(kinds)
-    return jobs_pb2.Output(uri=output.uri.rstrip("/"), format=wanted)
-
-
-async def check_folder(uri: str, tenant: str, config: SchedulerConfig) -> None:
-    """Check that an output can be written to a folder, where that shows within seconds.
-
-    Raises:
-        AlreadyExistsError: the folder has the output of another job.
-        PermissionDeniedError, NotFoundError, ResourceExhaustedError: the folder cannot be written.
-    """
-    folder = Folder(Storage(config.output_prefixes).of(tenant), uri)
-    with suppress(TimeoutError, UnavailableError):  # then it is tried until it can be written
-        async with asyncio.timeout(_CHECK_SECONDS):
-            await asyncio.to_thread(folder.check)

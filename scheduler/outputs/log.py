@@ -30,12 +30,19 @@ class Slice:
         complete: whether no further result will ever belong to them: they are a full part, or all that was left of a
             job that has finished.
         last: whether the log ends with them.
+        missing: how many of them, at their end, stand for results that the job never got.
     """
 
     results: tuple[bytes, ...]
     cursor: str
     complete: bool
     last: bool = False
+    missing: int = 0
+
+    @property
+    def stored(self) -> tuple[bytes, ...]:
+        """The results that the job did get."""
+        return self.results[: len(self.results) - self.missing]
 
     @property
     def is_stored(self) -> bool:
@@ -56,14 +63,15 @@ async def read_slice(queue: Queue, job: JobRecord, cursor: str, rule: PartRule) 
         JobNotFoundError: the job was deleted meanwhile.
     """
     results: list[bytes] = []
-    size = 0
+    size = missing = 0
     async with aclosing(_follow(queue, job, cursor)) as entries:
         async for result, cursor in entries:
             results.append(result)
             size += len(result)
+            missing += cursor.startswith(_MISSING_PREFIX)
             if len(results) >= rule.results or size >= rule.bytes:
-                return Slice(tuple(results), cursor, complete=True)
-    return Slice(tuple(results), cursor, complete=job.finished, last=job.finished)
+                return Slice(tuple(results), cursor, complete=True, missing=missing)
+    return Slice(tuple(results), cursor, complete=job.finished, last=job.finished, missing=missing)
 
 
 async def _follow(queue: Queue, job: JobRecord, cursor: str) -> AsyncGenerator[tuple[bytes, str]]:

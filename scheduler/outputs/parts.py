@@ -166,9 +166,16 @@ def encode_manifest(job: jobs_pb2.Job, parts: Sequence[Mapping[str, Any]]) -> by
         "job": job.name,
         "state": jobs_pb2.Job.State.Name(job.state).removeprefix("STATE_"),
         "format": jobs_pb2.Output.Format.Name(job.output.format).removeprefix("FORMAT_"),
+    }
+    return with_parts(manifest, parts)
+
+
+def with_parts(manifest: Mapping[str, Any], parts: Sequence[Mapping[str, Any]]) -> bytes:
+    """Return `manifest.json` with these parts and their totals."""
+    totals = {
         "part_count": len(parts),
         "result_count": sum(part["result_count"] for part in parts),
         "error_count": sum(part["error_count"] for part in parts),
         "parts": list(parts),
     }
-    return json.dumps(manifest, indent=1).encode() + b"\n"
+    return json.dumps({**manifest, **totals}, indent=1).encode() + b"\n"

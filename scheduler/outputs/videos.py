@@ -52,6 +52,8 @@ class FollowedJobs:
         tasks = job.spec.tasks
         if not tasks[0].HasField("video"):
             return None
+        if job.spec.output.amends:  # tracks cannot be continued into a single segment
+            return FramesInOrder((), only_tracked=True)
         if not any(task.video.track for task in tasks):
             return FramesInOrder(tasks, only_tracked=True)
         parts, frames = self._kept.get(job.job_id, (-1, None))

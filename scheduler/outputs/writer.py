@@ -3,29 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zoofleet._formats.base import Layout
+from zoofleet._formats.delta_log import require_deltalake
+from zoofleet._formats.done_items import done_count
 from zoofleet._formats.image_ids import ENTRY_KEY, ImageIds
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
-from zoofleet.errors import JobNotFoundError, ZoofleetError
+from zoofleet.errors import AlreadyExistsError, DataLossError, JobNotFoundError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.outputs.amend import amend_folder
+from zoofleet.scheduler.outputs.checks import DELTA
 from zoofleet.scheduler.outputs.folder import MANIFEST, Folder
 from zoofleet.scheduler.outputs.log import Slice, read_slice
+from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.scheduler.outputs.parts import encode_manifest, encode_part
 from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
-from zoofleet.v1 import jobs_pb2
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+if TYPE_CHECKING:
+    from zoofleet.scheduler.outputs.delta.sink import TableSink
+
+NamedItems = Callable[[JobRecord, SchedulerConfig], AsyncGenerator[tuple[str, vision_pb2.Source]]]
 
 _log: Final = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -44,9 +55,14 @@ class OutputWriter:
         queue: the queue that results are read from.
         store: the connection to Redis.
         config: the scheduler's limits and times.
+        named_items: reads a job's manifest, for `Output.prune`.
     """
 
-    def __init__(self, queue: Queue, store: Store, config: SchedulerConfig) -> None:
+    def __init__(
+        self, queue: Queue, store: Store, config: SchedulerConfig, named_items: NamedItems | None = None
+    ) -> None:
+        self._config = config
+        self._named_items = named_items
         self._queue = queue
         self._storage = Storage(config.output_prefixes)
         self._videos = FollowedJobs(queue)
@@ -81,40 +97,104 @@ class OutputWriter:
         except ZoofleetError as error:  # the blob store is away, or has lost some of them
             await self._fail(claim, error)
             return
-        if not part.complete:
-            # Twice as many: what is read in vain is never more than what is written.
-            await self._progress.wait_for(claim, min(2 * len(part.results) + 1, output.rule.results))
-            return
         try:
-            if part.results or (frames is not None and frames.is_waiting):
-                is_coco = job.spec.output.format == jobs_pb2.Output.FORMAT_COCO
-                earlier = (await self._progress.parts(job.job_id))[: output.parts] if is_coco else ()
-                entry = await self._in_thread(lambda: self._write_part(job, output, part, frames, ImageIds(earlier)))
-                # A job that fits into one part stays readable.
-                drops = output.drops and part.is_stored and bool(output.parts or not part.last)
-                dropped = sum(map(len, part.results)) if drops else 0
-                is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped)
-                if frames is not None and is_done:
-                    self._videos.keep(job, output.parts + 1, frames)
+            if not part.complete:
+                if job.spec.output.format == DELTA and not output.parts:  # the columns' types are known by now
+                    await self._in_thread(lambda: self._table(job).table.check())
+                # Twice as many: what is read in vain is never more than what is written.
+                await self._progress.wait_for(claim, min(2 * len(part.results) + 1, output.rule.results))
+            elif part.results or (frames is not None and frames.is_waiting) or _lacks_part(job, output):
+                await self._add_part(claim, job, output, part, frames)
             else:
-                entries = await self._progress.parts(job.job_id)
-                await self._in_thread(lambda: self._write_manifest(job, entries))
-                await self._progress.end(claim)
-                self._videos.forget(job)
-                _log.info("%s: %d parts written to its output", job_name(job.job_id), len(entries))
+                await self._finish(claim, job)
         except _SinkError as failure:
-            await self._fail(claim, failure.error)
+            is_table = job.spec.output.format == DELTA
+            is_permanent = isinstance(failure.error, AlreadyExistsError if is_table else DataLossError)
+            if is_permanent and is_table and not job.finished:  # its results would have nowhere to go
+                await self._queue.fail(job.job_id, failure.error)
+            await self._fail(claim, failure.error, is_permanent=is_permanent)
 
-    async def _fail(self, claim: Claim, error: ZoofleetError) -> None:
+    async def _add_part(
+        self, claim: Claim, job: JobRecord, output: OutputRecord, part: Slice, frames: FramesInOrder | None
+    ) -> None:
+        entry: Mapping[str, Any] = {}
+        if job.spec.output.format == DELTA:
+            earlier = (await self._progress.parts(job.job_id))[: output.parts]
+            entry = await self._in_thread(lambda: self._table(job).write_part(earlier, output.written, part, frames))
+        elif job.spec.output.amends:
+            await self._in_thread(lambda: amend_folder(self._folder(job), job, output.parts, part, frames))
+        else:
+            is_coco = job.spec.output.format == jobs_pb2.Output.FORMAT_COCO
+            image_ids = ImageIds((await self._progress.parts(job.job_id))[: output.parts] if is_coco else ())
+            entry = await self._in_thread(lambda: self._write_part(job, output, part, frames, image_ids))
+        # A job that fits into one part stays readable.
+        drops = output.drops and part.is_stored and bool(output.parts or not part.last)
+        dropped = sum(map(len, part.results)) if drops else 0
+        is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped)
+        if frames is not None and is_done:
+            self._videos.keep(job, output.parts + 1, frames)
+
+    async def _finish(self, claim: Claim, job: JobRecord) -> None:
+        entries = await self._progress.parts(job.job_id)
+        pruned, warning = 0, ""
+        if job.spec.output.format == DELTA:
+            inventory, warning = await self._inventory(job)
+            pruned = await self._in_thread(lambda: self._table(job).finish(entries, inventory, self._inputs(job)))
+        elif not job.spec.output.amends:
+            await self._in_thread(lambda: self._write_manifest(job, entries))
+        await self._progress.end(claim, pruned, warning)
+        if job.spec.output.prune and not job.spec.manifest_uri:
+            with suppress(_SinkError):
+                await self._in_thread(lambda: self._folder(job).delete(inventory_name(job.job_id)))
+        self._videos.forget(job)
+        _log.info("%s: %d parts written to its output", job_name(job.job_id), len(entries))
+
+    async def _inventory(self, job: JobRecord) -> tuple[Inventory | None, str]:
+        """Return all items that a job names if it is to prune; otherwise None, and why that is unexpected."""
+        if not job.spec.output.prune or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
+            return None, ""
+        try:
+            if not job.spec.manifest_uri:
+                return Inventory(await asyncio.to_thread(self._folder(job).read, inventory_name(job.job_id))), ""
+            inventory = Inventory()
+            async with aclosing(self._named_items(job, self._config)) as items:
+                async for item_id, source in items:
+                    inventory.add(item_id, source)
+        except UnavailableError as error:
+            raise _SinkError(error) from error
+        except ZoofleetError as error:
+            if not job.spec.manifest_uri:
+                return None, "the scheduler did not receive the source of every item"
+            return None, f"the list of items is incomplete: {error}"
+        # The items of a video job are segments, which the manifest does not count.
+        items_run = 0 if job.spec.tasks[0].HasField("video") else job.items
+        expected = max(items_run + done_count(json.loads(job.skipped or "{}")), 1)
+        if inventory.count < expected:
+            return None, f"the manifest shrank from {expected} to {inventory.count} items while the job ran"
+        return inventory, ""
+
+    async def _fail(self, claim: Claim, error: ZoofleetError, *, is_permanent: bool = False) -> None:
         """Leave an output for later, or give it up where it has failed for too long."""
-        given_up = await self._progress.fail(claim, error)
+        given_up = await self._progress.fail(claim, error, is_permanent=is_permanent)
         what = "stopped retrying its output" if given_up else "cannot write its output yet"
         _log.warning("%s %s: %s", job_name(claim.job_id), what, error)
+
+    def _folder(self, job: JobRecord) -> Folder:
+        return Folder(self._storage.of(job.spec.tenant), job.spec.output.uri)
+
+    def _inputs(self, job: JobRecord) -> Storage:
+        return Storage(self._config.uri_prefixes).of(job.spec.tenant)
+
+    def _table(self, job: JobRecord) -> TableSink:
+        require_deltalake(" on the scheduler")
+        from zoofleet.scheduler.outputs.delta.sink import TableSink
+
+        return TableSink(self._folder(job), job, self._queue.counts)
 
     def _write_part(
         self, job: JobRecord, output: OutputRecord, part: Slice, frames: FramesInOrder | None, image_ids: ImageIds
     ) -> Mapping[str, Any]:
-        folder = Folder(self._storage.of(job.spec.tenant), job.spec.output.uri)
+        folder = self._folder(job)
         if not output.parts:
             folder.take(job.job_id)
         made = encode_part(
@@ -132,7 +212,7 @@ class OutputWriter:
         return made.entry | image_ids.entry
 
     def _write_manifest(self, job: JobRecord, entries: Sequence[Mapping[str, Any]]) -> None:
-        folder = Folder(self._storage.of(job.spec.tenant), job.spec.output.uri)
+        folder = self._folder(job)
         folder.take(job.job_id)
         folder.drop_parts(job.spec.output.format, len(entries))
         public = [{key: value for key, value in entry.items() if key != ENTRY_KEY} for entry in entries]
@@ -172,6 +252,11 @@ class OutputWriter:
         finally:
             is_over = True
             renewing.cancel()
+
+
+def _lacks_part(job: JobRecord, output: OutputRecord) -> bool:
+    """Return whether a folder needs an empty part, so that readers of `part-*` find a file and its columns."""
+    return not output.parts and job.spec.output.format != DELTA and not job.spec.output.amends
 
 
 class _SinkError(Exception):

@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from google.rpc import status_pb2
 
+from zoofleet._wire.names import job_name
 from zoofleet._wire.status import to_status
-from zoofleet.errors import ZoofleetError
+from zoofleet.errors import AlreadyExistsError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
@@ -63,6 +64,27 @@ def limits_of(tasks: Sequence[vision_pb2.Task], config: SchedulerConfig) -> tupl
     return part, _UNWRITTEN_PARTS * part
 
 
+def lock_of(spec: jobs_pb2.Job) -> str:
+    """Return the name under which a job reserves its output. A job of videos and one of images may share a table."""
+    shares = spec.output.format == jobs_pb2.Output.FORMAT_DELTA and spec.tasks[0].HasField("video")
+    return f"{spec.output.uri}/_videos" if shares else spec.output.uri
+
+
+def output_in_use(spec: jobs_pb2.Job, owner: str) -> AlreadyExistsError:
+    """Return the error for a job whose output another job, given by its id, is writing."""
+    is_table = spec.output.format == jobs_pb2.Output.FORMAT_DELTA
+    advice = "wait for it or cancel it" if is_table else "choose an empty folder"
+    return AlreadyExistsError(f"{job_name(owner)} writes its output to {spec.output.uri[:200]!r}; {advice}")
+
+
+async def check_unused(store: Store, spec: jobs_pb2.Job) -> None:
+    """Raise AlreadyExistsError if another job is writing to a job's output."""
+    if owner := await store.call("HGET", keys.OUTPUT_FOLDERS, lock_of(spec)):
+        rule, end = await store.call("HMGET", keys.job(owner.decode()), "output:rule", "output:end")
+        if rule and not end:
+            raise output_in_use(spec, owner.decode())
+
+
 @dataclass(frozen=True, slots=True)
 class OutputRecord:
     """How far the output of a job is.
@@ -76,6 +98,8 @@ class OutputRecord:
         error: why the last attempt failed; None where it did not.
         drops: whether results leave Redis once their part is written.
         dropped: the position of the last result that is only in the output; 0 for none.
+        pruned: the number of rows that were pruned.
+        prune_warning: why none were.
     """
 
     rule: PartRule
@@ -86,6 +110,8 @@ class OutputRecord:
     error: status_pb2.Status | None
     drops: bool = False
     dropped: int = 0
+    pruned: int = 0
+    prune_warning: str = ""
 
     @classmethod
     def parse(cls, fields: Mapping[bytes, bytes]) -> OutputRecord | None:
@@ -102,12 +128,15 @@ class OutputRecord:
             error=status_pb2.Status.FromString(error) if error else None,
             drops=b"output:room" in fields,
             dropped=int(fields.get(b"output:dropped", 0)),
+            pruned=int(fields.get(b"output:pruned", 0)),
+            prune_warning=fields.get(b"output:warning", b"").decode(),
         )
 
     def add_to(self, output: jobs_pb2.Output) -> None:
         """Fill the fields in that only the server sets."""
         output.part_count = self.parts
         output.written_count = self.written
+        output.pruned_count, output.prune_warning = self.pruned, self.prune_warning
         if self.end:
             output.end_time.FromMilliseconds(self.end)
         if self.error is not None:
@@ -174,15 +203,17 @@ class Progress:
         """End a claim, and let nobody have the next until so many results are there or the job has finished."""
         await self._store.run("output_wait", claim.job_id, claim.token, results)
 
-    async def fail(self, claim: Claim, error: ZoofleetError) -> bool:
+    async def fail(self, claim: Claim, error: ZoofleetError, *, is_permanent: bool = False) -> bool:
         """Note a failure, and end the claim. Return whether the output is given up, since there was nothing else."""
         status = to_status(error).SerializeToString()
-        outcome = await self._store.run("output_fail", claim.job_id, claim.token, status, self._timeout_ms)
+        outcome = await self._store.run(
+            "output_fail", claim.job_id, claim.token, status, 0 if is_permanent else self._timeout_ms
+        )
         return bool(outcome == b"GIVEN_UP")
 
-    async def end(self, claim: Claim) -> None:
+    async def end(self, claim: Claim, pruned: int = 0, prune_warning: str = "") -> None:
         """End an output of which all is written, so that its job may expire."""
-        await self._store.run("output_end", claim.job_id, claim.token)
+        await self._store.run("output_end", claim.job_id, claim.token, pruned, prune_warning)
 
     async def parts(self, job_id: str) -> list[dict[str, Any]]:
         """Return what the manifest says of each part that is written."""

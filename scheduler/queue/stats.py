@@ -40,6 +40,9 @@ class Counts:
         releases: chunks handed back, by the cause.
         expired_leases: leases taken back since nobody had renewed them.
         stalls: what was found stuck, by its kind.
+        table_commits: commits to Delta tables, by outcome: `committed` or `conflict`.
+        table_rows: rows removed from tables, by reason: `replaced` or `pruned`.
+        table_bytes: the size of the data files that those commits added.
     """
 
     claims: Counter[str] = field(default_factory=Counter)
@@ -49,6 +52,9 @@ class Counts:
     releases: Counter[str] = field(default_factory=Counter)
     expired_leases: int = 0
     stalls: Counter[str] = field(default_factory=Counter)
+    table_commits: Counter[str] = field(default_factory=Counter)
+    table_rows: Counter[str] = field(default_factory=Counter)
+    table_bytes: int = 0
     _tenants: Names = field(default_factory=lambda: Names(MAX_TENANTS))
 
     def leased(self, tenant: str, items: int) -> None:

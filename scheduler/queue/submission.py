@@ -7,7 +7,6 @@ from typing import Any, Final
 
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.levels import BASIC, level_of
-from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AbortedError,
     AlreadyExistsError,
@@ -20,7 +19,14 @@ from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
 from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.job_reader import to_hash
-from zoofleet.scheduler.queue.output_state import PART_RESULTS, PartRule, limits_of
+from zoofleet.scheduler.queue.output_state import (
+    PART_RESULTS,
+    PartRule,
+    check_unused,
+    limits_of,
+    lock_of,
+    output_in_use,
+)
 from zoofleet.scheduler.queue.quotas import too_many_bytes, too_many_items, too_many_jobs
 from zoofleet.scheduler.queue.records import (
     JobRecord,
@@ -33,6 +39,7 @@ from zoofleet.scheduler.queue.retention import make_room
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
+from zoofleet.v1 import jobs_pb2
 
 _NOBODY: Final = Taker("", "", window=0, is_full=False, cost=0, take=lambda _: None)
 """In the place of a worker where none may get a job as it is published."""
@@ -135,6 +142,10 @@ class Submission(JobControl):
         """Drop an upload. Nothing happens where there is none."""
         await self._store.run("discard", job_id)
 
+    async def check_output(self, spec: jobs_pb2.Job) -> None:
+        """Raise AlreadyExistsError if another job is writing to a job's output."""
+        await check_unused(self._store, spec)
+
     async def publish(self, job: NewJob, last: Sequence[StagedItem] = (), progress: str = "") -> JobRecord:
         """Make an upload a job, and return it.
 
@@ -176,10 +187,7 @@ class Submission(JobControl):
         if outcome == b"ITEMS":
             raise too_many_items(self._config, spec.tenant, details[0], job.item_count or 0)
         if outcome == b"FOLDER":
-            raise AlreadyExistsError(
-                f"{job_name(details[0].decode())} writes its output to {spec.output.uri[:200]!r}; choose an empty "
-                "folder"
-            )
+            raise output_in_use(spec, details[0].decode())
         if outcome == b"EXISTS":
             return await self.get(details[0].decode())
         if outcome != b"OK":
@@ -226,7 +234,8 @@ class Submission(JobControl):
             "retries": spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries,
             "weight": max(map(weight_of, spec.tasks)),
             "trace": job.trace,
-            "folder": spec.output.uri,
+            "folder": lock_of(spec),
+            "amends": int(bool(spec.output.amends)),
             "rule": str(rule),
             "room": room,
             "worker": taker.worker_id,

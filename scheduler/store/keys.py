@@ -28,7 +28,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 begins), output:parts, output:written (results in
                                 them), output:wanted (results for which it waits),
                                 output:token (of who writes), output:error (Status),
-                                output:since (of the first failure), output:end;
+                                output:since (of the first failure), output:end,
+                                output:pruned (rows), output:warning (why none);
                                 if written results are dropped: output:room (bytes
                                 that may still be committed before `paused` becomes
                                 `output`), output:dropped (last dropped position)
@@ -134,7 +135,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 (serialized), item_id, item (serialized Item without    or over a limit, requeued,
                                 its id, or a reference as in job:{j}:items), file       deleted
                                 (its file in the blob store), item_bytes, error
-                                (serialized Status), attempts, bytes, pool
+                                (serialized Status), attempts, bytes, pool, spec
+                                (of its job if that has an output)
     letters             zset    all dead letters by their number, which is their time   member with its letter
                                 in microseconds
     tenant:{t}:letters  zset    the same of one tenant                                  member with its letter
@@ -225,6 +227,7 @@ BLOB_BYTES: Final = f"{ROOT}:blobs:bytes"
 BLOB_SWEEP: Final = f"{ROOT}:blobs:sweep"
 BLOB_TRASH: Final = f"{ROOT}:blobs:trash"
 BLOBS_HELD: Final = f"{ROOT}:blobs:held"
+OUTPUT_FOLDERS: Final = f"{ROOT}:outputs:folders"
 LEASES: Final = f"{ROOT}:leases"
 LETTERS: Final = f"{ROOT}:letters"
 LETTER_BYTES: Final = f"{ROOT}:letters:bytes"

@@ -16,7 +16,7 @@ from zoofleet._wire.levels import check_known
 from zoofleet._wire.names import STREAM_ID_RULE, check_pool, is_stream_id
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.outputs.folder import checked_output
+from zoofleet.scheduler.outputs.checks import checked_output
 from zoofleet.v1 import jobs_pb2
 from zoofleet.v1.streams_pb2 import Stream, StreamOutput, Webhook
 
@@ -144,8 +144,11 @@ def _check_source(source: str, secret: str) -> None:
 
 
 def _checked_output(asked: StreamOutput, settings: Stream, config: SchedulerConfig) -> StreamOutput:
-    if asked.format == jobs_pb2.Output.FORMAT_COCO:
-        raise InvalidArgumentError("the output format of a stream is COCO; accepted: JSONL, PARQUET", "output.format")
+    if asked.format in (jobs_pb2.Output.FORMAT_COCO, jobs_pb2.Output.FORMAT_DELTA):
+        name = jobs_pb2.Output.Format.Name(asked.format).removeprefix("FORMAT_")
+        raise InvalidArgumentError(
+            f"the output format of a stream is {name}; accepted: JSONL, PARQUET", "output.format"
+        )
     output = checked_output(jobs_pb2.Output(uri=asked.uri, format=asked.format), (), settings.tenant, config)
     retention = seconds_of(settings.retention)
     interval = _duration(asked, "roll_interval", max(min(_ROLL_SECONDS, retention / 2), 1.0), 1.0, _DAY)

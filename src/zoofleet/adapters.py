@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from zoofleet._evaluate.coco import find_images, read_coco
 from zoofleet._formats.records import record_of
 from zoofleet._values.results import Detections, Flow, Segmentation
 from zoofleet._values.tasks import Task
+from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -30,6 +31,14 @@ if TYPE_CHECKING:
 __all__ = ["Predictor", "coco_items", "to_supervision", "to_torchvision"]
 
 _Batch = TypeVar("_Batch")
+
+_OUTCOME_KEYS: Final = {
+    TaskKind.CLASSIFY: "labels categories scores",
+    TaskKind.CLASSIFY_CLIP: "labels categories scores",
+    TaskKind.DETECT: "image_size boxes labels categories scores",
+    TaskKind.SEGMENT: "image_size pixels label_map",
+    TaskKind.ESTIMATE_FLOW: "image_size mean_speed flow",
+}
 
 
 def to_supervision(found: Detections) -> supervision.Detections:
@@ -119,9 +128,11 @@ class Predictor:
         task: what to run: `Classify`, `Detect` and so on.
         column: the column that has the items: paths, encoded bytes, or images as uint8 (H, W, 3).
         address: the scheduler as `host:port`. None for what the environment says.
+        prefix: text to put before the names of the result columns, such as `predicted_`.
     """
 
-    def __init__(self, task: Task, column: str = "image", address: str | None = None) -> None:
+    def __init__(self, task: Task, column: str = "image", address: str | None = None, *, prefix: str = "") -> None:
+        self._prefix = prefix
         self._task = task
         self._column = column
         self._address = address
@@ -134,18 +145,25 @@ class Predictor:
         """Return a batch with its rows in their order, and columns for the results.
 
         Those are the keys that docs/outputs.md lists for JSON Lines, but with `label_map` uint8 (H, W), `flow`
-        float32 (2, H, W) and embeddings as arrays. A row whose item failed has `error`, and None elsewhere.
+        float32 (2, H, W) and embeddings as arrays. They depend only on the task, and are None in rows that lack
+        them, such as those with an `error`.
 
         Args:
             batch: a dict of numpy arrays, or a pandas DataFrame.
 
         Raises:
-            InvalidArgumentError: the batch has no such column.
+            InvalidArgumentError: the batch has no such column, or has one with the name of a result column.
             ZoofleetError: the cluster does not answer, or refuses the task.
         """
         table: Any = batch
         if self._column not in table:
             raise InvalidArgumentError(f"no column {self._column!r}; the batch has {', '.join(map(str, table))}")
+        names = {key: self._prefix + key for key in _result_keys(self._task)}
+        if taken := [name for name in names.values() if name in table]:
+            raise InvalidArgumentError(
+                f"the results would overwrite the batch's columns {', '.join(taken)}; pass a prefix, such as "
+                "prefix='predicted_'"
+            )
         items = [Item(media) for media in table[self._column]]
         if self._client is None:
             self._client = Client(self._address)
@@ -158,10 +176,25 @@ class Predictor:
             elif isinstance(result.outcome, Flow):
                 row["flow"] = result.outcome.flow
             rows[int(result.item_id)] = row
-        names = dict.fromkeys(name for row in rows for name in row) | {"error": None}
-        columns = {name: _column([row.get(name) for row in rows]) for name in names}
+        columns = {name: _column([row.get(key) for row in rows]) for key, name in names.items()}
         made: Any = {**table, **columns} if isinstance(table, Mapping) else table.assign(**columns)
         return made  # type: ignore[no-any-return]
+
+
+def _result_keys(task: Task) -> list[str]:
+    """Return the keys that the records of a task's results can have."""
+    resolved, model, kind = resolve(task.to_proto())
+    keys = ["model", *(["model_name"] if model.is_custom else []), "task", "duration", *_OUTCOME_KEYS[kind].split()]
+    if resolved.classify.embed or resolved.classify_clip.embed:
+        keys.append("embedding")
+    if model.builder.startswith("maskrcnn"):
+        keys += ["masks", "areas"]
+    if model.builder.startswith("keypointrcnn"):
+        keys += ["keypoints", "keypoint_scores", "keypoint_names"]
+    if resolved.detect.HasField("crop_task"):
+        keys += ["crop_model", "crop_labels", "crop_categories", "crop_scores"]
+        keys += ["crop_embeddings"] if resolved.detect.crop_task.classify.embed else []
+    return [*keys, "error"]
 
 
 def _column(values: list[Any]) -> np.ndarray[Any, np.dtype[np.object_]]:

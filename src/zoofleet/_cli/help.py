@@ -16,7 +16,7 @@ MAX_UNGROUPED: Final = 12
 PANELS: Final = {
     "Options": "--model --out --json --plots --like --precision",
     "Input": "--manifest --skip-done --secret --annotations --limit --size",
-    "Output": "--annotate --output-uri --output-format --roll-interval --retention --webhook --webhook-secret "
+    "Output": "--annotate --output-uri --output-format --prune --roll-interval --retention --webhook --webhook-secret "
     "--baseline",
     "Load": "--mode --concurrency --rate --arrivals --streams --job-items --duration --count --warmup --timeout",
     **dict.fromkeys(("Classification", "Detection", "Clips and flow"), ""),  # from the table of task options

@@ -63,7 +63,8 @@ def queue_jobs(
             runs.append(in_place or _upload(client, found, tasks, options))
         if found.videos:
             output = options["output"]
-            if runs and output is not None:  # a folder holds one job's output; dataset readers ignore names with `_`
+            # A folder of parts holds one job's output; dataset readers ignore names with `_`.
+            if runs and output is not None and output.format.name != "DELTA":
                 options = options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
             runs.append(_upload_videos(client, found.videos, video_tasks, options))
     except BaseException:

@@ -132,6 +132,10 @@ def print_output(job: Job) -> None:
         f"{escape(unquote(output.uri.removeprefix('file://')) if output.uri.startswith('file:') else output.uri)}",
         soft_wrap=True,
     )
+    if output.prune_warning:
+        stdout().print(f"[yellow]nothing was pruned: {escape(output.prune_warning)}[/]", soft_wrap=True)
+    elif output.pruned_count:
+        stdout().print(f"pruned {counted(output.pruned_count, 'row')} of items that are gone")
     if output.error is not None:
         stdout().print(f"[red]{escape(str(output.error))}[/]", soft_wrap=True)
 

@@ -38,6 +38,7 @@ class _OutputFormat(Enum):
     JSONL = "jsonl"
     PARQUET = "parquet"
     COCO = "coco"
+    DELTA = "delta"
 
 
 @takes_task_options((*TASK_OPTIONS, *VIDEO_OPTIONS))
@@ -88,8 +89,15 @@ def submit(
         ),
     ] = None,
     output_format: Annotated[
-        _OutputFormat, typer.Option(help="File format at --output-uri; coco needs a single detection model.")
+        _OutputFormat,
+        typer.Option(
+            help="Format at --output-uri. coco needs a single detection model. delta is a Delta Lake table that "
+            "each run updates with what is new, changed or failed."
+        ),
     ] = _OutputFormat.JSONL,
+    prune: Annotated[
+        bool, typer.Option("--prune", help="With --output-format delta, remove the rows of items that are gone.")
+    ] = False,
     annotate: Annotated[
         bool | None,
         typer.Option(
@@ -123,15 +131,19 @@ def submit(
     Ctrl-C, which leaves the job running.
     """
     from zoofleet import Manifest, Output, OutputFormat
+    from zoofleet._cli.delta_output import in_turn, with_prune_scope
     from zoofleet._cli.inputs import are_clips, choose
     from zoofleet._cli.results.merged_results import open_merged
     from zoofleet._cli.results.output import ResultWriter
 
+    is_table = output_format is _OutputFormat.DELTA
+    if (is_table or prune) and not (is_table and output_uri):
+        raise typer.BadParameter("a Delta table, and --prune, need both --output-format delta and --output-uri")
     tasks = tasks_of(model, options)
     job_options: dict[str, Any] = {
         "tenant": tenant,
         "priority": priority,
-        "output": Output(to_uri(output_uri), OutputFormat[output_format.name]) if output_uri else None,
+        "output": Output(to_uri(output_uri), OutputFormat[output_format.name], prune=prune) if output_uri else None,
         "deadline": deadline_at(deadline) if deadline else None,
         "max_error_share": max_error_share,
         "max_item_retries": retries,
@@ -143,6 +155,8 @@ def submit(
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
     video_tasks = in_videos(tasks, options)
+    if prune and paths:
+        job_options["output"] = with_prune_scope(job_options["output"], paths, found)
     if not output_uri:
         warn_unused(context, "without --output-uri; --out gets JSON Lines", "output_format")
     if output_uri or detach:
@@ -152,6 +166,13 @@ def submit(
     def picture_of(item_id: str) -> Path | None:
         return Path(found.items[item_id][0]) if item_id in found.items else None
 
+    def queue() -> list[Run]:
+        if not manifest:
+            return queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
+        uri = to_uri(manifest)
+        listed = Manifest(uri, (to_uri(f"{out}/"),) if uri.startswith("file:") else ())
+        return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
+
     with connect(address, pool=pool) as client, ExitStack() as stack:
         writer = None
         if not detach and not output_uri:  # locked first, so that a second run queues nothing
@@ -159,14 +180,7 @@ def submit(
             merged = open_merged(out, earlier)
             writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items, merged)))
         try:
-            if manifest:
-                uri = to_uri(manifest)
-                listed = Manifest(uri, (to_uri(f"{out}/"),) if uri.startswith("file:") else ())
-                runs = [
-                    Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))
-                ]
-            else:
-                runs = queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
+            runs = in_turn(client, queue) if is_table and not detach else queue()
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
             raise typer.Exit(130) from None

@@ -133,7 +133,8 @@ class JobsCalls(Connection):
         of_videos = isinstance(items, Videos) or (
             isinstance(items, Manifest) and any(isinstance(task, VideoTask) for task in tasks)
         )
-        done_uris, done_paths = split_outputs(skip_done, on_scheduler=isinstance(items, Manifest))
+        prunes = output is not None and output.prune  # then the scheduler must see every item
+        done_uris, done_paths = split_outputs(skip_done, on_scheduler=isinstance(items, Manifest) or prunes)
         try:
             job = jobs_pb2.Job(
                 tasks=video_tasks(tasks) if of_videos else _plain(tasks),

@@ -18,13 +18,25 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, ZoofleetError
+from zoofleet._formats.identity import ENTRY_KEYS, Entry
+from zoofleet.errors import (
+    AlreadyExistsError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    ZoofleetError,
+)
 
 LOG: Final = "_delta_log"
 LAST_CHECKPOINT: Final = f"{LOG}/_last_checkpoint"
 
 TABLE_FORMAT: Final = 1
 """The value of the table property `zoofleet.formatVersion`."""
+
+KEY: Final = "_key"
+JOB: Final = "_job"
+MANIFEST: Final = "_manifest"
+"""The table's own columns: a hash of the row's identity, and the job and manifest that last wrote the row."""
 
 _VERSION_PROPERTY: Final = "zoofleet.formatVersion"
 _CHECKPOINT_INTERVAL: Final = 20
@@ -81,6 +93,25 @@ def read_snapshot(opener: Opener) -> Iterator[Snapshot]:
         yield Snapshot(opener, Path(folder))
 
 
+def read_entries(opener: Opener) -> Iterator[Entry]:
+    """Yield the results in a table, or raise as `read_snapshot` and `check_keys` do."""
+    with read_snapshot(opener) as snapshot:
+        if missing := {*ENTRY_KEYS, KEY} - set(snapshot.schema.names):
+            raise InvalidArgumentError(f"it lacks the column {min(missing)!r}")
+        for file in snapshot.files:
+            for batch in snapshot.batches(file, (*ENTRY_KEYS, KEY)):
+                check_keys(batch)
+                yield from map(Entry.of, batch.select(ENTRY_KEYS).to_pylist())
+
+
+def check_keys(rows: Any) -> None:
+    """Raise AlreadyExistsError if a record batch has rows that Zoofleet did not write."""
+    from pyarrow import compute as pc
+
+    if not pc.all(pc.match_substring_regex(rows[KEY], "^[0-9a-f]{32}$"), skip_nulls=False, min_count=0).as_py():
+        raise AlreadyExistsError(f"it has rows of another writer, without a valid {KEY}; delete them")
+
+
 def first_commit(schema: Any) -> tuple[str, bytes]:
     """Return the name and content of the commit that creates an empty table with a `pyarrow.Schema`."""
     from deltalake import DeltaTable
@@ -127,10 +158,10 @@ class Snapshot:
                     f"its log names {file.name[:200]!r}; accepted: Parquet files in the table's own folder"
                 )
 
-    def has_transaction(self, name: str) -> bool:
-        """Return whether a commit with this application ID is part of the table."""
+    def transaction(self, name: str) -> int | None:
+        """Return the number that a commit stored under this application ID, or None if there is no such commit."""
         with _damage("its log"):
-            return self._table.transaction_version(name) is not None
+            return self._table.transaction_version(name)
 
     def batches(self, file: DataFile, columns: Sequence[str] | None = None) -> Iterator[Any]:
         """Yield the rows of a data file as `pyarrow.RecordBatch`es with the table's types, a few MiB at a time.
@@ -142,18 +173,19 @@ class Snapshot:
         from pyarrow import parquet
 
         schema = self.schema if columns is None else pa.schema(map(self.schema.field, columns))
+        is_narrow = not any(pa.types.is_list(each.type) for each in schema)
         try:
             opened = self._opener(file.name)
         except NotFoundError:
             raise InvalidArgumentError(f"its data file {file.name} is missing") from None
         with opened, _damage(file.name):
             reader = parquet.ParquetFile(opened, pre_buffer=False, buffer_size=1024 * 1024)
-            rows = 8192 if columns else min(max(reader.metadata.num_rows * _BATCH_BYTES // (file.size + 1), 1), 1024)
+            rows = 8192 if is_narrow else min(max(reader.metadata.num_rows * _BATCH_BYTES // (file.size + 1), 1), 1024)
             for batch in reader.iter_batches(rows, columns=schema.names, use_threads=False):
                 yield batch.select(schema.names).cast(schema)
 
     def next_commit(
-        self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: str
+        self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: str, note: int
     ) -> list[tuple[str, bytes]]:
         """Return the files of the next version, by name and content, without writing them to the table.
 
@@ -172,7 +204,7 @@ class Snapshot:
                 actions,
                 "append",
                 self._table.schema(),
-                commit_properties=CommitProperties(app_transactions=[Transaction(transaction, 1, now)]),
+                commit_properties=CommitProperties(app_transactions=[Transaction(transaction, note, now)]),
                 post_commithook_properties=PostCommitHookProperties(cleanup_expired_logs=False),
             )
         names = [_commit_name(version)]

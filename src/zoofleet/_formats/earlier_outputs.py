@@ -8,10 +8,12 @@ from contextlib import suppress
 from itertools import count
 from typing import BinaryIO, Final
 
+from zoofleet._formats.delta_log import has_table, read_entries
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.json_lines import JsonLines
 from zoofleet._formats.registry import FORMATS, format_of
 from zoofleet.errors import (
+    AlreadyExistsError,
     FailedPreconditionError,
     InvalidArgumentError,
     NotFoundError,
@@ -46,7 +48,14 @@ def read_output(location: str, opener: Opener, shown: str) -> Iterator[Entry]:
         ZoofleetError: what `opener` and its files raise.
     """
     folder = location.rstrip("/")
+
+    def in_folder(name: str) -> BinaryIO:
+        return opener(f"{folder}/{name}")
+
     try:
+        if not location.endswith(".jsonl") and has_table(in_folder):
+            yield from read_entries(in_folder)
+            return
         lines = _find(opener, folder if location.endswith(".jsonl") else f"{folder}/{RESULTS_FILE}")
         if lines is not None:
             with lines:
@@ -56,7 +65,13 @@ def read_output(location: str, opener: Opener, shown: str) -> Iterator[Entry]:
             raise NotFoundError(f"it has no {RESULTS_FILE} or manifest.json")
         for each in jobs:
             yield from _read_parts(opener, each)
-    except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
+    except (
+        NotFoundError,
+        InvalidArgumentError,
+        FailedPreconditionError,
+        PermissionDeniedError,
+        AlreadyExistsError,
+    ) as error:
         raise type(error)(f"cannot read the earlier output {shown} (--skip-done): {error}") from None
 
 
@@ -81,7 +96,7 @@ def _read_parts(opener: Opener, folder: str) -> Iterator[Entry]:
         yield from (entry for entry in _read_unlisted_parts(opener, folder) if entry.frame is None)
         return
     with file:
-        parts = _listed_parts(file.read(_MAX_MANIFEST_BYTES))
+        parts = listed_parts(file.read(_MAX_MANIFEST_BYTES))
     for name, expected in parts:
         if (file := _find(opener, f"{folder}/{name}")) is None:
             raise NotFoundError(f"{name} is missing")
@@ -93,7 +108,8 @@ def _read_parts(opener: Opener, folder: str) -> Iterator[Entry]:
             raise InvalidArgumentError(f"{name} has {found} results, but manifest.json lists {expected}")
 
 
-def _listed_parts(data: bytes) -> list[tuple[str, int]]:
+def listed_parts(data: bytes) -> list[tuple[str, int]]:
+    """Return the name and result count of each part in a `manifest.json`, or raise as `read_output` does."""
     try:
         manifest = json.loads(data)
         if (version := manifest.get("format_version", 1)) > _FORMAT_VERSION:

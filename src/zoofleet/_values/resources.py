@@ -110,7 +110,7 @@ class Output:
         error: why results cannot be written. The failure is permanent if `end_time` is set.
         pruned_count: number of rows that `prune` removed.
         prune_warning: why `prune` removed nothing although the job succeeded.
-        amends: whether the job's results, of requeued dead letters, replace their errors in an existing output.
+        amends: for a job of requeued dead letters, the job in whose output the results replace their errors.
         prune: for `DELTA`, remove the rows of items that are gone from the manifest or `prune_scope`, once the job has
             succeeded. Set by the caller, as is `prune_scope`.
         prune_scope: URIs of folders, ending with `/`, or patterns, of which the job names every item. Required to prune
@@ -125,7 +125,7 @@ class Output:
     error: ZoofleetError | None = None
     pruned_count: int = 0
     prune_warning: str = ""
-    amends: bool = False
+    amends: str = ""
     prune: bool = field(default=False, kw_only=True)
     prune_scope: Sequence[str] = field(default=(), kw_only=True)
 

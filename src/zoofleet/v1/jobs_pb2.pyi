@@ -441,8 +441,8 @@ class Output(message.Message):
     """
     pruned_count: builtins.int
     """Output only. Rows that `prune` removed."""
-    amends: builtins.bool
-    """Output only. Set on a job of requeued dead letters, whose results replace their errors in an existing output."""
+    amends: builtins.str
+    """Output only. For a job of requeued dead letters, the job in whose output the results replace their errors."""
     prune_warning: builtins.str
     """Output only. Why `prune` removed nothing although the job succeeded; empty otherwise."""
     @builtins.property
@@ -471,7 +471,7 @@ class Output(message.Message):
         prune: builtins.bool = ...,
         prune_scope: abc.Iterable[builtins.str] | None = ...,
         pruned_count: builtins.int = ...,
-        amends: builtins.bool = ...,
+        amends: builtins.str = ...,
         prune_warning: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "error", b"error"]  # noqa: Y015

@@ -47,10 +47,10 @@ class Switches:
         write_file, write, finish = LocalFiles.write, Folder.write, Progress.finish_part
         extend, put_segment = Window.extend, Blobs.put_segment
 
-        def write_unless_full(files: LocalFiles, uri: str, data: bytes, root: str) -> None:
+        def write_unless_full(files: LocalFiles, uri: str, data: bytes, root: str, **options: Any) -> None:
             if (self._folder / "full").exists():
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            write_file(files, uri, data, root)
+            write_file(files, uri, data, root, **options)
 
         def write_part(folder: Folder, name: str, data: bytes) -> None:
             is_part = name.startswith("part-")

@@ -20,6 +20,7 @@
 -- @weight         how many plain items each item counts as
 -- @trace          the context of its trace, or ''
 -- @folder         the output's folder, or '' without an output
+-- @amends         1 if it adds to another job's output, and so takes its folder only when that is free; else 0
 -- @rule           the rule for the parts of the output
 -- @room           bytes of results that may be unwritten, or 0 if written results stay in Redis
 -- @worker         a worker that would take the whole job at once, or ''. Such a job has one task, data for each item, and
@@ -88,7 +89,7 @@ end
 if queued + items > tonumber(max_items) then
   return {'ITEMS', queued}
 end
-if folder ~= '' then
+if folder ~= '' and amends == '0' then
   local owner = redis.call('HGET', key('outputs', 'folders'), folder)
   if owner and has_output_to_come(owner) then
     return {'FOLDER', owner}

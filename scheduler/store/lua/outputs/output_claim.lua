@@ -11,6 +11,17 @@ local LIMIT = 100
 -- Milliseconds after which an output without enough results for a part is looked at again.
 local PAUSE = 1000
 
+-- Reserves a job's folder unless another job writes there. Only a job of dead letters does not have it from the start.
+local function take_folder(job)
+  local folder = redis.call('HGET', key('job', job), 'output:folder')
+  local owner = redis.call('HGET', key('outputs', 'folders'), folder)
+  if owner and owner ~= job and has_output_to_come(owner) then
+    return false
+  end
+  redis.call('HSET', key('outputs', 'folders'), folder, job)
+  return true
+end
+
 local due, since = {}, {}
 for level = 2, LEVEL do
   local offset = level == 2 and 0 or EXTENDED_OUTPUT + level_offset(level)
@@ -26,7 +37,8 @@ for _, job in ipairs(due) do
     unpack(redis.call('HMGET', key('job', job), 'output:rule', 'committed', 'output:written', 'output:wanted'))
   if not rule then
     redis.call('ZREM', key('outputs'), job) -- deleted by a scheduler that knows no outputs
-  elseif is_active(job) and committed - (written or 0) < tonumber(wanted or 1) and not waits_for_output(job) then
+  elseif is_active(job) and committed - (written or 0) < tonumber(wanted or 1) and not waits_for_output(job)
+    or not take_folder(job) then
     schedule_output(job, now_ms() + PAUSE)
   else
     -- The time, so that no token is given twice, not even where Redis has lost data.

@@ -2,6 +2,8 @@
 --
 -- ARGV[1]  job
 -- ARGV[2]  token
+-- ARGV[3]  number of rows that were pruned
+-- ARGV[4]  why none were, or ''
 --
 -- Returns 1, or 0 where another replica has taken over, which then does the same.
 
@@ -10,5 +12,8 @@ if not writes_output(ARGV[1], ARGV[2]) then
   return 0
 end
 redis.call('HDEL', key('job', ARGV[1]), 'output:error', 'output:since')
+if ARGV[3] ~= '0' or ARGV[4] ~= '' then
+  redis.call('HSET', key('job', ARGV[1]), 'output:pruned', ARGV[3], 'output:warning', ARGV[4])
+end
 end_output(ARGV[1])
 return 1

@@ -1,0 +1,47 @@
+"""Reads a finished job's manifest once more, to learn which items exist."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from dataclasses import replace
+from typing import Final
+
+from google.rpc import status_pb2
+
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._wire.status import from_status
+from zoofleet.errors import DataLossError, ItemTooLargeError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.turns import Turns
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+_PAGE_ITEMS: Final = 1024
+
+
+async def named_items(job: JobRecord, config: SchedulerConfig) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
+    """Yield the id and source of every item of a job's manifest, including those that the job skipped as done.
+
+    Raises:
+        DataLossError: the manifest has an invalid line or a damaged shard, which may stand for any items.
+        ZoofleetError: the manifest cannot be read.
+    """
+    spec = jobs_pb2.Job()
+    spec.CopyFrom(job.spec)
+    spec.result_folders.extend(spec.skip_done)
+    spec.ClearField("skip_done")
+    storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(spec.tenant)
+    unread = replace(job, spec=spec, items=0, tail="", last="", skipped="", cursor="")
+    reader = ManifestReader(storage, unread, config, Turns())
+    try:
+        while not reader.is_complete:
+            await reader.read(_PAGE_ITEMS)
+            for item in reader.page:
+                error = from_status(status_pb2.Status.FromString(item.status)) if item.status else None
+                if error is not None and not isinstance(error, ItemTooLargeError):
+                    raise DataLossError(f"{reader.uri}: {error}")
+                yield item.item_id, vision_pb2.Item.FromString(item.data[len(item.data) - item.source_bytes :]).source
+            reader.drop(len(reader.page))
+    finally:
+        reader.rest()

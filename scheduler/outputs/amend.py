@@ -1,0 +1,170 @@
+"""Puts the results of requeued dead letters into the folder of the job that they came from.
+
+They become a further part. Their errors are then removed from the earlier parts, and the manifest comes last. Each step
+can be repeated, and the manifest notes which job and part it has taken in.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, Final
+
+from zoofleet._formats.base import Layout
+from zoofleet._formats.image_ids import ImageIds
+from zoofleet._formats.registry import FORMATS
+from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._values.segment_items import span_of
+from zoofleet._wire.names import job_name
+from zoofleet.errors import DataLossError, NotFoundError
+from zoofleet.scheduler.outputs.folder import MANIFEST, Folder
+from zoofleet.scheduler.outputs.log import Slice
+from zoofleet.scheduler.outputs.parts import File, encode_part, with_parts
+from zoofleet.scheduler.queue.output_state import PART_RESULTS
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+_ERROR_KEYS: Final = ("item", "video", "frame", "model", "error")
+
+Test = Callable[[Mapping[str, Any]], bool]
+
+
+class Requeued:
+    """Tells which errors some results of one task replace.
+
+    Args:
+        results: the serialized results.
+        of_frames: whether they are of video segments, whose errors stand at their first frames.
+    """
+
+    def __init__(self, results: Sequence[bytes], *, of_frames: bool) -> None:
+        self._sources: dict[tuple[str, int | None], tuple[str, str]] = {}
+        self._starts: dict[str, list[int]] = defaultdict(list)
+        for result in map(vision_pb2.Result.FromString, results):
+            name, start, _ = span_of(result.item_id) if of_frames else (result.item_id, None, None)
+            self._sources[name, start] = result.source.name, result.source.version
+            if start is not None:
+                self._starts[name].append(start)
+        for starts in self._starts.values():
+            starts.sort()
+
+    def replaces(self, name: str, frame: int | None, source: str = "", version: str = "") -> bool:
+        """Return whether an error is that of one of the results, and not of another file or version."""
+        own = self._sources.get((name, frame))
+        pairs = zip(own or (), (source, version), strict=False)
+        return own is not None and all(ours == theirs for ours, theirs in pairs if ours and theirs)
+
+    def start_of(self, name: str, frame: int | None) -> int | None:
+        """Return the first frame of the segment that has a frame; None for an item that is not a video."""
+        starts = self._starts.get(name)
+        return None if frame is None or not starts else starts[max(bisect_right(starts, frame) - 1, 0)]
+
+
+class _KnownIds(ImageIds):
+    """Gives items the COCO image IDs that they already have in a folder."""
+
+    def __init__(self, folder: Folder, parts: Sequence[Mapping[str, Any]]) -> None:
+        super().__init__()
+        self._folder = folder
+        # An interrupted attempt may have moved the items to the new part.
+        self._numbers = [*(place for place, entry in enumerate(parts) if entry["error_count"]), len(parts)]
+
+    @cached_property
+    def _known(self) -> dict[str, int]:
+        known: dict[str, int] = {}
+        for number in self._numbers:
+            with suppress(NotFoundError):
+                data = self._folder.read(FORMATS[jobs_pb2.Output.FORMAT_COCO].part_names(number)[1])
+                known.update((row["item"], row["image_id"]) for row in map(json.loads, data.splitlines()))
+        return known
+
+    def assign(self, item_id: str) -> int:
+        return self._known[item_id] if item_id in self._known else super().assign(item_id)
+
+
+def amend_folder(folder: Folder, job: JobRecord, index: int, part: Slice, frames: FramesInOrder | None) -> None:
+    """Take the part `index` of a job of dead letters into a complete output. This blocks.
+
+    Raises:
+        DataLossError: the folder no longer has the output.
+        ZoofleetError: what `Folder` raises.
+    """
+    manifest, origin = folder.manifest(), f"{job_name(job.job_id)}/{index}"
+    if manifest is None or manifest.get("job") != job.spec.output.amends:
+        raise DataLossError(f"it does not have the complete output of {job.spec.output.amends}")
+    parts = manifest["parts"]
+    if not part.stored or any(entry.get("requeued") == origin for entry in parts):
+        return
+    output_format, number = job.spec.output.format, len(parts)
+    made = encode_part(
+        output_format,
+        number,
+        number * PART_RESULTS,  # above the numbers of all label maps and flows so far
+        part.stored,
+        lambda file: folder.write(file.name, file.data),
+        frames,
+        last=part.last,
+        layout=replace(Layout.of_job(job.spec), image_ids=_KnownIds(folder, parts)),
+    )
+    for file in reversed(made.files):
+        folder.write(file.name, file.data)
+    requeued, model = Requeued(part.stored, of_frames=frames is not None), job.spec.tasks[0].model
+
+    def is_replaced(record: Mapping[str, Any]) -> bool:
+        name = record.get("video") or record["item"]
+        return record.get("model", model) == model and requeued.replaces(name, record.get("frame"))
+
+    for place, entry in enumerate(parts):
+        if entry["error_count"]:
+            parts[place] = _without(folder, FORMATS[output_format].part_names(place), entry, is_replaced)
+    folder.write(MANIFEST, with_parts(manifest, [*parts, made.entry | {"requeued": origin}]))
+
+
+def _without(folder: Folder, names: Sequence[str], entry: dict[str, Any], is_replaced: Test) -> dict[str, Any]:
+    """Remove the replaced errors from a part, and return its new entry in the manifest."""
+    errors_name = names[-1]  # only COCO has several files: detections, images and errors
+    remove = _parquet_without if errors_name.endswith(".parquet") else _lines_without
+    data, errors = remove(folder.read(errors_name), is_replaced)
+    if errors == entry["error_count"]:
+        return entry
+    files = [File(errors_name, data)]
+    others = {file["name"]: file for file in entry.get("files", ())}
+    if len(names) > 1 and names[1] in others:
+        lines = folder.read(names[1]).splitlines(keepends=True)
+        files.append(File(names[1], b"".join(line for line in lines if not is_replaced(json.loads(line)))))
+    for file in files:
+        folder.write(file.name, file.data)
+    changed = {"files": list((others | {file.name: file.entry for file in files}).values())}
+    counts = {"result_count": entry["result_count"] - entry["error_count"] + errors, "error_count": errors}
+    return entry | (changed if others else files[0].entry) | counts
+
+
+def _lines_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
+    """Return JSON Lines without the replaced errors, and the number of errors left."""
+    kept, errors = [], 0
+    for line in data.splitlines(keepends=True):
+        if b'"error":' in line and "error" in (record := json.loads(line)):
+            if is_replaced(record):
+                continue
+            errors += 1
+        kept.append(line)
+    return b"".join(kept), errors
+
+
+def _parquet_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
+    """Do the same for a Parquet file."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    table = parquet.ParquetFile(io.BytesIO(data)).read(use_threads=False)
+    rows = table.select([key for key in _ERROR_KEYS if key in table.column_names]).to_pylist()
+    table = table.filter(pa.array([not (row["error"] and is_replaced(row)) for row in rows], pa.bool_()))
+    buffer = io.BytesIO()
+    parquet.write_table(table, buffer)
+    return buffer.getvalue(), table.num_rows - table["error"].null_count

@@ -1,0 +1,118 @@
+"""Validates the output that a client asks for, before the job does any work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from zoofleet._formats.base import Layout
+from zoofleet._formats.delta_log import require_deltalake
+from zoofleet._formats.identity import model_name_of
+from zoofleet._formats.registry import FORMATS
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import filters, split_pattern
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.errors import (
+    AlreadyExistsError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    UnavailableError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.outputs.folder import Folder
+from zoofleet.v1 import jobs_pb2
+
+DELTA: Final = jobs_pb2.Output.FORMAT_DELTA
+
+_CHECK_SECONDS: Final = 5.0
+"""How long a client waits for a look at the folder."""
+
+_MAX_SCOPES: Final = 1000
+_MAX_SCOPE_CHARACTERS: Final = 4096
+
+
+def checked_output(
+    output: jobs_pb2.Output, kinds: Sequence[TaskKind], tenant: str, config: SchedulerConfig
+) -> jobs_pb2.Output:
+    """Return what a client may ask for of an output, without looking at the folder.
+
+    Args:
+        output: what the client asks for.
+        kinds: the kinds of the job's tasks.
+        tenant: the job's tenant.
+        config: the scheduler's settings, which allow folders.
+
+    Raises:
+        InvalidArgumentError: the URI or the format is none, or the format does not suit the tasks or options.
+        PermissionDeniedError: the URI is not under a prefix that the operator allows.
+        FailedPreconditionError: the scheduler lacks a package for the format.
+    """
+    Storage(config.output_prefixes).of(tenant).check_folder(output.uri)
+    wanted = output.format or jobs_pb2.Output.FORMAT_JSONL
+    if wanted == DELTA:
+        require_deltalake(" on the scheduler")
+    elif wanted not in FORMATS:
+        raise InvalidArgumentError(f"output format {wanted} is unknown; accepted: JSONL, PARQUET, COCO and DELTA")
+    elif output.prune:
+        raise InvalidArgumentError("prune is set for a folder of parts; accepted: the output format DELTA")
+    else:
+        FORMATS[wanted].check(kinds)
+    _check_scopes(output)
+    return jobs_pb2.Output(
+        uri=output.uri.rstrip("/"), format=wanted, prune=output.prune, prune_scope=output.prune_scope
+    )
+
+
+def _check_scopes(output: jobs_pb2.Output) -> None:
+    if len(output.prune_scope) > (_MAX_SCOPES if output.prune else 0):
+        raise InvalidArgumentError(
+            f"prune_scope has {len(output.prune_scope)} URIs; accepted: up to {_MAX_SCOPES}, and only with prune"
+        )
+    for scope in output.prune_scope:
+        _, pattern = split_pattern(scope)
+        if len(scope) > _MAX_SCOPE_CHARACTERS or "://" not in scope or not (pattern or scope.endswith("/")):
+            raise InvalidArgumentError(
+                f"prune_scope has {scope[:200]!r}; accepted: the URI of a pattern, or of a folder with a final '/'"
+            )
+        filters(pattern)
+
+
+async def check_output(spec: jobs_pb2.Job, config: SchedulerConfig) -> None:
+    """Check that a job's output can be written, as far as that shows within seconds.
+
+    Args:
+        spec: the job, with its tasks resolved.
+        config: the scheduler's settings.
+
+    Raises:
+        AlreadyExistsError: the folder has the output of another job, other files, or a table with other columns.
+        InvalidArgumentError: the table is damaged, or a model is named twice for it.
+        FailedPreconditionError: the table is another writer's, or of a newer format.
+        PermissionDeniedError, NotFoundError, ResourceExhaustedError: the folder cannot be written.
+    """
+    folder = Folder(Storage(config.output_prefixes).of(spec.tenant), spec.output.uri)
+    with suppress(TimeoutError, UnavailableError):  # then it is tried until it can be written
+        async with asyncio.timeout(_CHECK_SECONDS):
+            await in_thread((lambda: _check_table(folder, spec)) if spec.output.format == DELTA else folder.check)
+
+
+def _check_table(folder: Folder, spec: jobs_pb2.Job) -> None:
+    from zoofleet.scheduler.outputs.delta.table import Table
+
+    try:
+        folder.probe()
+        Table(folder, Layout.of_job(spec)).check(rows=True)
+    except (AlreadyExistsError, FailedPreconditionError, InvalidArgumentError) as error:
+        raise type(error)(f"cannot write a table to {spec.output.uri[:200]!r}: {error}") from None
+
+
+def check_models(spec: jobs_pb2.Job) -> None:
+    """Raise InvalidArgumentError if a job's table would get two results per item of one model."""
+    names = [model_name_of(task) for task in spec.tasks]
+    if spec.output.format == DELTA and len(set(names)) < len(names):
+        raise InvalidArgumentError(
+            f"the models are {', '.join(names)}; accepted: each once, because a table has one row per item and model"
+        )

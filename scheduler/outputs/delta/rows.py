@@ -1,0 +1,65 @@
+"""The columns that a table adds to the records of results, and sets of their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute as pc
+
+from zoofleet._formats.base import Layout
+from zoofleet._formats.delta_log import JOB, KEY, MANIFEST, check_keys
+from zoofleet._formats.parquet import schema_of
+from zoofleet.scheduler.outputs.names import ITEM_DIGITS, hashed
+
+Mask = NDArray[np.bool_]
+
+KEY_COLUMNS: Final = ("item", "video", "frame", "source", "source_version", "error", KEY, JOB, MANIFEST)
+"""What decides whether a row stays."""
+
+_MODEL_DIGITS: Final = 8
+
+
+def table_schema(layout: Layout) -> pa.Schema:
+    """Return the columns of a Parquet output, followed by the table's own."""
+    return pa.schema([*schema_of(layout), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
+
+
+def key_of(item_key: str, model: str) -> str:
+    """Return the `_key` of a result's identity: a hash of the item's key, then one of the model's name."""
+    return hashed(item_key) + model_part(model)
+
+
+def model_part(model: str) -> str:
+    """Return what the keys of a model's rows end with."""
+    return hashed(model)[:_MODEL_DIGITS]
+
+
+def keys_in(rows: Any) -> NDArray[np.bytes_]:
+    """Return the keys of a record batch, shape (N,), or raise AlreadyExistsError if another writer has added rows."""
+    check_keys(rows)
+    return np.array(rows[KEY].to_pylist(), f"S{ITEM_DIGITS + _MODEL_DIGITS}")
+
+
+def item_parts(keys: NDArray[np.bytes_]) -> NDArray[np.bytes_]:
+    """Return the part of each key that all models of an item share."""
+    return keys.astype(f"S{ITEM_DIGITS}")
+
+
+def names_in(rows: Any) -> list[str]:
+    """Return the item's id or the video's name of each row."""
+    return list(pc.coalesce(rows["video"], rows["item"], "").to_pylist())
+
+
+def mask_of(condition: Any) -> Mask:
+    """Convert an Arrow array of booleans, in which null counts as false."""
+    return np.array(pc.fill_null(condition, False), np.bool_)
+
+
+def of_models(rows: Any, models: Iterable[str]) -> Mask:
+    """Return which rows belong to one of the models."""
+    endings = pc.utf8_slice_codeunits(rows[KEY], ITEM_DIGITS)
+    return mask_of(pc.is_in(endings, pa.array(map(model_part, models), pa.string())))

@@ -1,0 +1,103 @@
+"""`read_output`: opens the results of jobs, commands and cameras as one table, without a cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Literal, overload
+from urllib.parse import unquote_to_bytes
+
+from zoofleet._formats.delta_log import Opener
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
+
+if TYPE_CHECKING:
+    import pandas as pd
+    import pyarrow as pa
+
+    from zoofleet._formats.output_tables import Lister
+
+
+@overload
+def read_output(
+    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: Literal[False] = False
+) -> pa.Table: ...
+@overload
+def read_output(
+    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: Literal[True]
+) -> pd.DataFrame: ...
+def read_output(
+    uri: str | os.PathLike[str], *, columns: Sequence[str] | None = None, as_pandas: bool = False
+) -> pa.Table | pd.DataFrame:
+    """Read an output into memory, with one row per item and model, or per frame and model.
+
+    Every format gives the columns of a Parquet output, followed by any others that it has. An output without results
+    gives a table without rows. If a job is still writing its folder, this warns and reads the parts so far.
+
+    Args:
+        uri: the path or URI (`file:`, `s3:`, `gs:`, `az:`) of a job's output in any format, a command's `--out` folder,
+            a camera stream's output, or a single `.jsonl` or `.parquet` file of results. Buckets are read with the
+            credentials of this process.
+        columns: the columns to read. None for all.
+        as_pandas: return a `pandas.DataFrame` instead of a `pyarrow.Table`.
+
+    Raises:
+        NotFoundError: there is no output, or one of its parts is missing.
+        InvalidArgumentError: the output is damaged, or lacks one of the columns.
+        FailedPreconditionError: a package is not installed, or the output needs a newer version of Zoofleet.
+        PermissionDeniedError, UnavailableError: the files cannot be read.
+    """
+    if find_spec("pyarrow") is None:
+        raise FailedPreconditionError("read_output requires pyarrow: run pip install '.[parquet]' in a clone")
+    if as_pandas and find_spec("pandas") is None:
+        raise FailedPreconditionError("pandas is not installed: run pip install pandas")
+    if isinstance(columns, str) or (columns is not None and not columns):
+        raise InvalidArgumentError(f"columns is {columns!r}; accepted: a list of one or more names, or None")
+    from zoofleet._formats.output_tables import OutputReader
+
+    location = os.fspath(uri)
+    if location.startswith("file://"):
+        location = os.fsdecode(unquote_to_bytes(location.removeprefix("file://").removeprefix("localhost")))
+    files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
+    try:
+        try:
+            table = OutputReader(*files(location), columns).folder()
+        except NotFoundError:
+            folder, name = os.path.split(location)
+            if not name.endswith((".jsonl", ".parquet")):
+                raise
+            table = OutputReader(*files(folder), columns).file(name)
+    except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
+        raise type(error)(f"cannot read the output {os.fspath(uri)!r}: {error}") from None
+    return table.to_pandas() if as_pandas else table
+
+
+def _on_disk(location: str) -> tuple[Opener, Lister]:
+    folder = Path(location).expanduser()
+
+    def open_file(name: str) -> BinaryIO:
+        try:
+            return (folder / name).open("rb")
+        except (FileNotFoundError, NotADirectoryError):
+            raise NotFoundError(f"{name} is missing") from None
+        except PermissionError as error:
+            raise PermissionDeniedError(str(error)) from None
+        except (OSError, ValueError) as error:
+            raise InvalidArgumentError(str(error)) from None
+
+    return open_file, lambda glob: sorted(str(path.relative_to(folder)) for path in folder.glob(glob))
+
+
+def _in_bucket(folder: str) -> tuple[Opener, Lister]:
+    try:
+        from zoofleet._serving.storage.storage import Storage
+    except ImportError as error:
+        raise FailedPreconditionError(
+            f"{error.name} is not installed: run pip install '.[s3]', '.[gcs]' or '.[azure]' in a clone"
+        ) from None
+    storage = Storage([folder])
+    return (
+        lambda name: storage.open(f"{folder}/{name}"),
+        lambda glob: [uri.removeprefix(f"{folder}/") for uri in storage.list(f"{folder}/{glob}")],
+    )

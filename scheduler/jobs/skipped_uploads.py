@@ -76,7 +76,7 @@ class SkippedUploads:
                     f"skipped has {count} of {reason[:80]!r}; accepted: up to {_MAX_COUNT} of "
                     f"{' or '.join(DONE_REASONS)}"
                 )
-            self.counts += Counter({reason: count})
+            self.counts[reason] += count
 
     def drops(self, item_id: str, item: vision_pb2.Item, position: int) -> bool:
         """Return whether an item is done. One without a source gets one if the job has an output or `skip_done`.
@@ -94,14 +94,18 @@ class SkippedUploads:
         elif item.media and not is_segment and (self._spec.skip_done or self._spec.HasField("output")):
             name, source.version = identity_of(item)
             source.name = name[: _MAX_NAME_BYTES // 4]
+        own_id = span_of(item_id)[0] if is_segment else item_id
+        if source.name and own_id == str(position) and not source.HasField("by_source"):
+            source.by_source = True
         if self._spec.output.prune and self._inventory is not None:
-            self._inventory.add(span_of(item_id)[0] if is_segment else item_id, source)
+            self._inventory.add(own_id, source)
             if not item.HasField("source"):
                 self.lose_inventory()
         if self.done is None or not item.HasField("source"):
             return False
-        own_id = span_of(item_id)[0] if is_segment else item_id
-        reason = self.done.reason("" if own_id == str(position) else own_id, source.name or own_id, source.version)
+        is_position = source.by_source and own_id.isdecimal()
+        name = source.name or own_id
+        reason = self.done.reason("" if is_position else own_id, name, source.version, by_source=source.by_source)
         if reason is not None:
             self.counts[reason] += not source.partial
             self.dropped += 1

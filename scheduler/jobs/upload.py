@@ -31,7 +31,7 @@ from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
 from zoofleet.scheduler.manifests.reader import check_manifest
-from zoofleet.scheduler.manifests.selection import check_earlier_outputs
+from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
 from zoofleet.scheduler.queue.job_policy import set_terms
 from zoofleet.scheduler.queue.queue import Queue
@@ -157,6 +157,7 @@ class Upload:
                     await self._queue.check_output(self._spec)
                     await check_output(self._spec, self._config)
                 if self._spec.skip_done:
+                    await expand_patterns(self._spec, self._config, _EARLIER_OUTPUTS)
                     await check_earlier_outputs(self._spec, self._config)
             except AlreadyExistsError:
                 made = await self._made()  # the same request may have made the job a moment ago
@@ -257,7 +258,7 @@ class Upload:
 
     async def _take_manifest(self, uri: str) -> None:
         self._joiner.finish()
-        if not uri or self._staged or self._batch or self._skipped.counts:
+        if not uri or self._staged or self._batch or self._skipped.dropped:
             raise InvalidArgumentError(f"manifest_uri {uri[:200]!r}; accepted: a URI in place of all items")
         if not self._known:  # else that job was made, whatever has become of its manifest
             config = self._config

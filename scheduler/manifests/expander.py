@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._formats.done_items import done_count
+from zoofleet._formats.done_items import DONE_REASONS, done_count
 from zoofleet._serving.faults import fault
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.backoff import backoff
@@ -338,6 +338,7 @@ class _Expansion:
     async def _read(self, most: int) -> ZoofleetError | None:
         """Have the reader's page filled, and return what keeps it from that."""
         reader, limit = self._reader, self._config.max_manifest_items
+        was_complete = reader.is_complete
         notices = asyncio.create_task(self._explain_waits())
         try:
             await reader.read(most)
@@ -345,7 +346,13 @@ class _Expansion:
             return error
         finally:
             notices.cancel()
-        if reader.is_complete and not reader.first + len(reader.page) + done_count(json.loads(reader.skipped or "{}")):
+        done = 0
+        if reader.is_complete:
+            found = json.loads(reader.skipped or "{}")
+            done = done_count(found) + done_count(self._job.spec.skipped)
+            if not was_complete:
+                self._counts.skipped.update({reason: found.get(reason, 0) for reason in DONE_REASONS})
+        if reader.is_complete and not reader.first + len(reader.page) + done:
             skipped = reader.listing.describe_skipped() if reader.listing else ""
             return InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more")
         if reader.first + len(reader.page) > limit:

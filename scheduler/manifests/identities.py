@@ -33,11 +33,12 @@ class Identities:
         if not uri.startswith("file:"):
             return uri_name(uri), uri.version if isinstance(uri, Listed) else ""
         parent, _, quoted = uri.rpartition("/")
-        folder, name = self._folder(parent), unquote_to_bytes(quoted)
-        if folder is None or b"/" in name or name in (b"", b".", b".."):
+        is_plain = not _NEEDS_QUOTING.search(quoted)
+        folder, name = self._folder(parent), quoted if is_plain else os.fsdecode(unquote_to_bytes(quoted))
+        if folder is None or "/" in name or name in ("", ".", ".."):
             return uri, ""
         path, prefix = folder
-        source = prefix + (quote(name) if _NEEDS_QUOTING.search(quoted) else quoted)
+        source = prefix + (quoted if is_plain else quote(os.fsencode(name)))
         try:
             status = os.lstat(path + name)
             if stat.S_ISLNK(status.st_mode):
@@ -46,9 +47,9 @@ class Identities:
             return source, ""
         return source, file_version(status)
 
-    def _find_folder(self, uri: str) -> tuple[bytes, str] | None:
+    def _find_folder(self, uri: str) -> tuple[str, str] | None:
         try:
             path = self._storage.real_path(f"{uri}/")
         except ZoofleetError:
             return None
-        return os.fsencode(path) + b"/", folder_uri(path)
+        return f"{path}/", folder_uri(path)

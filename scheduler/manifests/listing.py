@@ -83,13 +83,16 @@ class Listing:
         self._left_out = output_folders(self._decoded(self._root), outputs)
         self.total = ""
 
-    def items(self, start: int, after: str = "", skipped: str = "") -> Iterator[ManifestItem]:
+    def items(
+        self, start: int, after: str = "", skipped: str = "", skips: Callable[[str], bool] | None = None
+    ) -> Iterator[ManifestItem]:
         """Yield the items, each with the counts of the files that were skipped before it.
 
         Args:
             start: the number of items to leave out.
             after: the URI of the last of these, from which the listing then continues; empty to list from the start.
             skipped: the counts of that item.
+            skips: says whether to leave out a file that would be an item, which is cheaper than making the item.
 
         Raises:
             ZoofleetError: what `Storage.list` raises, also after some items.
@@ -105,6 +108,8 @@ class Listing:
         entries = self._pairs(files, counts) if self._takes_pairs else files
         text, counted, line = _NOTHING, 0, start if after else 0
         for line, entry in enumerate(entries, start + 1 if after else 1):
+            if skips is not None and isinstance(entry, str) and skips(entry):
+                continue
             if counted != counts.total():
                 text, counted = json.dumps(counts), counts.total()
             if line > start:

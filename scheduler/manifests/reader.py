@@ -256,9 +256,9 @@ class ManifestReader:
         except Exception:  # noqa: BLE001 - logged as a fault
             raise fault(f"reading the manifest at {self.uri}") from None
 
-    def _open(self, start: int, after: str = "", skipped: str = "") -> Iterator[ManifestItem]:
+    def _open(self, start: int, after: str = "", skipped: str = "", *, skips: bool = False) -> Iterator[ManifestItem]:
         if self.listing is not None:
-            yield from self.listing.items(start, after, skipped)
+            yield from self.listing.items(start, after, skipped, self._selection.skips_file if skips else None)
         elif after:
             yield from read_manifest(self._storage, self._manifest_uri, start, after)
         else:
@@ -273,7 +273,7 @@ class ManifestReader:
     def _after(self, start: int, name: str, tail: str, skipped: str, cursor: str) -> Iterator[ManifestItem]:
         """Yield the items after the first `start`, the last of which has this id, digest, counts and cursor."""
         if not start:
-            yield from self._open(0)
+            yield from self._open(0, skips=True)
             return
         # The id of a file in a folder is its URI, unless that is too long.
         file = vision_pb2.Item(media=[vision_pb2.Media(uri=name)])
@@ -282,7 +282,7 @@ class ManifestReader:
             and not cursor
             and digest(StagedItem.of(name, file, self._max_item_bytes)) == tail
         ):
-            yield from self._open(start, name, skipped)
+            yield from self._open(start, name, skipped, skips=True)
             return
         items = self.listing.resume(start - 1, cursor, skipped) if cursor and self.listing else self._open(start - 1)
         last = next(items, None)

@@ -9,16 +9,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
+from urllib.parse import unquote
 
 from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
-from zoofleet._formats.earlier_outputs import read_output
-from zoofleet._formats.identity import Entry
+from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, read_output
+from zoofleet._formats.identity import Entry, needs_by_source, version_with_columns
 from zoofleet._serving.storage.calls import in_thread, progress
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import shown
+from zoofleet._serving.storage.uris import shown, split_pattern
 from zoofleet._wire.sources import joined
-from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.identities import Identities
 from zoofleet.scheduler.manifests.source import ManifestItem
@@ -30,8 +31,7 @@ _CHECK_SECONDS: Final = 5.0
 
 def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator[Entry]]:
     """Return lazy readers of a job's `skip_done`. They may be wherever its tenant may read or write."""
-    prefixes = (*config.uri_prefixes, *config.output_prefixes)
-    storage = Storage(prefixes, config.uri_networks, config.anonymous_prefixes).of(job.tenant)
+    storage = _storage_of(job, config)
 
     def read(uri: str) -> Iterator[Entry]:
         is_own = uri.rstrip("/") == job.output.uri and job.output.format == jobs_pb2.Output.FORMAT_DELTA
@@ -39,6 +39,40 @@ def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator
             yield from read_output(uri, storage.open, shown(uri))
 
     return [read(uri) for uri in job.skip_done]
+
+
+def _storage_of(job: jobs_pb2.Job, config: SchedulerConfig) -> Storage:
+    prefixes = (*config.uri_prefixes, *config.output_prefixes)
+    return Storage(prefixes, config.uri_networks, config.anonymous_prefixes).of(job.tenant)
+
+
+async def expand_patterns(job: jobs_pb2.Job, config: SchedulerConfig, most: int) -> None:
+    """Replace the globs in a job's `skip_done` with the outputs that they match now.
+
+    Raises:
+        NotFoundError: a glob matches no output.
+        InvalidArgumentError: there are more than `most` outputs.
+        ZoofleetError: what `Storage.list` raises.
+    """
+    storage = _storage_of(job, config)
+
+    def matches(uri: str) -> list[str]:
+        pattern = uri.rstrip("/")
+        if uri.startswith("http") or pattern == job.output.uri or not split_pattern(pattern)[1]:
+            return [uri]
+        if pattern.endswith(".jsonl"):
+            found = list(storage.list(pattern))
+        else:
+            files = (file.rpartition("/") for file in storage.list(f"{pattern}/*.json*"))
+            found = [folder for folder, _, name in files if name in OUTPUT_MARKS]
+        if not found:
+            raise NotFoundError(f"the pattern {shown(uri)} (--skip-done) matches no earlier output")
+        return found
+
+    uris = await in_thread(lambda: list(dict.fromkeys(match for uri in job.skip_done for match in matches(uri))))
+    if len(uris) > most:
+        raise InvalidArgumentError(f"skip_done matches {len(uris)} outputs; accepted: at most {most}")
+    job.skip_done[:] = uris
 
 
 async def check_earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> None:
@@ -88,13 +122,30 @@ class Selection:
                     name, version = item.source.name, item.source.version
                 else:
                     name, version = joined([self._identities.of(uri) for uri in entry.uris])
-                if done is not None and (reason := done.reason(entry.item_id, name, version)):
+                version = version_with_columns(version, item.source)
+                by_source = _is_listed_path(entry) and needs_by_source(entry.item_id, name)
+                if done is not None and (reason := done.reason(entry.item_id, name, version, by_source=by_source)):
                     counts[reason] += 1
                     progress()
                     continue
                 item.source.name, item.source.version = name, version
+                if by_source:
+                    item.source.by_source = True
             yield replace(entry, skipped=self.with_done(entry.skipped)) if counts else entry
+
+    def skips_file(self, uri: str) -> bool:
+        """Return whether a listed file is done, and count it if so. The entries given to `select` may call this."""
+        if self._done is None or (reason := self._done.reason(uri, *self._identities.of(uri))) is None:
+            return False
+        self._counts[reason] += 1
+        progress()
+        return True
 
     def with_done(self, skipped: str) -> str:
         """Add the items that were left out so far to a `Job.skipped` in JSON."""
         return json.dumps(json.loads(skipped or "{}") | self._counts) if self._counts else skipped
+
+
+def _is_listed_path(entry: ManifestItem) -> bool:
+    """Return whether an item's id is the relative path that its manifest lists it by, which may pass a link."""
+    return "/" in entry.item_id and len(entry.uris) == 1 and unquote(entry.uris[0]).endswith(f"/{entry.item_id}")

@@ -10,6 +10,7 @@ from typing import Final
 from prometheus_client.core import Metric
 
 from zoofleet._catalog import metric_label
+from zoofleet._formats.done_items import DONE_REASONS
 from zoofleet._serving.telemetry.histograms import OTHER
 from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with_most
 from zoofleet.errors import ZoofleetError
@@ -83,6 +84,13 @@ class SchedulerMetrics:
             f"Items that this scheduler dispatched to workers. The first {MAX_TENANTS} tenants have their own series.",
             counts.items,
             "tenant",
+        )
+        yield counter(
+            "zoofleet_scheduler_skipped_items_total",
+            "Items that jobs skipped because an earlier output has their results, by reason: done, or done_by_name if "
+            "changes cannot be detected. Those of a manifest count once it has been read.",
+            {reason.value: counts.skipped[reason] for reason in DONE_REASONS},
+            "reason",
         )
         yield counter(
             "zoofleet_scheduler_commits_total",

@@ -253,11 +253,12 @@ class JobRecord:
             error=self.error,
             expanding=self.expanding,
             paused=self.paused,
-            skipped=json.loads(self.skipped) if self.skipped else None,
             damaged_shards=json.loads(self.cursor)["damaged"] if self.cursor else None,
             warnings=self.warnings,
         )
         job.MergeFrom(self.spec)
+        for reason, count in json.loads(self.skipped or "{}").items():  # the spec has those that the client left out
+            job.skipped[reason] += count
         if self.output is not None:
             self.output.add_to(job.output)
         for field, milliseconds in (

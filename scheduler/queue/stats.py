@@ -35,6 +35,7 @@ class Counts:
     Attributes:
         claims: asked for chunks, by whether there was one: `leased` or `empty`.
         items: items leased, by tenant.
+        skipped: items that jobs left out because an earlier run has done them, by `done` or `done_by_name`.
         commits: commits of results, by whether the lease was still there: `committed` or `lease_lost`.
         results: results committed, by whether they were errors: `ok` or `error`.
         releases: chunks handed back, by the cause.
@@ -47,6 +48,7 @@ class Counts:
 
     claims: Counter[str] = field(default_factory=Counter)
     items: Counter[str] = field(default_factory=Counter)
+    skipped: Counter[str] = field(default_factory=Counter)
     commits: Counter[str] = field(default_factory=Counter)
     results: Counter[str] = field(default_factory=Counter)
     releases: Counter[str] = field(default_factory=Counter)

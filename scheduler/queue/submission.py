@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from zoofleet._formats.done_items import done_count
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.levels import BASIC, level_of
 from zoofleet.errors import (
@@ -178,6 +179,8 @@ class Submission(JobControl):
                 self.counts.leased(spec.tenant, len(last))
         finally:
             taker.take(lease)
+        if outcome in (b"LEASED", b"OK"):
+            self.counts.skipped.update(dict(spec.skipped))
         if outcome == b"LEASED":
             return JobRecord.begun(job, len(last), details[1])
         if outcome == b"CONFLICT":
@@ -231,6 +234,7 @@ class Submission(JobControl):
             "data_count": job.data_count,
             "deadline": deadline_of(spec) or 0,
             "share": repr(spec.max_error_share) if spec.HasField("max_error_share") else "",
+            "done_count": done_count(spec.skipped),
             "retries": spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries,
             "weight": max(map(weight_of, spec.tasks)),
             "trace": job.trace,

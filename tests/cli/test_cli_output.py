@@ -7,8 +7,9 @@ import pytest
 from rich.console import Console
 
 from zoofleet._cli.console import escape, printable
-from zoofleet._cli.results import output
-from zoofleet._cli.results.output import FileNames, ResultFile
+from zoofleet._cli.results import result_file
+from zoofleet._cli.results.merged_results import FileNames
+from zoofleet._cli.results.result_file import ResultFile
 from zoofleet._formats.json_lines import json_line
 from zoofleet.errors import FailedPreconditionError
 
@@ -16,7 +17,7 @@ from zoofleet.errors import FailedPreconditionError
 @pytest.fixture
 def notices(monkeypatch):
     text = io.StringIO()
-    monkeypatch.setattr(output, "stderr", lambda: Console(file=text))
+    monkeypatch.setattr(result_file, "stderr", lambda: Console(file=text))
     return text
 
 

@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster
 from tests.support.forked import PYTHON
 
 from zoofleet import Client
-from zoofleet._cli.results.output import ResultFile
+from zoofleet._cli.results.result_file import ResultFile
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.errors import ItemTooLargeError
 
@@ -186,6 +186,45 @@ def test_a_second_run_merges_only_the_changes_into_its_folder(submit, option):
     names = [Path(record["item"]).stem for record in records() if "error" not in record]
     assert (sorted(names[:2]), sorted(names[2:])) == (["deleted", "same"], ["added", "repaired", "replaced"])
     assert len(records()) == 5
+
+
+def test_a_nightly_run_counts_its_skipped_items_as_successes(submit):
+    shutil.copytree("frames", "photos")
+    Path("photos/broken.jpg").write_text("not an image")
+    for place, option in enumerate([(), (), ("--manifest",)]):
+        shutil.copy("scene.jpg", f"photos/new{place}.jpg")
+        printed = submit(*option, "photos", "--skip-done", "out", "--max-error-share", "0.3", code=1).stdout
+        assert "succeeded" in printed.lower() and "1 failed" in printed
+    assert sorted(Path(each["item"]).name for each in records()) == sorted(os.listdir("photos"))  # noqa: PTH208
+
+
+def test_a_detached_second_run_is_merged_even_if_it_skips_nothing(submit, address):
+    submit("scene.jpg")
+    job = submit("turned.jpg", "--skip-done", "out", "--detach").stdout.strip()
+    subprocess.run([PYTHON, "-m", "zoofleet", "jobs", "results", job, "-f", "-o", "out", "-a", address], check=True)
+    assert [record["item"] for record in records()] == ["scene.jpg", "turned.jpg"]
+
+
+def test_skip_done_takes_globs(submit):
+    submit("frames/1.jpg", "--out", "night-1")
+    submit("frames/2.jpg", "--output-uri", "night-2", "--output-format", "parquet")
+    Path("night-3.log").touch()
+    for option in ((), ("--manifest",)):
+        assert "skipped 2 items already done" in submit(*option, "frames", "--skip-done", "night-*").stdout
+        assert "matches no earlier output" in " ".join(
+            submit(*option, "frames", "--skip-done", "day-*", code=1).stderr.split()
+        )
+
+
+def test_a_second_run_of_files_in_place_lists_only_what_is_left(submit):
+    Path("large").mkdir()
+    for name in "ab":
+        Path(f"large/{name}.jpg").write_bytes(Path("scene.jpg").read_bytes() + bytes(5 << 20))
+    assert "in place" in submit("large", "--skip-done", "out").stderr
+    assert "skipped 2 items already done" in submit("large", "--skip-done", "out").stdout
+    os.utime("large/a.jpg")
+    assert "skipped 1 item already done" in submit("large", "--skip-done", "out").stdout
+    assert [record["item"] for record in records()] == ["large/b.jpg", "large/a.jpg"]
 
 
 def test_a_second_run_skips_whole_videos(submit):

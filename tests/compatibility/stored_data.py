@@ -5,6 +5,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
+from tests.compatibility import second_runs
 from tests.system.rolling.run import PATIENCE, Programs, Server, worker_of
 
 from zoofleet._local.redis_server import RedisServer
@@ -51,6 +52,8 @@ def check(folder, trees):
             site.scheduler.start(site.old)
         worker.start(here)
         finished = [site.jobs(site.old, "--wait", *site.finished) for site in sites]
+        for site in sites:
+            second_runs.write(site)
         worker.stop()
         queued = [site.jobs(site.old, *site.queued) for site in sites]
         written = [site.files("outputs/written") for site in sites]
@@ -59,6 +62,8 @@ def check(folder, trees):
             assert not site.has_files or any("items" in path.parts for path in site.files("blobs")), "no item is a blob"
             site.scheduler.start(site.new)
         worker.start(here)
+        for site in sites:
+            second_runs.check(site)
         for each in zip(sites, finished, queued, written, strict=True):
             _check_site(*each)
 

@@ -21,10 +21,10 @@ from zoofleet._cli.console import counted
 from zoofleet._cli.options import is_uri
 from zoofleet._cli.results.video_jobs import names_videos
 from zoofleet._client.items import item_ids
+from zoofleet._client.skip_done import Skipper
 from zoofleet._media.braces import has_braces
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
-from zoofleet._wire.sources import LocalSources
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 
@@ -167,13 +167,13 @@ def is_larger(items: dict[str, tuple[str, ...]], limit: int) -> bool:
     return False
 
 
-def write_manifest(items: dict[str, tuple[str, ...]]) -> Path:
-    """Write a manifest that lists the items by `file:` URI under their ids, and return its path.
+def new_manifest_path() -> Path:
+    """Return the path for a new manifest, and remove old ones.
 
-    It is kept in `$XDG_STATE_HOME/zoofleet/manifests`, because the scheduler reads it for as long as the job runs.
+    They are kept in `$XDG_STATE_HOME/zoofleet/manifests`, because the scheduler reads one for as long as its job runs.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: the folder cannot be made.
     """
     folder = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "zoofleet/manifests"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -181,10 +181,19 @@ def write_manifest(items: dict[str, tuple[str, ...]]) -> Path:
         with suppress(FileNotFoundError):
             if time.time() - old.stat().st_mtime > _MANIFEST_SECONDS:
                 old.unlink()
-    path, uri = folder / f"{uuid.uuid4().hex}.jsonl", LocalSources().uri
+    return folder / f"{uuid.uuid4().hex}.jsonl"
+
+
+def write_manifest(path: Path, items: dict[str, tuple[str, ...]], skipper: Skipper) -> None:
+    """Write a manifest that lists the items that are not done, by `file:` URI under their ids. Raises OSError."""
+    uri = skipper.files.uri
     try:
         with path.open("x", encoding="ascii") as file:
-            for item_id, (first, *second) in items.items():
+            for item_id, files in items.items():
+                identity = None if skipper.done is None else skipper.files.identity_of_all(files)
+                if identity is not None and skipper.skips(item_id, identity, by_source=True):
+                    continue
+                first, *second = files
                 row = {"item_id": item_id, "uri": uri(first)} | ({"uri2": uri(second[0])} if second else {})
                 file.write(json.dumps(row) + "\n")
             file.flush()
@@ -192,4 +201,3 @@ def write_manifest(items: dict[str, tuple[str, ...]]) -> Path:
     except BaseException:
         path.unlink(missing_ok=True)
         raise
-    return path

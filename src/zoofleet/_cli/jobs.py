@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -88,10 +87,13 @@ def results(
 ) -> None:
     """Print a job's results as JSON Lines, or write them to a folder.
 
+    The results of a job with --skip-done are merged into those in --out. Those
+    of any other job replace them.
+
     With --out, the exit code is 1 if any item failed.
     """
     from zoofleet._cli.results.collect import collect, collect_videos
-    from zoofleet._cli.results.output import ResultWriter
+    from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
     from zoofleet._formats.json_lines import json_line
     from zoofleet._formats.records import frame_record, record_of
 
@@ -104,7 +106,8 @@ def results(
                 records = (record_of(each) for each in client.read_results(name, follow=follow))
             sys.stdout.writelines(map(json_line, records))
             return
-        with interruptible(name), closing(ResultWriter(out, _local_picture if annotate else None)) as writer:
+        writer = ResultWriter(out, _local_picture if annotate else None, merges=job.is_second_run)
+        with interruptible(name), closed_on_sigterm(writer):
             if job.of_videos:
                 is_whole = collect_videos(client, job, writer.file, follow=follow)
             else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -79,24 +80,27 @@ def _queue_in_place(
     client: Client, found: Selection, tasks: list[Task], options: dict[str, Any], *, detach: bool
 ) -> Run | None:
     """Queue a large job from a manifest of the files. None if the job is small or the cluster cannot read them."""
-    from zoofleet import Manifest
-    from zoofleet._cli.inputs import is_larger, write_manifest
+    from zoofleet._cli.inputs import is_larger, new_manifest_path, write_manifest
+    from zoofleet._client.items import PendingManifest
 
     if not is_larger(found.items, _DETACHED_UPLOAD_BYTES if detach else _UPLOAD_BYTES):
         return None
     try:
         if not client.get_upload_limits().reads_local_files:
             return None
-        manifest = write_manifest(found.items)
+        manifest = new_manifest_path()
     except (UnimplementedError, OSError):
         return None
     try:
-        job = client.create_job(Manifest(manifest.as_uri()), tasks, **options)
+        listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, found.items))
+        job = client.create_job(listed, tasks, **options)
     except ZoofleetError as error:
-        manifest.unlink()
+        manifest.unlink(missing_ok=True)
         if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
             return None
         raise
+    except OSError:
+        return None
     stderr().print("The cluster reads the files in place; do not move them until the job has finished.", soft_wrap=True)
     return Run(job, manifest=manifest)
 

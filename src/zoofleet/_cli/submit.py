@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -62,7 +62,7 @@ def submit(
         typer.Option(
             metavar="PATH|URI",
             help="Skip unchanged items that succeeded with the same weights and options in this earlier --out or "
-            "--output-uri. Repeatable. If it is also --out, new results are merged into it.",
+            "--output-uri. Repeatable, and may be a quoted glob. If it is also --out, new results are merged into it.",
         ),
     ] = None,
     tenant: Annotated[str, typer.Option(help="Tenant whose quotas the job counts against.")] = "",
@@ -133,8 +133,9 @@ def submit(
     from zoofleet import Manifest, Output, OutputFormat
     from zoofleet._cli.delta_output import in_turn, with_prune_scope
     from zoofleet._cli.inputs import are_clips, choose
-    from zoofleet._cli.results.merged_results import open_merged
-    from zoofleet._cli.results.output import ResultWriter
+    from zoofleet._cli.results.merged_results import is_among
+    from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
+    from zoofleet._client.skip_done import local_outputs
 
     is_table = output_format is _OutputFormat.DELTA
     if (is_table or prune) and not (is_table and output_uri):
@@ -149,7 +150,7 @@ def submit(
         "max_item_retries": retries,
         "skip_done": skip_done or (),
     }
-    earlier = [_local_path(each) for each in skip_done or ()]
+    earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
     outputs = [out, *earlier, *([_local_path(output_uri)] if output_uri else [])]
     found = choose(paths or (), manifest, tasks, outputs, sampled=bool(given_of(options, VIDEO_OPTIONS)))
     if found.manifest_has_videos and annotate:
@@ -177,8 +178,8 @@ def submit(
         writer = None
         if not detach and not output_uri:  # locked first, so that a second run queues nothing
             draws = (not options["embed"] if annotate is None else annotate) and not are_clips(tasks)
-            merged = open_merged(out, earlier)
-            writer = stack.enter_context(closing(ResultWriter(out, picture_of if draws else None, found.items, merged)))
+            writer = ResultWriter(out, picture_of if draws else None, found.items, merges=is_among(out, earlier))
+            stack.enter_context(closed_on_sigterm(writer))
         try:
             runs = in_turn(client, queue) if is_table and not detach else queue()
         except KeyboardInterrupt:

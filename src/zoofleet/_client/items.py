@@ -18,11 +18,12 @@ from PIL import Image
 
 from zoofleet._client.pil_images import encode_image
 from zoofleet._client.skip_done import Skipper
+from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.image.pixels import from_array
 from zoofleet._media.sources import read_error
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
-from zoofleet._wire.sources import Identity, identity_of, joined
+from zoofleet._wire.sources import Identity, identity_of
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -62,6 +63,17 @@ class Manifest:
 
     uri: str
     result_folders: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PendingManifest(Manifest):
+    """A manifest of local files that is written once the client knows which are done. The scheduler never sees those.
+
+    Attributes:
+        write: writes the file at `uri`, without the items that the skipper skips. It is called in a thread.
+    """
+
+    write: Callable[[Skipper], None]
 
 
 MediaSource: TypeAlias = str | os.PathLike[str] | bytes | Image.Image | npt.NDArray[np.uint8] | Uri
@@ -287,7 +299,8 @@ class ItemReader:
             return _read_one(source, self._position, self._limit)
         own_id = source.item_id if isinstance(source, Item) else ""
         identity = _file_identity(source, skipper)  # before the files are read, so that a later change is not missed
-        if identity is not None and skipper.skips(own_id, identity):
+        by_source = not own_id or (identity is not None and _is_named_by_path(source))
+        if identity is not None and skipper.skips(own_id, identity, by_source=by_source):
             return None
         item_id, item = _read_one(source, self._position, self._limit)
         if isinstance(item, vision_pb2.Item):
@@ -297,6 +310,7 @@ class ItemReader:
                     return None
             if identity is not None:
                 item.source.name, item.source.version = identity
+                item.source.by_source = by_source and needs_by_source(item_id, identity[0])
         return item_id, item
 
     def _add(self, read: tuple[str, vision_pb2.Item | ZoofleetError] | None) -> int:
@@ -340,15 +354,20 @@ def _is_at_hand(source: ItemSource | vision_pb2.Item) -> bool:
     return isinstance(source.media if isinstance(source, Item) else source, bytes | Uri)
 
 
+def _is_named_by_path(source: ItemSource) -> bool:
+    """Return whether an item's id is the path of its first file."""
+    if not isinstance(source, Item):
+        return False
+    first = source.media[0] if isinstance(source.media, tuple) else source.media
+    return isinstance(first, str | os.PathLike) and os.fspath(first) == source.item_id
+
+
 def _file_identity(source: ItemSource, skipper: Skipper) -> Identity | None:
     """Return the identity of an item whose media are all files that exist; None for other items."""
     media = source.media if isinstance(source, Item) else source
-    identities = []
-    for one in media if isinstance(media, tuple) else (media,):
-        if not isinstance(one, str | os.PathLike) or (identity := skipper.files.identity(one)) is None:
-            return None
-        identities.append(identity)
-    return joined(identities)
+    parts = media if isinstance(media, tuple) else (media,)
+    paths = [one for one in parts if isinstance(one, str | os.PathLike)]
+    return skipper.files.identity_of_all(paths) if len(paths) == len(parts) else None
 
 
 def _file_bytes(source: ItemSource) -> int:
@@ -387,8 +406,10 @@ def item_ids(paths: Iterable[_Path], *, room: int = 0) -> dict[str, _Path]:
     ids: dict[str, _Path] = {}
     for position, path in enumerate(paths):
         name = os.fspath(path)
-        if not name.isascii():  # otherwise the id shares the path's memory
-            name = os.fsencode(path).decode("utf-8", "replace")
+        if name.isascii() and len(name) <= most:  # the id shares the path's memory
+            ids[name] = path
+            continue
+        name = os.fsencode(path).decode("utf-8", "replace")
         if len(name.encode()) > most or "\ufffd" in name:
             tail = name.encode()[-(most - 16) :].decode("utf-8", "ignore")
             name = f"{position}:{tail}"

@@ -15,7 +15,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from zoofleet._catalog import is_pinned
 from zoofleet._client.connection import Connection, responses, taken
-from zoofleet._client.items import ItemReader, ItemSource, Manifest, taken_from
+from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
 from zoofleet._client.short_jobs import ShortJobs
@@ -111,9 +111,9 @@ class JobsCalls(Connection):
             pool: the worker pool that runs the job, which waits while the pool has no workers. Empty for any worker.
                 None for the client's pool.
             skip_done: earlier outputs: URIs of an `Output` in JSON Lines or Parquet, or paths of such a folder or of a
-                command's `--out`. An item is left out if its content is unchanged and every task has succeeded on it
-                there, with the same weights and options; `Job.skipped` counts these. The scheduler reads URIs, and
-                with a `Manifest` also paths. An output that cannot be read fails the call or the job.
+                command's `--out`, or globs of either. An item is left out if its content is unchanged and every task
+                has succeeded on it there, with the same weights and options; `Job.skipped` counts these. The scheduler
+                reads URIs, and with a `Manifest` also paths. An output that cannot be read fails the call or the job.
 
         Returns:
             The queued job.
@@ -134,7 +134,11 @@ class JobsCalls(Connection):
             isinstance(items, Manifest) and any(isinstance(task, VideoTask) for task in tasks)
         )
         prunes = output is not None and output.prune  # then the scheduler must see every item
-        done_uris, done_paths = split_outputs(skip_done, on_scheduler=isinstance(items, Manifest) or prunes)
+        on_scheduler = isinstance(items, Manifest) or prunes
+        if isinstance(items, PendingManifest) and skip_done and not prunes:
+            limits = await self._call(self._jobs.GetUploadLimits, jobs_pb2.GetUploadLimitsRequest())
+            on_scheduler = limits.feature_level <= EXTENDED  # it takes no counts with a manifest
+        done_uris, done_paths = split_outputs(skip_done, on_scheduler=on_scheduler)
         try:
             job = jobs_pb2.Job(
                 tasks=video_tasks(tasks) if of_videos else _plain(tasks),
@@ -161,6 +165,8 @@ class JobsCalls(Connection):
         spec = jobs_pb2.JobSpec(request_id=request_id or str(uuid.uuid4()), **field)
         done = await asyncio.to_thread(read_done, done_paths, await self._resolved(spec)) if done_paths else None
         skipper = Skipper(done)
+        if isinstance(items, PendingManifest):
+            await asyncio.to_thread(items.write, skipper)
         sent = SegmentItems(items, job.tasks, skipper) if isinstance(items, Videos) else items
         is_passing = isinstance(items, Iterator | AsyncIterator)
         resumption = Resumption(Backoff(0 if is_passing else self._retry_timeout), is_new=request_id is None)
@@ -168,7 +174,7 @@ class JobsCalls(Connection):
             try:
                 with called("zoofleet.v1.Jobs/CreateJob") as metadata, needs_level(job):
                     if isinstance(sent, Manifest):
-                        created = await self._send_manifest(spec, sent, metadata)
+                        created = await self._send_manifest(spec, sent, skipper, metadata)
                     else:
                         created = await self._upload(spec, sent, skipper, resumption, metadata)
                 break
@@ -212,10 +218,12 @@ class JobsCalls(Connection):
                 task.model_name = asked.model_name if is_pinned(asked.model) else asked.model
         return list(job.tasks)
 
-    async def _send_manifest(self, spec: jobs_pb2.JobSpec, manifest: Manifest, metadata: Carried) -> jobs_pb2.Job:
+    async def _send_manifest(
+        self, spec: jobs_pb2.JobSpec, manifest: Manifest, skipper: Skipper, metadata: Carried
+    ) -> jobs_pb2.Job:
         requests = (
             jobs_pb2.CreateJobRequest(spec=spec, accepts_batches=True),
-            jobs_pb2.CreateJobRequest(manifest_uri=manifest.uri, last=True),
+            jobs_pb2.CreateJobRequest(manifest_uri=manifest.uri, skipped=skipper.counts, last=True),
         )
         with typed_errors():
             return await self._jobs.CreateJob(iter(requests), metadata=metadata)
@@ -237,7 +245,7 @@ class JobsCalls(Connection):
             except UnimplementedError:
                 return None
 
-        skipper.counts.clear()
+        skipper.restart()
         reader = ItemReader(items, limit, skipper)
         is_short = isinstance(items, Sized) and len(items) <= _FEW_ITEMS and not resumption.may_find
         if is_short and skipper.done is None and await reader.read_all(_FEW_ITEMS):

@@ -2,26 +2,65 @@
 
 from __future__ import annotations
 
+import glob
 import os
+import re
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO
+from urllib.parse import quote
 
-from zoofleet._formats.done_items import DoneItems
-from zoofleet._formats.earlier_outputs import read_output
+from zoofleet._formats.done_items import DONE_REASONS, DoneItems
+from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, read_output
 from zoofleet._wire.sources import Identity, LocalSources
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 from zoofleet.v1 import vision_pb2
 
 
 def split_outputs(outputs: Sequence[str | os.PathLike[str]], *, on_scheduler: bool) -> tuple[list[str], list[Path]]:
-    """Return the URIs that the scheduler reads, and the paths that the client reads: none if `on_scheduler`."""
+    """Return the URIs that the scheduler reads, and the paths that the client reads: none if `on_scheduler`.
+
+    Raises:
+        NotFoundError: a glob that the client reads matches no output.
+    """
     if isinstance(outputs, str | os.PathLike):
         raise InvalidArgumentError(f"skip_done is a single path, {os.fspath(outputs)!r}; accepted: a list")
     uris = [each for each in outputs if isinstance(each, str) and "://" in each]
-    paths = [Path(os.path.abspath(Path(each).expanduser())) for each in outputs if each not in uris]  # noqa: PTH100
-    return ([*uris, *(path.as_uri() for path in paths)], []) if on_scheduler else (uris, paths)
+    texts = [os.path.expanduser(each) for each in outputs if each not in uris]  # noqa: PTH111
+    if on_scheduler:
+        return [*uris, *map(_file_uri, texts)], []
+    paths: list[Path] = []
+    for text in texts:
+        if not (found := local_outputs(text)):
+            raise NotFoundError(f"the pattern {text!r} (--skip-done) matches no earlier output")
+        paths += found
+    return uris, list(dict.fromkeys(paths))
+
+
+def local_outputs(text: str) -> list[Path]:
+    """Return the absolute path of an output, or those of the outputs that a glob matches."""
+    found = [text]
+    if _is_pattern(text):
+        found = [
+            match
+            for match in sorted(glob.glob(text, recursive=True))  # noqa: PTH207 - as the shell does it
+            if match.endswith(".jsonl") or any(Path(match, name).exists() for name in OUTPUT_MARKS)
+        ]
+    return [Path(os.path.abspath(each)) for each in found]  # noqa: PTH100 - links stay
+
+
+def _is_pattern(text: str) -> bool:
+    return glob.has_magic(text) and not os.path.lexists(text)
+
+
+def _file_uri(text: str) -> str:
+    """Return a path's URI. Only what the user wrote can be a pattern, not the folder that it is relative to."""
+    found = re.search(r"[^/]*[*?[].*", text, re.DOTALL) if _is_pattern(text) else None
+    if found is None:
+        return Path(os.path.abspath(text)).as_uri()  # noqa: PTH100
+    folder = Path(os.path.abspath(text[: found.start()])).as_uri().removesuffix("/")  # noqa: PTH100
+    return f"{folder}/{quote(os.fsencode(found[0]), safe='/*?[]!')}"
 
 
 def read_done(paths: Sequence[Path], tasks: Sequence[vision_pb2.Task]) -> DoneItems:
@@ -53,10 +92,15 @@ class Skipper:
         self.done = done
         self.files = LocalSources()
         self.counts: Counter[str] = Counter()
+        self.restart()
 
-    def skips(self, item_id: str, identity: Identity) -> bool:
+    def restart(self) -> None:
+        """Reset the counts. A count of 0 tells the scheduler that the job is a second run."""
+        self.counts = Counter({} if self.done is None else {DONE_REASONS[0]: 0})
+
+    def skips(self, item_id: str, identity: Identity, *, by_source: bool = False) -> bool:
         """Return whether an item is done, and count it if so. The arguments are those of `DoneItems.reason`."""
-        reason = None if self.done is None else self.done.reason(item_id, *identity)
+        reason = None if self.done is None else self.done.reason(item_id, *identity, by_source=by_source)
         if reason is not None:
             self.counts[reason] += 1
         return reason is not None

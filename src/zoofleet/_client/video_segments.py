@@ -100,7 +100,7 @@ class SegmentItems:
         """
         for name, path in self._files.items():
             end, identity = 0, self._skipper.files.identity(path)
-            if identity is not None and self._skipper.skips(name, identity):
+            if identity is not None and self._skipper.skips(name, identity, by_source=True):
                 continue
             try:
                 with path.open("rb") as file:

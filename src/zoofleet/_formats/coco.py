@@ -45,12 +45,12 @@ class Coco(Format):
         """Return the part and its side files. A dataset of frames lists its images itself."""
         part_name, images_name, errors_name = self.part_names(number)
         category_ids = layout.tasks[0].category_ids if layout.tasks else ()
+        keys = column_keys(tuple(column.name for column in layout.columns))
         if layout.of_frames:
-            data_set, failed = _data_set(number, records, category_ids)
+            data_set, failed = _data_set(number, records, category_ids, keys)
             return {part_name: json_line(data_set).encode(), errors_name: "".join(map(json_line, failed)).encode()}
         rows, images, errors = [], [], []
         image_ids = layout.image_ids or ImageIds()
-        keys = column_keys(tuple(column.name for column in layout.columns))
         for record in records:
             image = image_ids.assign(record["item"])
             values = {key: record.get(key) for key in keys}
@@ -90,7 +90,7 @@ def _detection(record: Mapping[str, Any], place: int, image_id: int, category_id
 
 
 def _data_set(
-    number: int, records: Iterable[Mapping[str, Any]], category_ids: Sequence[int]
+    number: int, records: Iterable[Mapping[str, Any]], category_ids: Sequence[int], keys: Sequence[str]
 ) -> tuple[dict[str, Any], list[Any]]:
     """Return a part as a data set of COCO's with `videos`, and the errors.
 
@@ -98,6 +98,7 @@ def _data_set(
         number: the part's number, from 0.
         records: those of the frames, each of which has one.
         category_ids: the ID of each label. Empty if the IDs are the labels.
+        keys: those of the pass-through columns.
     """
     videos: dict[str, dict[str, Any]] = {}
     categories: dict[int, str] = {}
@@ -110,6 +111,8 @@ def _data_set(
             continue
         name, (height, width) = record["video"], record["image_size"]
         video = videos.setdefault(name, {"id": stable_id(name), "name": name, "width": width, "height": height})
+        if keys:
+            video["columns"] = {key: record.get(key) for key in keys}
         image = {
             "id": number * _PART_IDS + len(images) + 1,
             "video_id": video["id"],

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
 from google.protobuf.message import Message
 
-from zoofleet._formats.identity import Entry
+from zoofleet._formats.identity import Entry, covers_content, has_columns, item_key, may_be_location, model_name_of
+from zoofleet._formats.whole_videos import whole_results
 from zoofleet._media.discovery import FileKind
 from zoofleet._wire.sources import task_digest
 from zoofleet.v1 import vision_pb2
 
-DONE_REASONS: Final = (FileKind.DONE, FileKind.DONE_BY_NAME)
+_DONE: Final = FileKind.DONE
+_DONE_BY_NAME: Final = FileKind.DONE_BY_NAME
+DONE_REASONS: Final = (_DONE, _DONE_BY_NAME)
+
+_SHIFT: Final = 48
+_BUCKETS: Final = 1 << (64 - _SHIFT)
 
 _EARLY_FIELDS: Final = frozenset(
     "model precision classify segment detect classify_clip estimate_flow video top_k score_threshold max_detections "  # noqa: SIM905
@@ -31,67 +38,104 @@ def done_count(skipped: Mapping[str, int]) -> int:
 
 
 class DoneItems:
-    """The successful results of some tasks in earlier outputs, as sorted 64-bit hashes: 16 bytes per result.
+    """The fresh results of some tasks in earlier outputs, as sorted 64-bit hashes: 8 to 16 bytes per result.
+
+    A result does not count if its output has a second one of the same identity, as a killed run leaves it. The item
+    then runs again, and its new result replaces both.
 
     Args:
         tasks: the job's tasks, as the scheduler has resolved them.
         outputs: the results of each output.
 
     Raises:
-        ZoofleetError: what `read_output` raises.
+        ZoofleetError: what reading the outputs raises.
     """
 
     def __init__(self, tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]]) -> None:
-        self._tasks = [(task_digest(task), task.model, _is_early(task)) for task in tasks]
-        self._keys = array("q")
+        # Releases up to 0.3 recorded custom weights only by their digest.
+        self._tasks = [(task_digest(task), model_name_of(task), task.model, _is_early(task)) for task in tasks]
+        self._most_equal = max(Counter(map(model_name_of, tasks)).values(), default=1)
+        self._fresh, self._by_name, self._sourced = _Hashes(), _Hashes(), _Hashes()
         for entries in outputs:
             self._add(entries)
-        np.frombuffer(self._keys, np.int64).sort()
+        if not self._by_name.values and not any(task.model_name for task in tasks):
+            self._sourced = _Hashes()
+        for hashes in (self._fresh, self._by_name, self._sourced):
+            hashes.sort()
 
-    def reason(self, item_id: str, name: str, version: str) -> FileKind | None:
+    def reason(self, item_id: str, name: str, version: str, *, by_source: bool = False) -> FileKind | None:
         """Return why an item is skipped, or None if any task has yet to run on it.
 
         Args:
             item_id: the item's id, or the video's name. Empty if it is only the item's position.
             name: the name of its source.
             version: the version of its source; empty if unknown.
+            by_source: whether the id is known to be a path.
         """
-        reason = FileKind.DONE if version else FileKind.DONE_BY_NAME
-        for digest, model, is_early in self._tasks:
-            if self._has((name, version, digest)):
+        key = item_key(item_id, name, by_source=by_source or not item_id)
+        reason = _DONE if covers_content(version) else _DONE_BY_NAME
+        for digest, named, pinned, is_early in self._tasks:
+            # A result under the weights' name, fresh or not, is the one that counts.
+            model = pinned if named != pinned and not self._sourced.has((key, named)) else named
+            if self._fresh.has((key, model, name, version, digest)):
                 continue
-            # A record without a source counts only if no other record tells more.
-            if not is_early or self._has((name, model)):
+            if not item_id and self._fresh.has(("", model, name, version, digest)):
+                continue
+            # A record without a source counts only if no other record tells more, and if it lacks no columns.
+            if not (is_early and self._by_name.values) or has_columns(version) or self._sourced.has((key, model)):
                 return None
-            if not (self._has((item_id, model, None)) or self._has((name, model, None))):
+            if not (self._by_name.has((item_id, model)) or (key == name and self._by_name.has((name, model)))):
                 return None
-            reason = FileKind.DONE_BY_NAME
+            reason = _DONE_BY_NAME
         return reason
 
-    def _has(self, key: tuple[str | None, ...]) -> bool:
-        keys, hashed = self._keys, hash(key)
-        place = bisect_left(keys, hashed)
-        return place < len(keys) and keys[place] == hashed
-
     def _add(self, entries: Iterable[Entry]) -> None:
-        # A video is done if its last frame is there, which alone has the source, and none of its segments failed.
-        videos: dict[tuple[str, str], set[int]] = {}
-        failed_videos: set[tuple[str, str]] = set()
-        for name, model, source, version, digest, failed, frame, _ in entries:
-            is_frame = frame is not None
-            if source:
-                self._keys.append(hash((source, model)))
-            if failed:
-                if is_frame:
-                    failed_videos.add((name, model))
-            elif source or not digest:
-                key = hash((source, version, digest) if source else (name, model, None))
-                if is_frame:
-                    videos.setdefault((name, model), set()).add(key)
-                else:
-                    self._keys.append(key)
-        for video in videos.keys() - failed_videos:
-            self._keys.extend(videos[video])
+        identities, names, fresh = array("q"), array("q"), array("q")
+        aliases, aliased, unsourced = array("q"), array("q"), array("q")
+        for name, model, source, version, digest, error, _, by_source in whole_results(entries, in_order=False):
+            if not source:
+                unsourced.append(hash((name, model)))
+                if not error and not digest:
+                    self._by_name.values.append(unsourced[-1])
+                continue
+            key = item_key(name, source, by_source=by_source)
+            if key != source and not by_source and not error and may_be_location(name, source):
+                # The record does not say whether the user chose the id.
+                alias = "" if name.isdecimal() else item_key(name, source, by_source=True)
+                aliases.append(hash((alias, model, source, version, digest)))
+                aliased.append(len(fresh))
+            identities.append(hash((key, model)))
+            names.append(hash((name, model)))
+            fresh.append(0 if error else hash((key, model, source, version, digest)))
+        _, group, counts = np.unique(np.frombuffer(identities, np.int64), return_inverse=True, return_counts=True)
+        is_sole = (counts <= self._most_equal)[group] & ~np.isin(np.frombuffer(names, np.int64), unsourced)
+        self._fresh.values.frombytes(np.frombuffer(fresh, np.int64)[is_sole].tobytes())
+        self._fresh.values.frombytes(
+            np.frombuffer(aliases, np.int64)[is_sole[np.frombuffer(aliased, np.int64)]].tobytes()
+        )
+        self._sourced.values.extend(identities)
+
+
+class _Hashes:
+    """A set of hashes in 8 bytes each. Call `sort` between adding to `values` and asking."""
+
+    def __init__(self) -> None:
+        self.values = array("q")
+        self._starts = array("q")
+
+    def sort(self) -> None:
+        values = np.frombuffer(self.values, np.int64)
+        values.sort()
+        # Where the values with the same leading bits start, so that a search takes few steps and cache misses.
+        firsts = np.arange(-_BUCKETS // 2, _BUCKETS // 2, dtype=np.int64) << _SHIFT
+        self._starts = array("q", np.append(np.searchsorted(values, firsts), len(values)).astype(np.int64).tobytes())
+
+    def has(self, key: tuple[str, ...]) -> bool:
+        hashed = hash(key)
+        bucket = (hashed >> _SHIFT) + _BUCKETS // 2
+        end = self._starts[bucket + 1]
+        place = bisect_left(self.values, hashed, self._starts[bucket], end)
+        return place < end and self.values[place] == hashed
 
 
 def _is_early(message: Message) -> bool:

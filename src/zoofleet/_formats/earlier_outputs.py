@@ -12,6 +12,7 @@ from zoofleet._formats.delta_log import has_table, read_entries
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.json_lines import JsonLines
 from zoofleet._formats.registry import FORMATS, format_of
+from zoofleet._formats.whole_videos import whole_results
 from zoofleet.errors import (
     AlreadyExistsError,
     FailedPreconditionError,
@@ -23,6 +24,9 @@ from zoofleet.errors import (
 RESULTS_FILE: Final = "results.jsonl"
 VIDEOS_FOLDER: Final = "_videos"
 """The subfolder of an output that `submit` gives to the videos among its images."""
+
+OUTPUT_MARKS: Final = (RESULTS_FILE, "_job.json", "manifest.json")
+"""A folder that a glob matches is an output if it has one of these files."""
 
 _FORMAT_VERSION: Final = 1
 """The newest `format_version` of `manifest.json` that this module understands."""
@@ -59,7 +63,7 @@ def read_output(location: str, opener: Opener, shown: str) -> Iterator[Entry]:
         lines = _find(opener, folder if location.endswith(".jsonl") else f"{folder}/{RESULTS_FILE}")
         if lines is not None:
             with lines:
-                yield from JsonLines().read(lines, RESULTS_FILE)
+                yield from whole_results(JsonLines().read(lines, RESULTS_FILE), in_order=True)
         jobs = [each for each in (folder, f"{folder}/{VIDEOS_FOLDER}") if _has_job_output(opener, each)]
         if lines is None and not jobs:
             raise NotFoundError(f"it has no {RESULTS_FILE} or manifest.json")

@@ -88,7 +88,7 @@ def item_key(item_id: str, source: str, *, by_source: bool = False) -> str:
     """
     if not source or source == item_id:
         return item_id
-    if source.endswith(item_id) and source[-len(item_id) - 1] == "/" and " " not in source:
+    if source.endswith("/" + item_id) and " " not in source:
         return source
     first, *second = _SECOND_URI.split(source, 1) if " " in source else (source,)
     if by_source:
@@ -100,8 +100,7 @@ def item_key(item_id: str, source: str, *, by_source: bool = False) -> str:
         return source
     if name != _file_name(first):
         return item_id
-    is_absolute = item_id.startswith("/") or "://" in item_id
-    if is_absolute or unquote(first).endswith("/" + re.sub(r"^(\.\.?/)+", "", item_id)):
+    if _is_absolute(item_id) or unquote(first).endswith("/" + re.sub(r"^(\.\.?/)+", "", item_id)):
         return first
     return f"{first} {item_id}"  # a path through a link, or an id such as `sku-1/front.jpg`
 
@@ -112,7 +111,7 @@ def may_be_location(item_id: str, source: str) -> bool:
 
 
 def _file_name(location: str) -> str:
-    return unquote(location.rpartition("/")[2])
+    return unquote(location.rpartition("/")[2]).rpartition("\\")[2]
 
 
 def model_name_of(task: vision_pb2.Task) -> str:
@@ -131,3 +130,45 @@ def version_with_columns(version: str, source: vision_pb2.Source) -> str:
 def covers_content(version: str) -> bool:
     """Return whether a version changes with the item's content."""
     return bool(version) and not version.startswith(_COLUMNS_MARK)
+
+
+def has_columns(version: str) -> bool:
+    """Return whether a version is that of an item with pass-through values."""
+    return _COLUMNS_MARK in version
+
+
+def needs_by_source(item_id: str, source: str) -> bool:
+    """Return whether an id that is only a position or a path would be taken for one that the user chose."""
+    return item_key(item_id, source) != item_key(item_id, source, by_source=True)
+
+
+class Replacements:
+    """A set of results, which tells the results that are about the same item and model.
+
+    Beyond equal identities, it matches records that lack a source or a model's name: errors of items that never
+    reached a worker, and the results of earlier releases.
+    """
+
+    def __init__(self) -> None:
+        self._hashes: set[int] = set()
+
+    def add(self, entry: Entry) -> None:
+        """Add a result. A video is added as one entry, that of `WholeVideo`."""
+        name, model, source = entry[:3]
+        self._hashes.update((hash(entry.identity), hash((name, model, source)), hash((name, model, None))))
+
+    def replaces(self, stored: Entry) -> bool:
+        """Return whether a result in the set takes the place of a stored one."""
+        name, model, source = stored[:3]
+        hashes = self._hashes
+        if not source:
+            return hash((name, model, None)) in hashes or hash((name, model)) in hashes
+        key = item_key(name, source, by_source=stored.by_source)
+        if hash((key, model)) in hashes or hash((name, model, source)) in hashes:
+            return True
+        # An error without a source: only an absolute id says which item it is about.
+        return _is_absolute(name) and hash((name, model, "")) in hashes
+
+
+def _is_absolute(item_id: str) -> bool:
+    return item_id.startswith("/") or "://" in item_id

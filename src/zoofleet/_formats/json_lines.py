@@ -13,7 +13,20 @@ from zoofleet._formats.records import rfc3339
 from zoofleet.errors import InvalidArgumentError
 
 _MAX_LINE_BYTES: Final = 1 << 29
-_OUTCOME_START: Final = re.compile(rb',"task_digest":"\w+"(?=,"task":)')
+
+_BLOCK_BYTES: Final = 1 << 18
+
+_SUCCESS_START: Final = (
+    r'{"item":"(TEXT)","model":"(TEXT)"(?:,"model_name":"(TEXT)")?(,"by_source":true)?'
+    r',"source":"(TEXT)"(?:,"source_version":"(TEXT)")?,"task_digest":"(TEXT)","task":'
+)
+"""How `record_of` begins a success. What follows may be many kilobytes of numbers, which need not be parsed."""
+
+_LINE: Final = {
+    has_escapes: re.compile(rf"{_SUCCESS_START.replace('TEXT', text)}.*}}\n|(.*\n|.+)")
+    for has_escapes, text in ((False, '[^"]*+'), (True, r'[^"\\]*+'))
+}
+"""Matches the fields of such a line, or else any whole line. Excluding a second character halves the speed."""
 
 _RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Characters that `json` leaves unescaped although they control terminals, end lines, or are not valid UTF-8."""
@@ -40,14 +53,27 @@ class JsonLines(Format):
 
     def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
         """Yield the results, except for an incomplete last line, which a run leaves that is killed or still writing."""
-        for number, line in enumerate(iter(lambda: file.readline(_MAX_LINE_BYTES), b""), 1):
-            try:
-                yield from entries_of(line)
-            except ValueError as error:
-                is_partial = isinstance(error, json.JSONDecodeError | UnicodeError) and len(line) < _MAX_LINE_BYTES
-                is_torn = is_partial and re.fullmatch(rb'\{("[^\r\n]*)?', line)
-                if line.strip() and not is_torn:
-                    raise InvalidArgumentError(f"line {number} of {name} is not a result") from None
+        number, new = 0, tuple.__new__  # three times as fast as `Entry(...)`
+        while block := file.read(_BLOCK_BYTES) + file.readline(_MAX_LINE_BYTES):
+            text = block.decode(errors="surrogateescape")
+            for item, model, named, by_source, source, version, digest, other in _LINE["\\" in text].findall(text):
+                number += 1
+                if other:
+                    yield from _checked(other.encode(errors="surrogateescape"), number, name)
+                else:
+                    yield new(Entry, (item, named or model, source, version, digest, "", None, by_source != ""))
+            if not block.endswith(b"\n"):  # the rest of the line may be written at any moment
+                return
+
+
+def _checked(line: bytes, number: int, name: str) -> list[Entry]:
+    try:
+        return _parsed(line)
+    except ValueError as error:
+        is_partial = isinstance(error, json.JSONDecodeError | UnicodeError) and len(line) < _MAX_LINE_BYTES
+        if line.strip() and not (is_partial and re.fullmatch(rb'\{("[^\r\n]*)?', line)):
+            raise InvalidArgumentError(f"line {number} of {name} is not a result") from None
+        return []
 
 
 def entries_of(line: bytes) -> list[Entry]:
@@ -56,9 +82,15 @@ def entries_of(line: bytes) -> list[Entry]:
     Raises:
         ValueError: the line is not a result.
     """
-    # The identifying keys come first, and what follows them may be many kilobytes of numbers.
-    if line.startswith(b'{"item":"') and line.endswith(b"}\n") and (found := _OUTCOME_START.search(line)):
-        line = line[: found.end()] + b"}"
+    text = line.decode(errors="surrogateescape")
+    found = _LINE["\\" in text].match(text)
+    if found is None or found.lastindex == found.re.groups:
+        return _parsed(line)
+    item, model, named, by_source, source, version, digest, _ = found.groups("")
+    return [Entry(item, named or model, source, version, digest, "", None, by_source != "")]
+
+
+def _parsed(line: bytes) -> list[Entry]:
     try:
         record = json.loads(line.decode("utf-8-sig") if line.startswith(b"\xef") else line.decode())
         if "results" in record:

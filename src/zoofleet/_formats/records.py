@@ -42,7 +42,7 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     outcome = result.outcome
     if isinstance(outcome, ZoofleetError):
         record["error"] = {"type": type(outcome).__name__, "message": str(outcome)}
-    # `entries_of` parses a line only up to the digest.
+    # `entries_of` relies on the order of the keys up to `task`.
     for key in ("by_source", "source", "source_version", "task_digest"):
         if value := getattr(result, key):
             record[key] = value

@@ -105,7 +105,10 @@ _EXAMPLES: Final = 3
 
 def suffix_of(path: str) -> str:
     """Return the suffix of a path or URI in lower case, with its dot. Empty if it has none."""
-    return os.path.splitext(path)[1].lower()  # noqa: PTH122 - several times faster than Path, for millions of files
+    stem, _, suffix = path.rpartition(".")
+    if stem and stem[-1] not in "./" and "/" not in suffix:  # several times faster, for millions of files
+        return f".{suffix.lower()}"
+    return os.path.splitext(path)[1].lower()  # noqa: PTH122
 
 
 def is_hidden(path: str) -> bool:

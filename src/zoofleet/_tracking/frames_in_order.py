@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from zoofleet._tracking.tracking import TrackedTask
+from zoofleet._values.columns import values_of
 from zoofleet._values.results import Result
 from zoofleet._values.segment_items import span_of
 from zoofleet._values.video import FrameResults
@@ -17,11 +18,15 @@ __all__ = ["FramesInOrder"]
 
 
 def _label_frames(name: str, result: vision_pb2.Result) -> None:
-    """Give a segment's frames its task's digest. Only a video's last frame gets the source, to mark its end."""
+    """Give a segment's frames its digest and columns. Only a video's last frame gets the source, to mark its end."""
     found = [each for frame in result.segment.frames for each in frame.results]
     for each in found:
         each.task_digest, each.model_name = result.task_digest, result.model_name
+        if result.source.columns:
+            each.source.columns.extend(result.source.columns)
+            each.source.partial = True
     if found and result.HasField("source") and not result.source.partial:
+        found[-1].source.partial = False
         found[-1].source.name, found[-1].source.version = result.source.name or name, result.source.version
 
 
@@ -111,5 +116,6 @@ class FramesInOrder:
                     place.tracker.follow(found, frame.pts.ToNanoseconds() / 1e9)
             yield FrameResults.from_proto(frame, name)
         if result.segment.HasField("error"):
-            damage = Result(result.item_id, result.model, from_status(result.segment.error))
+            error, columns = from_status(result.segment.error), values_of(result.source)
+            damage = Result(result.item_id, result.model, error, columns=columns, model_name=result.model_name)
             yield FrameResults(end, place.pts, (damage,), video=name)

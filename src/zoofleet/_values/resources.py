@@ -195,6 +195,7 @@ class Job:
             cannot be detected.
         pool: the worker pool that runs it. Empty for any worker.
         damaged_shards: the first 10 damaged parts of the manifest's shards, with the members that are unreadable.
+        is_second_run: whether it was created with `skip_done`, so that its results add to earlier ones.
     """
 
     name: str
@@ -224,6 +225,7 @@ class Job:
     skipped: Mapping[str, int] = field(default_factory=dict, hash=False)
     pool: str = ""
     damaged_shards: tuple[str, ...] = ()
+    is_second_run: bool = False
 
     @property
     def finished(self) -> bool:
@@ -266,7 +268,8 @@ class Job:
             expanding=proto.expanding,
             output=Output.from_proto(proto.output) if proto.HasField("output") else None,
             of_videos=any(task.HasField("video") for task in proto.tasks),
-            skipped=dict(sorted(proto.skipped.items())),
+            skipped={reason: count for reason, count in sorted(proto.skipped.items()) if count},
+            is_second_run=bool(proto.skip_done) or any(reason.startswith("done") for reason in proto.skipped),
             pool=proto.pool,
             damaged_shards=tuple(proto.damaged_shards),
         )

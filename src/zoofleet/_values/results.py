@@ -401,7 +401,8 @@ class Result(_Viewable):
         has_source = proto.HasField("source") and (
             proto.source.version or proto.task_digest or not proto.source.columns
         )
-        source = proto.source.name or (proto.item_id if has_source else "")
+        is_inner_frame = proto.source.partial and field != "error"
+        source = proto.source.name or (proto.item_id if has_source and not is_inner_frame else "")
         version, columns = proto.source.version, values_of(proto.source)
         identity = source, version, proto.task_digest, columns, proto.model_name, proto.source.by_source
         return cls(proto.item_id, proto.model, outcome, duration, precision, *identity)

@@ -16,6 +16,8 @@ from zoofleet.v1 import vision_pb2
 
 _DIGEST_CHARACTERS: Final = 16
 
+_NEEDS_QUOTING: Final = re.compile(r"[^\w./~-]", re.ASCII).search
+
 Identity = tuple[str, str]
 """The name and version of a `Source`."""
 
@@ -60,6 +62,11 @@ def folder_uri(real_path: str) -> str:
     return f"file://{quote(os.fsencode(real_path)).rstrip('/')}/"
 
 
+def quoted(path: str) -> str:
+    """Return a local path as a URI has it."""
+    return quote(os.fsencode(path)) if _NEEDS_QUOTING(path) else path
+
+
 def joined(identities: Sequence[Identity]) -> Identity:
     """Return the identity of an item from those of its media. It has a version only if each of them does."""
     if len(identities) == 1:
@@ -83,8 +90,8 @@ class LocalSources:
 
     def uri(self, path: str | os.PathLike[str]) -> str:
         """Return a file's URI, with the links in its folder's path resolved."""
-        folder, name = os.path.split(path)
-        return self._folder_uri(folder) + quote(os.fsencode(name))
+        folder, slash, name = os.fspath(path).rpartition("/")
+        return self._folder_uri(folder or slash) + quoted(name)
 
     def identity(self, path: str | os.PathLike[str]) -> Identity | None:
         """Return a file's identity, or None if it cannot be found."""
@@ -92,3 +99,10 @@ class LocalSources:
             return self.uri(path), file_version(os.stat(path))  # noqa: PTH116 - faster than Path
         except (OSError, ValueError):
             return None
+
+    def identity_of_all(self, paths: Sequence[str | os.PathLike[str]]) -> Identity | None:
+        """Return the identity of an item of one or two files, or None if one cannot be found."""
+        if len(paths) == 1:
+            return self.identity(paths[0])
+        found = [identity for path in paths if (identity := self.identity(path)) is not None]
+        return joined(found) if len(found) == len(paths) else None

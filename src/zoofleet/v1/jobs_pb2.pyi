@@ -205,7 +205,7 @@ class Job(message.Message):
         """Output only. For a folder or pattern manifest, the number of files so far that are not items, by reason: `sidecar`,
         `hidden`, `output`, `raw`, `archive`, `unsupported`, `unpaired`, `linked_folder`, and `image` or `video` if the tasks
         take the other kind. With `skip_done`, any job also has `done`, and `done_by_name` for items whose changes cannot be
-        detected. More reasons may be added.
+        detected. `done` may be 0 if the client has compared the items itself. More reasons may be added.
         """
 
     @builtins.property
@@ -218,6 +218,7 @@ class Job(message.Message):
     def skip_done(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Up to 1000 URIs of earlier outputs: JSON Lines or Parquet folders of `output`, or folders with a `results.jsonl`. An
         item is skipped if they have a successful result of each task for its `Source`. An unreadable output fails the job.
+        A glob is replaced with the outputs that it matches when the job is created.
         """
 
     @builtins.property

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 from itertools import count
 
 import pytest
@@ -10,7 +9,6 @@ from tests.support.scheduler.queue_steps import MODEL
 from tests.support.scheduler.shards import embedded, parquet_of, rest_of, spec_of, tar_of
 
 from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, OutputFormat
-from zoofleet._cli.results.merged_results import MergedResultFile
 from zoofleet._client.skip_done import read_done
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import resolve
@@ -55,7 +53,7 @@ def update(folder, files):
 @pytest.mark.slow
 async def test_a_second_run_does_the_added_replaced_and_repaired_items(cluster, tmp_path):
     prefixes = (tmp_path.as_uri(), "memory://skip-done")
-    await cluster.start(uri_prefixes=prefixes, output_prefixes=prefixes)
+    scheduler = await cluster.start(uri_prefixes=prefixes, output_prefixes=prefixes)
     await cluster.start_worker("a")
     numbers, bucket = count(), Storage(prefixes)
 
@@ -101,6 +99,7 @@ async def test_a_second_run_does_the_added_replaced_and_repaired_items(cluster, 
             assert outcome == [["added.jpg", "repaired.jpg", "replaced.jpg"], {"done": 1}]
             third, *outcome = await run(changed, output_format, [named(first), named(second)])
             assert outcome == [[], {"done": 4}]
+        assert scheduler._queue.counts.skipped["done"] == 5 * len(ways)
         _, *outcome = await run(changed, output_format, [first, second, third], Classify(MODEL, top_k=2))
         assert outcome == [sorted(SECOND), {}]
         for items in (changed, [b"data"]):
@@ -158,7 +157,11 @@ def test_results_without_a_source_are_matched_by_name(tmp_path):
 
 def test_a_video_is_done_only_with_its_last_frame_and_without_errors(tmp_path):
     def frame(video, **fields):
-        return {"video": video, "frame": 0, "results": [{"model": TASK.model, "task_digest": DIGEST, **fields}]}
+        return {
+            "video": video,
+            "frame": len(fields),
+            "results": [{"model": TASK.model, "task_digest": DIGEST, **fields}],
+        }
 
     ends = [frame(name, source=name, source_version="1") for name in ("whole", "failed")]
     write(tmp_path, frame("whole"), frame("interrupted"), frame("failed", error={}), *ends)
@@ -188,20 +191,3 @@ def test_an_unreadable_output_is_an_error(tmp_path, files, error, message):
         (tmp_path / name).write_bytes(data if isinstance(data, bytes) else json.dumps(listed).encode())
     with pytest.raises(error, match=message):
         read_done([tmp_path], [TASK])
-
-
-def test_merging_replaces_only_what_has_run_again(tmp_path):
-    error = {"type": "CancelledError", "message": ""}
-    kept = [record("kept"), record("changed", model="other"), record("cancelled")]
-    write(tmp_path, *kept, record("changed", annotated="annotated/old.jpg"), record("failed", error=error))
-    (tmp_path / "annotated").mkdir()
-    shutil.copy(__file__, tmp_path / "annotated" / "old.jpg")
-    with (path := tmp_path / "results.jsonl").open("a") as file:
-        file.write('{"item":"killed in mid-li')
-    assert read_done([tmp_path], [TASK]).reason("kept", "kept", "1") == "done"
-    new = [record("changed", "2"), record("failed"), {"item": "cancelled", "model": TASK.model, "error": error}]
-    with MergedResultFile(path) as merged:
-        for each in new:
-            merged.write(each)
-    assert [json.loads(line) for line in path.read_text().splitlines()] == kept + new
-    assert sorted(each.name for each in tmp_path.rglob("*")) == ["annotated", "results.jsonl"]

@@ -121,11 +121,21 @@ local function check_errors(job, latest)
   if latest then
     redis.call('HSET', name, 'latest_error', latest)
   end
-  local expected = expanding and math.max(results, LEAST_EXPECTED) or results
-  if tonumber(errors) > share * expected + 1e-6 then -- 0.29 * 100 is a little less than 29
+  local function is_over()
+    local expected = expanding and math.max(results, LEAST_EXPECTED) or results
+    return tonumber(errors) > share * expected + 1e-6 -- 0.29 * 100 is a little less than 29
+  end
+  if not is_over() then
+    return
+  end
+  -- Items that an earlier run has finished count as successes, since its failed items all run again.
+  local tasks, done, skipped = unpack(redis.call('HMGET', name, 'tasks', 'done_count', 'skipped'))
+  skipped = skipped and cjson.decode(skipped) or {}
+  results = results + tasks * ((done or 0) + (skipped.done or 0) + (skipped.done_by_name or 0))
+  if is_over() then
     end_early(job, FAILED, status_of(ABORTED, string.format(
       '%s of %s results are errors, which is more than max_error_share = %s allows; the latest: %s',
-      errors, results, share, message_of(latest or known or ''))))
+      errors, whole(results), share, message_of(latest or known or ''))))
   end
 end
 

@@ -16,6 +16,7 @@
 -- @data_count     those of them that have data
 -- @deadline       milliseconds since the epoch, or 0
 -- @share          max_error_share, or ''
+-- @done_count     items that were left out of the upload as done
 -- @retries        max_item_retries
 -- @weight         how many plain items each item counts as
 -- @trace          the context of its trace, or ''
@@ -177,6 +178,7 @@ if trace ~= '' then
 end
 if share ~= '' then
   set('max_error_share', share)
+  set('done_count', done_count)
 end
 if folder ~= '' then
   set('output:rule', rule)

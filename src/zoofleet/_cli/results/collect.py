@@ -5,17 +5,22 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from zoofleet._catalog import ModelName
 from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
+from zoofleet._cli.results.output import located, name_in_record
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
 from zoofleet._formats.records import frame_record
+from zoofleet._wire.sources import LocalSources, uri_name
 
 if TYPE_CHECKING:
     from zoofleet import Client, Job, Line, Videos, Zone
-    from zoofleet._cli.results.output import ResultFile, ResultWriter
+    from zoofleet._cli.results.merged_results import FolderResults
+    from zoofleet._cli.results.output import ResultWriter
 
 Failures = Sequence[tuple[str, str]]
 """The id and the error of each item that failed."""
@@ -37,6 +42,8 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     failures = list(unsent)
     started = time.monotonic()
     count, is_written = 0, True
+    manifest = _start(client, job, writer.file)
+    is_whole = follow or job.finished
     with progress() as bars, JobMonitor(client, job) as monitor:
         bar = Bar(bars, "Results", job.result_count or None, "results")
         for count, result in enumerate(client.read_results(job.name, follow=follow), 1):
@@ -45,7 +52,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
                 if count == 1:
                     is_written = not _is_failed_start(client, job, writer.file)
             if is_written:
-                writer.write(result)
+                writer.write(result, manifest)
             bar.show(count, total=max(count, monitor.job.result_count), errors=len(failures))
     writer.flush()
     seconds = time.monotonic() - started
@@ -53,13 +60,13 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
         f"{counted(count, 'result')} in {seconds:.1f} s ({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed"
     )
     extra = f", {counted(writer.picture_count, 'picture')}" if writer.picture_count else ""
-    return _report(client.get_job(job.name), writer.file, failures, counts, extra)
+    return _report(client.get_job(job.name), writer.file, failures, counts, extra, is_whole=is_whole)
 
 
 def collect_videos(
     client: Client,
     job: Job,
-    file: ResultFile,
+    file: FolderResults,
     videos: Videos | None = None,
     unsent: Failures = (),
     *,
@@ -88,7 +95,9 @@ def collect_videos(
     reached: dict[tuple[str, str], float] = {}
     count, done, is_written = 0, 0.0, True
     last_frames = videos.last_frames if videos and annotate else {}
-    annotated, totals = AnnotatedVideos(file.path.parent / "annotated", last_frames, regions), Totals()
+    annotated, totals = AnnotatedVideos(file, last_frames, regions), Totals()
+    manifest, sources = _start(client, job, file), LocalSources()
+    is_whole = follow or job.finished
     with progress() as bars, JobMonitor(client, job) as monitor, closing(annotated):
         bar = Bar(bars, "Results", total, "s of video")
         for count, frame in enumerate(client.read_video_results(job.name, follow=follow), 1):
@@ -100,14 +109,29 @@ def collect_videos(
                     if count == 1:
                         is_written = not _is_failed_start(client, job, file)
             if is_written:
-                file.write(frame_record(frame, named=True))
-                annotated.add(frame)
+                paths = [frame.video] if videos else []
+                results = tuple(located(result, frame.video, paths, sources) for result in frame.results)
+                record = frame_record(replace(frame, results=results), named=True)
+                if manifest and any(result.error and not result.source for result in results):
+                    record["manifest"] = manifest
+                if (copy := annotated.add(frame)) is not None:
+                    record["annotated"] = name_in_record(copy)
+                file.write(record)
                 totals.add(frame)
             bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(failures))
     totals.print()
     counts = f"{counted(count, 'frame')} in {time.monotonic() - started:.1f} s, {counted(len(failures), 'error')}"
     extra = f", {counted(len({video for video, _ in reached}), 'video')}"
-    return _report(client.get_job(job.name), file, failures, counts, extra)
+    return _report(client.get_job(job.name), file, failures, counts, extra, is_whole=is_whole)
+
+
+def _start(client: Client, job: Job, file: FolderResults) -> str:
+    """Tell the file that a job's results follow. Return the name of the job's manifest; empty if it has none."""
+    file.set_complete(is_complete=False)
+    if file.merges and any(ModelName.parse(str(task.model)).is_custom for task in job.tasks):
+        named = {each.model: each.pinned_model for each in client.list_weights(tenant=job.tenant)}
+        file.expect_weights(named)
+    return uri_name(job.manifest_uri)
 
 
 def _estimated_total(job: Job, done: float) -> int | None:
@@ -121,7 +145,7 @@ def _ended_early(job: Job) -> bool:
     return job.state.name in ("FAILED", "CANCELLED")
 
 
-def _is_failed_start(client: Client, job: Job, file: ResultFile) -> bool:
+def _is_failed_start(client: Client, job: Job, file: FolderResults) -> bool:
     """Return whether a job ended without any success, so that its errors must not replace earlier results."""
     if not file.has_earlier:
         return False
@@ -129,7 +153,9 @@ def _is_failed_start(client: Client, job: Job, file: ResultFile) -> bool:
     return _ended_early(job) and job.committed_count == job.error_count
 
 
-def _report(job: Job, file: ResultFile, failures: Failures, counts: str, extra: str) -> bool:
+def _report(job: Job, file: FolderResults, failures: Failures, counts: str, extra: str, *, is_whole: bool) -> bool:
+    if is_whole and job.finished and not _ended_early(job):
+        file.set_complete(is_complete=True, manifest=uri_name(job.manifest_uri))
     if file.has_earlier:
         target = f"; kept the earlier results in {file.path}"
     else:

@@ -1,132 +1,230 @@
-"""`results.jsonl` when `--skip-done` names the `--out` folder: new results are merged into the earlier ones."""
+"""The `results.jsonl` of an `--out` folder, which a run replaces or merges its results into.
+
+A run appends to the file, because the scheduler may be reading the earlier lines, and merges when it closes the file.
+A journal beside it has what the next run needs to finish the merge if this one is killed.
+"""
 
 from __future__ import annotations
 
 import json
 import mmap
 import os
+import re
 import shutil
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO, Final
 
-from zoofleet._cli.results.output import ResultFile
+from zoofleet._cli.results.merging import Run, merge
+from zoofleet._cli.results.result_file import ResultFile, naming
 from zoofleet._formats.earlier_outputs import RESULTS_FILE
-from zoofleet._formats.identity import Entry
-from zoofleet._formats.json_lines import entries_of
+from zoofleet._formats.json_lines import entries_of, json_line
+from zoofleet._formats.records import harmless_name
 from zoofleet._media.discovery import RESULT_FOLDERS
-from zoofleet.errors import NotFoundError
+
+_JOURNAL: Final = f".{RESULTS_FILE}.journal"
+_MERGED: Final = f".{RESULTS_FILE}.part"
+_CHECKED_BYTES: Final = 4096
 
 
-def open_merged(out: Path, earlier: Sequence[Path]) -> MergedResultFile | None:
-    """Lock and return the results in `out` if they are among the earlier outputs; otherwise None.
+def is_among(out: Path, earlier: Iterable[Path]) -> bool:
+    """Return whether the results in `out` are one of the earlier outputs."""
+    return bool({os.path.realpath(out), os.path.realpath(out / RESULTS_FILE)} & set(map(os.path.realpath, earlier)))
+
+
+class FolderResults(ResultFile):
+    """The results of a folder, and the names of the files that belong to them.
+
+    Args:
+        folder: the folder, which is created if it is missing.
+        merges: keep the earlier results that no new one replaces.
 
     Raises:
-        NotFoundError: they are named, but the folder has no results.
         FailedPreconditionError: another run is writing the file.
     """
-    path = out / RESULTS_FILE
-    if not {os.path.realpath(out), os.path.realpath(path)} & set(map(os.path.realpath, earlier)):
-        return None
-    if not path.is_file():  # the lock would create it
-        raise NotFoundError(f"cannot read the earlier output {str(out)!r} (--skip-done): it has no {RESULTS_FILE}")
-    return MergedResultFile(path)
 
-
-class MergedResultFile(ResultFile):
-    """Appends results. When it is closed, it removes the earlier results of the same items and models.
-
-    Earlier lines stay in place until then, because the scheduler may be reading them and the run may be killed.
-    """
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
-        self._earlier_bytes = 0
+    def __init__(self, folder: Path, *, merges: bool = False) -> None:
+        super().__init__(folder / RESULTS_FILE)
+        self._folder = folder
+        self.merges = merges
+        self._run = Run(0)
+        self._journal: BinaryIO | None = None
+        self._names: FileNames | None = None
+        self._preferred = FileNames()
+        try:
+            self._recover()
+        except BaseException:
+            super().close()
+            raise
 
     @property
     def has_earlier(self) -> bool:
-        """False, because earlier content is never replaced as a whole."""
-        return False
+        """Whether the file has content that the first record will replace."""
+        return super().has_earlier and not self.merges
 
     def begin(self) -> None:
-        """Complete or remove a last line that a killed run has left."""
+        """Start the journal, and replace the earlier results unless they are merged."""
         if self._has_begun:
             return
-        self._has_begun = True
+        if self.merges:
+            self._has_begun = True
+        else:
+            super().begin()
+        self._run.offset = self._complete_last_line()
+        self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
+        self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})
+        self._log({"weights": self._run.weights})
+
+    def expect_weights(self, weights: Mapping[str, str]) -> None:
+        """Set `Run.weights`, before the first record."""
+        self._run.weights = weights
+
+    def set_complete(self, *, is_complete: bool, manifest: str = "") -> None:
+        """Set `Run.is_complete` and `Run.manifest`."""
+        self._run.is_complete, self._run.manifest = is_complete, manifest
+
+    def new_files(self, item_id: str, model: str, *patterns: str) -> list[Path]:
+        """Return unused paths for a result's files, by patterns such as `flows/NAME.flo`, and make their folders."""
+        self.begin()
+        if self._names is None:
+            self._names = FileNames(self._stems() if self.merges else ())
+        name = self._names.new(item_id, model)
+        preferred = self._preferred.new(item_id, model) if self.merges else name
+        files = {pattern.replace("NAME", name): pattern.replace("NAME", preferred) for pattern in patterns}
+        self._log({"files": files})
+        if self.merges:
+            self._run.files |= files
+        for file in files:
+            (self._folder / file).parent.mkdir(exist_ok=True)
+        return [self._folder / file for file in files]
+
+    def close(self) -> None:
+        """Remove the replaced results and their files, and release the lock."""
+        try:
+            if self._journal is not None:
+                journal, self._journal = self._journal, None
+                journal.close()
+                with naming(self.path):
+                    self._file.flush()
+                if self.merges and self._has_changes():
+                    self._commit(self._run)
+                (self._folder / _JOURNAL).unlink(missing_ok=True)
+        finally:
+            super().close()
+
+    def _stems(self) -> Iterable[str]:
+        for name in RESULT_FOLDERS:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                yield from (file.rpartition(".")[0] for file in os.listdir(self._folder / name))  # noqa: PTH208
+
+    def _log(self, entry: Mapping[str, Any]) -> None:
+        if self._journal is not None:
+            with naming(self._folder / _JOURNAL):
+                self._journal.write(json_line(entry).encode())
+
+    def _check(self, offset: int) -> int:
+        """Return a checksum that tells whether the file still is the one that a journal is about."""
+        start = max(offset - _CHECKED_BYTES, 0)
+        return zlib.crc32(os.pread(self._file.fileno(), offset - start, start))
+
+    def _complete_last_line(self) -> int:
+        """End or remove a last line that a killed run has left, and return the file's size."""
         if os.fstat(self._file.fileno()).st_size:
             with mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                 end = data.rfind(b"\n") + 1
                 rest = data[end:]
-            if _entries(rest):
-                self._file.write(b"\n")
-            else:
+            try:
+                entries_of(rest)
+            except ValueError:
                 self._file.truncate(end)
-        self._earlier_bytes = self._file.seek(0, os.SEEK_END)
+            else:
+                self._file.write(b"\n")
+        return self._file.seek(0, os.SEEK_END)
 
-    def close(self) -> None:
-        """Remove the superseded results and their files, and release the lock."""
-        try:
-            if not self._file.closed and 0 < self._earlier_bytes < self._file.tell():
-                self._file.flush()
-                self._compact()
-        finally:
-            super().close()
+    def _has_changes(self) -> bool:
+        if self._run.files or os.fstat(self._file.fileno()).st_size > self._run.offset:
+            return True
+        if not (self._run.manifest and self._run.offset):
+            return False
+        with self.path.open("rb") as file:
+            return any(b'"manifest":' in line for line in file)
 
-    def _compact(self) -> None:
-        merged = self.path.with_name(f".{self.path.name}.part")
+    def _recover(self) -> None:
+        """Finish the merge of a run that was killed."""
+        path = self._folder / _JOURNAL
         try:
-            with self.path.open("rb") as file, merged.open("wb") as target:
-                stale = self._copy_current(file, target)
+            lines = path.read_bytes().splitlines()
+        except FileNotFoundError:
+            return
+        logged: dict[str, Any] = {}
+        files: dict[str, str] = {}
+        for line in lines:
+            with suppress(ValueError):  # the last line may be incomplete
+                entry = json.loads(line)
+                files |= entry.pop("files", {})
+                logged |= entry
+        if "renames" in logged:
+            self._apply(logged["renames"], logged["stale"])
+        elif "offset" in logged and logged["check"] == self._check(logged["offset"]):
+            self._complete_last_line()
+            self._commit(Run(logged["offset"], files, logged.get("weights", {})))
+        path.unlink()
+
+    def _commit(self, run: Run) -> None:
+        merged = self._folder / _MERGED
+        try:
+            with naming(merged), self.path.open("rb") as file, merged.open("wb") as target:
+                renames, stale = merge(file, target, run)
                 target.flush()
                 os.fsync(target.fileno())
             shutil.copymode(self.path, merged)
-            merged.replace(self.path)
-        finally:
+        except BaseException:
             merged.unlink(missing_ok=True)
-        for name in stale:
-            folder, _, file_name = name.partition("/")
-            if folder in RESULT_FOLDERS and "/" not in file_name:
-                with suppress(OSError):
-                    (self.path.parent / name).unlink()
+            raise
+        # Once this line is complete, the merge counts as done: whoever finds it repeats the remaining steps.
+        with naming(self._folder / _JOURNAL), (self._folder / _JOURNAL).open("ab") as journal:
+            journal.write(b"\n" + json_line({"renames": renames, "stale": stale}).encode())
+            journal.flush()
+            os.fsync(journal.fileno())
+        self._apply(renames, stale)
 
-    def _copy_current(self, file: BinaryIO, target: BinaryIO) -> set[str]:
-        """Copy the lines that are not superseded, and return the files that only the others name."""
-        file.seek(self._earlier_bytes)
-        # By whether the earlier result is an error. An item that never ran, as in a cancelled job, keeps its success.
-        renewed: dict[bool, set[int]] = {True: set(), False: set()}
-        for line in file:
-            for entry in _entries(line):
-                renewed[True].update(_keys(entry))
-                if entry.digest or not entry.error:
-                    renewed[False].update(_keys(entry))
-        file.seek(0)
-        stale: set[str] = set()
-        position = 0
-        for line in file:
-            position += len(line)
-            if position > self._earlier_bytes:
-                stale -= _files(line) if stale else set()
-            elif any(key in renewed[bool(entry.error)] for entry in _entries(line) for key in _keys(entry)):
-                stale |= _files(line)
-                continue
-            target.write(line)
-        return stale
+    def _apply(self, renames: Mapping[str, str], stale: Iterable[str]) -> None:
+        for old, new in renames.items():
+            if _is_result_file(old) and _is_result_file(new):
+                with suppress(FileNotFoundError):
+                    (self._folder / old).replace(self._folder / new)
+        if (merged := self._folder / _MERGED).exists():
+            self.replace_with(merged)
+        for name in filter(_is_result_file, stale):
+            with suppress(OSError):
+                (self._folder / name).unlink()
 
 
-def _entries(line: bytes) -> list[Entry]:
-    try:
-        return entries_of(line)
-    except ValueError:
-        return []
+def _is_result_file(name: str) -> bool:
+    folder, _, rest = name.partition("/")
+    return folder in RESULT_FOLDERS and "/" not in rest
 
 
-def _keys(entry: Entry) -> tuple[int, int]:
-    return hash((entry.name, entry.model)), hash((entry.source or entry.name, entry.model))
+class FileNames:
+    """Gives out file names that are safe and differ from each other and from those `taken`, in constant time each."""
 
+    def __init__(self, taken: Iterable[str] = ()) -> None:
+        self._counts = dict.fromkeys(taken, 1)
 
-def _files(line: bytes) -> set[str]:
-    with suppress(ValueError):
-        record = json.loads(line)
-        return {str(record[key]) for key in ("annotated", "label_map", "flow") if key in record}
-    return set()
+    def new(self, item_id: str, model: str) -> str:
+        """Return a name without a suffix for a result, such as `photos_cat-resnet50`.
+
+        It is in ASCII. If that name is taken, it keeps the letters of all scripts; if that one is too, it is numbered.
+        """
+        builder = re.sub(r"\W+", "_", model.partition("@")[0], flags=re.ASCII)
+        name = f"{harmless_name(item_id)}-{builder}"
+        if name in self._counts:
+            name = f"{harmless_name(item_id, ascii_only=False)}-{builder}"
+        base = name
+        while name in self._counts:
+            self._counts[base] += 1
+            name = f"{base}-{self._counts[base]}"
+        self._counts[name] = 1
+        return name

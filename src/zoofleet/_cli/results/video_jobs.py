@@ -12,6 +12,7 @@ from zoofleet._cli.options import is_uri
 if TYPE_CHECKING:
     from zoofleet import FrameResults, Line, Zone
     from zoofleet._cli.results.annotated_video import AnnotatedVideo
+    from zoofleet._cli.results.merged_results import FolderResults
 
 
 def names_videos(manifest: str) -> bool:
@@ -25,34 +26,33 @@ class AnnotatedVideos:
     """Writes an annotated video for each video and model, as the results come.
 
     Args:
-        folder: the folder for them.
+        file: the results that they belong to.
         last_frames: the last frame that there will be of each video, by its name. Others get no annotated video.
         regions: the lines and zones to draw.
     """
 
-    def __init__(self, folder: Path, last_frames: Mapping[str, int], regions: Sequence[Line | Zone] = ()) -> None:
-        from zoofleet._cli.results.output import FileNames
-
-        self._folder = folder
+    def __init__(
+        self, file: FolderResults, last_frames: Mapping[str, int], regions: Sequence[Line | Zone] = ()
+    ) -> None:
+        self._file = file
         self._regions = regions
         self._last_frames = last_frames
         self._open: dict[tuple[str, str], AnnotatedVideo] = {}
         self._done: set[tuple[str, str]] = set()
-        self._names = FileNames()
 
-    def add(self, frame: FrameResults) -> None:
-        """Take the next frame of a video."""
+    def add(self, frame: FrameResults) -> Path | None:
+        """Take the next frame of a video. Return the path of the annotated video if this frame begins one."""
         from zoofleet._cli.results.annotated_video import AnnotatedVideo
 
         if frame.video not in self._last_frames:
-            return
+            return None
+        target = None
         for result in frame.results:
             key = (frame.video, result.model)
             if key in self._done:
                 continue  # what is wrong with the video after its last frame
             if key not in self._open:
-                self._folder.mkdir(exist_ok=True)
-                target = self._folder / f"{self._names.new(Path(frame.video).name, result.model)}.mp4"
+                (target,) = self._file.new_files(Path(frame.video).name, result.model, "annotated/NAME.mp4")
                 self._open[key] = AnnotatedVideo(
                     Path(frame.video), target, [ModelName.parse(result.model)], self._regions
                 )
@@ -60,6 +60,7 @@ class AnnotatedVideos:
             if frame.frame_index >= self._last_frames[frame.video]:
                 self._open.pop(key).close()
                 self._done.add(key)
+        return target
 
     def close(self) -> None:
         """Finish the videos whose last frames did not come."""

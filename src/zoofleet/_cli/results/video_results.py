@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from zoofleet._cli.results.output import ResultFile
+from zoofleet._cli.results.result_file import ResultFile
 from zoofleet.errors import FailedPreconditionError
 
 _MAX_NAME_CHARACTERS: Final = 50

@@ -11,10 +11,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
-from urllib.parse import quote, unquote, unquote_to_bytes
+from urllib.parse import unquote, unquote_to_bytes
 
 from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.uris import LINK_MARK, denied, not_a_file, shown, split, split_pattern, too_large, walk
+from zoofleet._wire.sources import quoted
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["LocalFiles"]
@@ -87,7 +88,7 @@ class LocalFiles:
 
         for path in walk(_decoded(pattern), names, _decoded(after.removeprefix(folder)), hidden=everything):
             if everything or not path.endswith(LINK_MARK):
-                yield folder + quote(os.fsencode(path))
+                yield folder + quoted(path)
 
     def write(self, uri: str, data: bytes, root: str, *, exclusive: bool = False) -> None:
         """Write a file whole, and make the folders that it needs, but not `root`, where that names one of them."""

@@ -1,0 +1,128 @@
+"""A JSON Lines file of results that one run writes at a time."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, Self
+
+from zoofleet._cli.console import escape, stderr
+from zoofleet._formats.json_lines import json_line
+from zoofleet.errors import FailedPreconditionError
+
+
+class ResultFile:
+    """A JSON Lines file that one run writes at a time. Use it as a context manager.
+
+    The file is locked at once, but earlier content is replaced only by the first record or by `begin`, with a notice
+    on standard error. A run that fails before that leaves the file as it was. Hold the lock while writing related
+    files too, such as an annotated video.
+
+    Args:
+        path: the file. Missing folders are created.
+        append: keep earlier content and flush each record, as live sources need.
+
+    Raises:
+        FailedPreconditionError: another run is writing the file.
+        OSError: the file cannot be opened for writing.
+    """
+
+    def __init__(self, path: Path, *, append: bool = False) -> None:
+        self.path = path
+        self._append = append
+        self._has_begun = False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._is_new = not os.path.lexists(path)
+        self._file = _open_locked(path)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def has_earlier(self) -> bool:
+        """Whether the file has content of an earlier run that this one has not touched."""
+        return not self._has_begun and os.fstat(self._file.fileno()).st_size > 0
+
+    def begin(self) -> None:
+        """Replace earlier content now. Call this after a successful run that may have written no record."""
+        if self._has_begun:
+            return
+        self._has_begun = True
+        descriptor = self._file.fileno()
+        size = os.fstat(descriptor).st_size
+        if size and self._append:
+            stderr().print(f"Appending to {escape(str(self.path))}", soft_wrap=True)
+            if os.pread(descriptor, 1, size - 1) != b"\n":  # the last run was killed in mid-line
+                self._file.write(b"\n")
+        elif size:
+            stderr().print(f"[yellow]Replacing the earlier results in {escape(str(self.path))}[/]", soft_wrap=True)
+            self._file.truncate(0)
+
+    def write(self, record: dict[str, Any]) -> None:
+        """Write a record as one line.
+
+        Raises:
+            OSError: the write failed, for example on a full disk. The message names the file.
+        """
+        with naming(self.path):
+            self.begin()
+            self._file.write(json_line(record).encode())
+            if self._append:
+                self._file.flush()
+
+    def replace_with(self, other: Path) -> None:
+        """Move another file into this one's place, without releasing the lock."""
+        file = _open_locked(other)
+        try:
+            other.replace(self.path)
+        except BaseException:
+            file.close()
+            raise
+        self._file, file = file, self._file
+        file.close()
+
+    def close(self) -> None:
+        """Flush the file and release the lock. A file that this run created and never began is removed."""
+        if self._file.closed:
+            return
+        if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
+            self.path.unlink(missing_ok=True)
+        with naming(self.path):
+            self._file.close()
+
+
+def _open_locked(path: Path) -> BinaryIO:
+    """Open a file for appending, with an exclusive lock that also ends when the process is killed."""
+    while True:
+        file = path.open("a+b")
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.close()
+            raise FailedPreconditionError(
+                f"another run is writing {path}; wait for it, or choose a different folder with --out"
+            ) from None
+        except OSError:
+            return file  # some network file systems have no locks
+        # The previous holder may have removed the file between our open and our lock.
+        with suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                return file
+        file.close()
+
+
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Add the file's name to errors of writes, which lack it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is not None and error.filename is None:
+            error.filename = str(path)
+        raise

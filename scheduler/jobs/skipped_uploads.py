@@ -13,7 +13,9 @@ from zoofleet._values.segment_items import span_of
 from zoofleet._wire.sources import identity_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.output_files import index_of
 from zoofleet.scheduler.manifests.selection import earlier_outputs
+from zoofleet.scheduler.manifests.turns import read_within_budget
 from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -65,7 +67,9 @@ class SkippedUploads:
 
     async def load(self, pinned: jobs_pb2.Job) -> None:
         """Read the earlier outputs for the tasks of `pinned`, or raise as `read_output` does."""
-        self.done = await in_thread(lambda: DoneItems(pinned.tasks, earlier_outputs(self._spec, self._config)))
+        self.done = await read_within_budget(
+            self._config, self._spec.tenant, lambda: index_of(pinned.tasks, earlier_outputs(self._spec, self._config))
+        )
 
     def add(self, counts: Mapping[str, int]) -> None:
         """Count the items that the client has left out, or raise InvalidArgumentError."""

@@ -30,6 +30,7 @@ from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
+from zoofleet.scheduler.manifests.formats.choices import Choices
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
@@ -44,6 +45,7 @@ _BATCH_ITEMS: Final = 256
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items from which on a batch is staged."""
 
+_SHARD_LEVEL: Final = 4
 _RESULT_FOLDERS: Final = 16
 _EARLIER_OUTPUTS: Final = 1000
 _FOLDER_CHARACTERS: Final = 4096
@@ -86,7 +88,11 @@ class Upload:
             priority=check_priority(spec.job.priority),
             pool=check_pool(spec.job.pool),
             feature_level=spec.job.feature_level,
+            columns=spec.job.columns,
+            image_column=spec.job.image_column,
+            member_suffix=spec.job.member_suffix,
         )
+        self._choices = Choices(self._spec)
         if any(task.HasField("video") for task, _, _ in tasks):
             _check_videos(spec.job)
         self._ttl = check_ttl(spec.job, config)
@@ -216,6 +222,8 @@ class Upload:
         self._joiner.finish()
         if not self._staged + len(self._batch) + self._skipped.counts.total() and not self._spec.manifest_uri:
             raise InvalidArgumentError("the job has no items; accepted: 1 or more, or a manifest_uri")
+        if not self._spec.manifest_uri:  # requeued items bring their values, whose types are known
+            self._choices.require_none("uploaded items", columns=not self._choices.is_typed, image=True, suffix=True)
         # After the spec's digest was taken, so that a repeated request matches even if the name has been replaced.
         await self._pin(self._spec)
         if not self._known and not self._spec.manifest_uri:
@@ -263,7 +271,12 @@ class Upload:
         if not self._known:  # else that job was made, whatever has become of its manifest
             config = self._config
             storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(self._spec.tenant)
-            self._has_shards = await check_manifest(storage, uri)
+            job = jobs_pb2.Job()
+            job.CopyFrom(self._spec)
+            job.manifest_uri = uri
+            self._has_shards = await check_manifest(storage, job, config)
+            if self._has_shards:  # 0.3 chooses other columns, and knows neither braces nor lists of shards
+                self._spec.feature_level = max(self._spec.feature_level, _SHARD_LEVEL)
         self._spec.manifest_uri = uri
         self._items_digest = chained("manifest", uri, b"")
 

@@ -381,6 +381,7 @@ class _Expansion:
             skipped=skipped,
             findings=reader.choices.findings,
         )
+        self._count(items[: state.items - reader.first])
         reader.drop(state.items - reader.first)
         return state
 

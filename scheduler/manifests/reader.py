@@ -56,9 +56,7 @@ PAGE_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items after which no further one is read at once."""
 
 
-async def check_manifest(
-    storage: Storage, uri: str, job: jobs_pb2.Job | None = None, config: SchedulerConfig | None = None
-) -> bool:
+async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerConfig) -> bool:
     """Look whether a job's manifest can be read, as far as that shows at once.
 
     Returns:
@@ -69,7 +67,7 @@ async def check_manifest(
         PermissionDeniedError: no prefix allows the URI, or the file may not be read.
         NotFoundError: there is no such file.
     """
-    job, config = job or jobs_pb2.Job(), config or SchedulerConfig()
+    uri = job.manifest_uri
     storage.check(next(expand(uri)) if is_brace_pattern(uri) else uri)
     if is_brace_pattern(uri):
         return True

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
@@ -22,7 +23,9 @@ from zoofleet._wire.sources import joined
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.identities import Identities
+from zoofleet.scheduler.manifests.output_files import index_of, open_output
 from zoofleet.scheduler.manifests.source import ManifestItem
+from zoofleet.scheduler.manifests.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
 
 _CHECK_SECONDS: Final = 5.0
@@ -36,7 +39,7 @@ def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator
     def read(uri: str) -> Iterator[Entry]:
         is_own = uri.rstrip("/") == job.output.uri and job.output.format == jobs_pb2.Output.FORMAT_DELTA
         if not is_own or has_table(lambda name: storage.open(f"{job.output.uri}/{name}")):  # a first job has none yet
-            yield from read_output(uri, storage.open, shown(uri))
+            yield from read_output(uri, partial(open_output, storage), shown(uri))
 
     return [read(uri) for uri in job.skip_done]
 
@@ -79,7 +82,9 @@ async def check_earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> N
     """Raise what `read_output` does for a job's `skip_done`, as far as that shows within seconds."""
     with suppress(TimeoutError, UnavailableError):
         async with asyncio.timeout(_CHECK_SECONDS):
-            await in_thread(lambda: [next(entries, None) for entries in earlier_outputs(job, config)])
+            await read_within_budget(
+                config, job.tenant, lambda: [next(each, None) for each in earlier_outputs(job, config)]
+            )
 
 
 class Selection:
@@ -112,13 +117,13 @@ class Selection:
             ZoofleetError: an earlier output cannot be read.
         """
         if self._job.skip_done and self._done is None:
-            self._done = DoneItems(self._job.tasks, earlier_outputs(self._job, self._config))
+            self._done = index_of(self._job.tasks, earlier_outputs(self._job, self._config))
         before = json.loads(skipped or "{}")
         self._counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
         for place, entry in enumerate(entries):
             item, done = entry.item, None if keep_first and not place else self._done
             if not isinstance(item, ZoofleetError):
-                if item.HasField("source"):
+                if item.source.name:
                     name, version = item.source.name, item.source.version
                 else:
                     name, version = joined([self._identities.of(uri) for uri in entry.uris])

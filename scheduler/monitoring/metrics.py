@@ -16,6 +16,7 @@ from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.turns import budget_of
 from zoofleet.scheduler.monitoring.stream_metrics import stream_metrics
 from zoofleet.scheduler.monitoring.watchdog import STALLS
 from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses, Counts
@@ -68,6 +69,7 @@ class SchedulerMetrics:
     def _own(self, *, is_answering: bool) -> Iterator[Metric]:
         counts = self._counts
         yield build_info("scheduler")
+        yield from self._readers()
         yield gauge(
             "zoofleet_scheduler_redis_ready",
             "1 if Redis is reachable, writable and has enough replicas; otherwise 0, and jobs make no progress.",
@@ -140,6 +142,29 @@ class SchedulerMetrics:
             "zoofleet_scheduler_table_written_bytes_total",
             "Bytes of the data files that this scheduler committed to Delta tables, including rewritten files.",
             counts.table_bytes,
+        )
+
+    def _readers(self) -> Iterator[Metric]:
+        counts, budget = self._counts, budget_of(self._config)
+        yield counter(
+            "zoofleet_scheduler_shards_total", "Shards from which this scheduler queued items.", counts.shards
+        )
+        yield counter(
+            "zoofleet_scheduler_shard_members_total",
+            "Shard members that this scheduler read, by outcome: queued, or error (damaged, too large or invalid).",
+            {"queued": 0, "error": 0} | counts.shard_members,
+            "outcome",
+        )
+        yield counter(
+            "zoofleet_scheduler_shard_bytes_total",
+            "Bytes of shard members that this scheduler queued.",
+            counts.shard_bytes,
+        )
+        yield gauge(
+            "zoofleet_scheduler_reader_memory_bytes",
+            "Memory for readers of manifests, shards and earlier outputs, by state: used or free.",
+            {"used": budget.used, "free": max(budget.total - budget.used, 0)},
+            "state",
         )
 
     def _workers(self) -> Iterator[Metric]:

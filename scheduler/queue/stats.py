@@ -44,6 +44,9 @@ class Counts:
         table_commits: commits to Delta tables, by outcome: `committed` or `conflict`.
         table_rows: rows removed from tables, by reason: `replaced` or `pruned`.
         table_bytes: the size of the data files that those commits added.
+        shards: shards that have given items.
+        shard_members: their members, by whether they were `queued` or an `error`.
+        shard_bytes: the bytes of the queued members.
     """
 
     claims: Counter[str] = field(default_factory=Counter)
@@ -57,6 +60,9 @@ class Counts:
     table_commits: Counter[str] = field(default_factory=Counter)
     table_rows: Counter[str] = field(default_factory=Counter)
     table_bytes: int = 0
+    shards: int = 0
+    shard_members: Counter[str] = field(default_factory=Counter)
+    shard_bytes: int = 0
     _tenants: Names = field(default_factory=lambda: Names(MAX_TENANTS))
 
     def leased(self, tenant: str, items: int) -> None:

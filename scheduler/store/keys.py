@@ -21,8 +21,9 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 latest_error (serialized Status), queued (items that
                                 count in `queued`); of a job from a manifest also base
                                 (index of the first item kept), skipped and cursor (JSON,
-                                see `StagedItem`), and until all of it is
+                                see `StagedItem`), findings (JSON, see `Choices`), and until all of it is
                                 read expanding, reader (the scheduler that reads it),
+                                reading and reader_deaths (see reading.lua),
                                 tail (SHA-1 of the last item), last (its id), hindrance (serialized
                                 Status);
                                 of its output: output:rule (where parts end),

@@ -117,6 +117,8 @@ def print_details(job: Job) -> None:
         stdout().print(f"[red]{escape(str(job.error))}[/]", soft_wrap=True)
     for damage in job.damaged_shards:
         stdout().print(f"[red]damaged shard {escape(damage)}[/]", soft_wrap=True)
+    for warning in job.warnings:
+        stdout().print(f"[yellow]warning:[/] {escape(warning)}", soft_wrap=True)
     for kind, count in job.skipped.items():
         stdout().print(escape(f"skipped {describe(kind, count)}{_SKIP_HINTS.get(kind, '')}"), soft_wrap=True)
 

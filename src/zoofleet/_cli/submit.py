@@ -56,6 +56,27 @@ def submit(
             "(.tar, or .parquet with images), a folder or a quoted glob while the job runs.",
         ),
     ] = "",
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--column",
+            metavar="NAME[:TYPE]",
+            help="Copy this column of the manifest into the results. In tar shards, a suffix such as cls. Repeatable.",
+            rich_help_panel="Input",
+        ),
+    ] = None,
+    image_column: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="The manifest's column of images or their URIs.", rich_help_panel="Input"),
+    ] = "",
+    member_suffix: Annotated[
+        str,
+        typer.Option(
+            metavar="SUFFIX",
+            help="Run only tar members with this suffix after the first dot: jpg takes 0.jpg, not 0.mask.jpg.",
+            rich_help_panel="Input",
+        ),
+    ] = "",
     out: Annotated[Path, typer.Option("--out", "-o", help="Folder for results.jsonl and images.")] = Path("out"),
     skip_done: Annotated[
         list[str] | None,
@@ -153,6 +174,8 @@ def submit(
     earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
     outputs = [out, *earlier, *([_local_path(output_uri)] if output_uri else [])]
     found = choose(paths or (), manifest, tasks, outputs, sampled=bool(given_of(options, VIDEO_OPTIONS)))
+    if not manifest and (columns or image_column or member_suffix):
+        raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
     video_tasks = in_videos(tasks, options)
@@ -171,7 +194,8 @@ def submit(
         if not manifest:
             return queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
         uri = to_uri(manifest)
-        listed = Manifest(uri, (to_uri(f"{out}/"),) if uri.startswith("file:") else ())
+        result_folders = (to_uri(f"{out}/"),) if uri.startswith("file:") else ()
+        listed = Manifest(uri, result_folders, columns or (), image_column, member_suffix)
         return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
 
     with connect(address, pool=pool) as client, ExitStack() as stack:

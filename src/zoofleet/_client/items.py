@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -21,11 +21,12 @@ from zoofleet._client.skip_done import Skipper
 from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.image.pixels import from_array
 from zoofleet._media.sources import read_error
+from zoofleet._values.columns import Column
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
 from zoofleet._wire.sources import Identity, identity_of
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ZoofleetError
-from zoofleet.v1 import vision_pb2
+from zoofleet.v1 import jobs_pb2, vision_pb2
 
 __all__ = ["Item", "ItemSource", "Manifest", "MediaSource", "Uri"]
 
@@ -59,10 +60,25 @@ class Manifest:
             them. It must be under one of the scheduler's allowed prefixes.
         result_folders: the URIs of up to 16 folders that you write results to. A folder or pattern skips their files,
             as it does those of the job's `Output`.
+        columns: up to 64 pass-through columns, each `NAME` or `NAME:TYPE`, which results have in `Result.columns`. For
+            tar shards, the suffixes of members, such as `cls`. docs/manifests.md lists the types.
+        image_column: the column with the images or their URIs. Empty to detect it.
+        member_suffix: the suffixes of the tar members that are items, separated by commas. Empty for all images.
     """
 
     uri: str
     result_folders: tuple[str, ...] = ()
+    columns: Sequence[str] = ()
+    image_column: str = ""
+    member_suffix: str = ""
+
+
+def add_manifest_options(job: jobs_pb2.Job, manifest: Manifest) -> None:
+    """Set a job's options for reading the manifest, or raise InvalidArgumentError if `columns` is one string."""
+    if isinstance(manifest.columns, str):
+        raise InvalidArgumentError(f"columns is a single name, {manifest.columns!r}; accepted: a list")
+    job.columns.extend(Column.parse(each).to_proto() for each in manifest.columns)
+    job.image_column, job.member_suffix = manifest.image_column, manifest.member_suffix
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

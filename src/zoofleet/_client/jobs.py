@@ -15,7 +15,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from zoofleet._catalog import is_pinned
 from zoofleet._client.connection import Connection, responses, taken
-from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, taken_from
+from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, add_manifest_options, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
 from zoofleet._client.short_jobs import ShortJobs
@@ -151,6 +151,8 @@ class JobsCalls(Connection):
                 result_folders=items.result_folders if isinstance(items, Manifest) else (),
                 skip_done=done_uris,
             )
+            if isinstance(items, Manifest):
+                add_manifest_options(job, items)
             if ttl is not None:
                 job.ttl.FromTimedelta(timedelta(seconds=ttl))
             if output is not None:

@@ -57,14 +57,18 @@ class Parquet(Format):
         except ImportError:
             raise FailedPreconditionError("Parquet requires pyarrow: run pip install '.[parquet]' in a clone") from None
         try:
+            if hasattr(file, "parquet_records"):  # a scheduler's file, which bounds the memory for decoding
+                yield from map(Entry.of, file.parquet_records(ENTRY_KEYS))
+                return
             table = parquet.ParquetFile(file, pre_buffer=False)
             columns = [column for column in ENTRY_KEYS if column in table.schema_arrow.names]
             for batch in table.iter_batches(8192, columns=columns, use_threads=False):
                 yield from map(Entry.of, batch.to_pylist())
         except ZoofleetError:
             raise
-        except (pa.ArrowException, OSError, ValueError, KeyError, TypeError, AttributeError):
-            raise InvalidArgumentError(f"{name} is damaged, or is not a Parquet file of results") from None
+        except (pa.ArrowException, OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            reason = str(error).partition("\n")[0][:300]
+            raise InvalidArgumentError(f"{name} is damaged, or is not a Parquet file of results: {reason}") from None
 
 
 def schema_of(layout: Layout) -> Any:

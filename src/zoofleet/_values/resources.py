@@ -12,6 +12,7 @@ from typing import Any
 from google.protobuf import struct_pb2, timestamp_pb2
 
 from zoofleet._compat import classes as deprecated
+from zoofleet._values.columns import Column
 from zoofleet._values.enums import member
 from zoofleet._values.tasks import Precision, Task
 from zoofleet._wire.kinds import TaskKind as TaskName
@@ -196,6 +197,8 @@ class Job:
         pool: the worker pool that runs it. Empty for any worker.
         damaged_shards: the first 10 damaged parts of the manifest's shards, with the members that are unreadable.
         is_second_run: whether it was created with `skip_done`, so that its results add to earlier ones.
+        columns: its pass-through columns, which have their types before the first result.
+        warnings: up to 10 notes on parts of the manifest that were not used, such as a second column of images.
     """
 
     name: str
@@ -226,6 +229,8 @@ class Job:
     pool: str = ""
     damaged_shards: tuple[str, ...] = ()
     is_second_run: bool = False
+    columns: tuple[Column, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def finished(self) -> bool:
@@ -272,6 +277,8 @@ class Job:
             is_second_run=bool(proto.skip_done) or any(reason.startswith("done") for reason in proto.skipped),
             pool=proto.pool,
             damaged_shards=tuple(proto.damaged_shards),
+            columns=tuple(map(Column.from_proto, proto.columns)),
+            warnings=tuple(proto.warnings),
         )
 
 

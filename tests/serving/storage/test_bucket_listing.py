@@ -157,7 +157,7 @@ async def test_items_are_passed_on_while_the_listing_continues(site: Site) -> No
 @pytest.mark.slow
 async def test_a_slow_listing_does_not_time_out_and_an_abandoned_one_stops(site: Site) -> None:
     site.keys, site.page_sizes, site.latency = ["in/a"], itertools.repeat(0), 0.02
-    await check_manifest(STORAGE, "s3://b/in/")
+    await check_manifest(STORAGE, jobs_pb2.Job(manifest_uri="s3://b/in/"), SchedulerConfig())
     while not site.counts["requests"]:  # noqa: ASYNC110
         await asyncio.sleep(0.05)
     reader = reader_of("s3://b/in/", load_timeout=2.0)

@@ -1,0 +1,121 @@
+"""Reads the earlier outputs of `skip_done` within the readers' memory budget."""
+
+from __future__ import annotations
+
+import io
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, BinaryIO, Final, cast
+
+from zoofleet._formats.done_items import DoneItems
+from zoofleet._formats.identity import Entry
+from zoofleet._serving.storage.storage import Storage
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.scheduler.manifests.budget import SETTING, current_budget, keep, reserve
+from zoofleet.scheduler.manifests.formats.parquet_file import ParquetFile, UnreadableError
+from zoofleet.v1 import vision_pb2
+
+_SMALL_BYTES: Final = 1024 * 1024
+_JSON_COPIES: Final = 32
+"""Memory per byte of JSON while it is parsed, at worst."""
+
+_RESULT_BYTES: Final = 16
+_VIDEO_BYTES: Final = 512
+_KEPT_AT_ONCE: Final = 256 * 1024
+
+
+def open_output(storage: Storage, uri: str) -> BinaryIO:
+    """Open a file of an earlier output. Raises as `Storage.open`."""
+    return cast(BinaryIO, OutputFile(storage.open(uri), is_text=not uri.endswith(".parquet")))
+
+
+class OutputFile(io.BufferedIOBase):
+    """A file of an earlier output. It reserves memory for long JSON texts, and decodes Parquet in a child process."""
+
+    def __init__(self, file: BinaryIO, *, is_text: bool) -> None:
+        self._is_text = is_text
+        self._file = file
+        self._has_reserved = False
+
+    def readable(self) -> bool:
+        """Return True."""
+        return True
+
+    def seekable(self) -> bool:
+        """Return True."""
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        """Move to a position, and return it."""
+        return self._file.seek(offset, whence)
+
+    def read(self, size: int | None = -1) -> bytes:
+        """Return up to `size` bytes, or raise InvalidArgumentError if that many cannot be parsed within the budget."""
+        return self._read(self._file.read, size) if self._is_text else self._file.read(-1 if size is None else size)
+
+    def readline(self, size: int | None = -1) -> bytes:
+        """Return a line. Raises as `read`."""
+        return self._read(self._file.readline, size, b"\n")
+
+    def close(self) -> None:
+        """Close the file and end its reservation."""
+        self._file.close()
+        if self._has_reserved:
+            reserve(0)
+        super().close()
+
+    def parquet_records(self, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+        """Yield the rows, with those of these columns that the file has. Raises ValueError if it cannot be read."""
+        try:
+            table = ParquetFile(self._file)
+        except UnreadableError as error:
+            raise ValueError(error) from None
+        present = [column.name for column in table.columns if column.name in names]
+        for _, _, columns in table.read(present or [table.columns[0].name]):
+            if isinstance(columns, ZoofleetError):
+                raise ValueError(columns)
+            yield from (dict(zip(present, values, strict=True)) for values in zip(*columns, strict=True))
+
+    def _read(self, read: Any, size: int | None, end: bytes | tuple[()] = ()) -> bytes:
+        if self._has_reserved:
+            self._has_reserved = bool(reserve(0))
+        if size is not None and 0 <= size <= _SMALL_BYTES:
+            return bytes(read(size))
+        data: bytes = read(_SMALL_BYTES)
+        if len(data) < _SMALL_BYTES or data.endswith(end):
+            return data
+        total = current_budget().total
+        self._has_reserved = True
+        most = reserve(total) // _JSON_COPIES
+        data += read(most if size is None or size < 0 else min(size - len(data), most))
+        if len(data) > most:
+            raise InvalidArgumentError(
+                f"it has a JSON text of more than {most} bytes, which is 1/{_JSON_COPIES} of the memory that the "
+                f"scheduler has for readers ({SETTING})"
+            )
+        return data
+
+
+def index_of(tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]]) -> DoneItems:
+    """Return `DoneItems`, whose memory is charged to the budget while it lives. Raises as it and `keep` do."""
+    charge = _Charge()
+    done = DoneItems(tasks, map(charge.charged, outputs))
+    weakref.finalize(done, id, charge)  # keeps the charge alive for as long
+    return done
+
+
+class _Charge:
+    """Stands for the memory of an index of results, which is charged to the budget while this object lives."""
+
+    def charged(self, entries: Iterable[Entry]) -> Iterator[Entry]:
+        """Yield results, and charge for each. Raises as `keep`."""
+        size, video = 0, ""
+        for entry in entries:
+            size += _RESULT_BYTES
+            if entry.frame is not None and entry.name != video:
+                video = entry.name
+                size += _VIDEO_BYTES + len(video) + len(entry.model)
+            if size >= _KEPT_AT_ONCE:
+                keep(self, size)
+                size = 0
+            yield entry

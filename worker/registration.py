@@ -66,7 +66,7 @@ class Registration:
         self.scheduler = scheduler
         self.unready = "not registered with a scheduler"
         self._worker = worker
-        self._status = lambda: _for_all_schedulers(status())
+        self._status = status
         self._drain = drain
         self._channel = channel
         self._fleet = fleet_pb2_grpc.FleetStub(self._channel)
@@ -105,7 +105,7 @@ class Registration:
         """Register, and return the seconds between heartbeats."""
         worker = fleet_pb2.Worker()
         worker.CopyFrom(self._worker)
-        worker.status.CopyFrom(self._status())
+        worker.status.CopyFrom(_for_all_schedulers(self._status()))
         request = fleet_pb2.RegisterWorkerRequest(worker=worker)
         response: fleet_pb2.RegisterWorkerResponse = await self._fleet.RegisterWorker(request, timeout=_CALL_SECONDS)
         interval = _readable(response).heartbeat_interval
@@ -119,7 +119,7 @@ class Registration:
                 await asyncio.wait_for(self._changed.wait(), interval)
             self._changed.clear()
             request = fleet_pb2.HeartbeatWorkerRequest(
-                name=self._worker.name, status=self._status(), instance_id=self._worker.instance_id
+                name=self._worker.name, status=_for_all_schedulers(self._status()), instance_id=self._worker.instance_id
             )
             try:
                 response = await self._fleet.HeartbeatWorker(request, timeout=_CALL_SECONDS)

@@ -5,7 +5,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.compatibility import interfaces, stored_data
+from tests.compatibility import interfaces, mixed_fleet, stored_data
 from tests.compatibility.releases import RELEASES, extract
 
 
@@ -19,10 +19,12 @@ def main():
         broken |= bool(breaks)
     try:
         stored_data.check(folder, trees)
+        print(f"stored data of {', '.join(trees)}: opens whole", flush=True)
+        mixed_fleet.check(folder / "fleet", trees[RELEASES[-1]])
     except BaseException:
-        print(f"stored data: failed; logs are in {folder}")
+        print(f"failed; logs are in {folder}")
         raise
-    print(f"stored data of {' and '.join(trees)}: opens whole")
+    print(f"beside {RELEASES[-1]}: jobs finish, cameras keep running, and its weights, cameras and outputs open whole")
     shutil.rmtree(folder)
     return int(broken)
 

@@ -17,7 +17,7 @@ RELEASES = listed("releases.txt")
 
 def extract(revision, folder):
     """Write the sources of a commit to a new folder, and return the folder."""
-    paths = ("src", "models", "scheduler", "worker", "protos", "csrc")
+    paths = ("src", "models", "scheduler", "worker", "protos", "csrc", "demo")
     archive = subprocess.run(["git", "archive", revision, *paths], cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise SystemExit(f"cannot read {revision}; a clone with full history is required: {archive.stderr.decode()}")

@@ -52,6 +52,7 @@ nav:
           - Bulk jobs: bulk.md
           - Manifests: manifests.md
           - Output files: outputs.md
+          - Delta tables: delta.md
           - Image formats: image-formats.md
       - Video:
           - Video jobs: videos.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import uuid
 from collections import defaultdict
@@ -243,12 +244,14 @@ class DeadLetters:
 
     async def _output_of(self, letter: DeadLetter) -> jobs_pb2.Job | None:
         """Return the output and columns of a dead letter's job, or None if it had no output."""
-        data = await self._store.call("HGET", keys.letter(letter.letter_id), "spec")
+        data, findings = await self._store.call("HMGET", keys.letter(letter.letter_id), "spec", "findings")
         if data is None:  # an older scheduler wrote the dead letter
             data = await self._store.call("HGET", keys.job(letter.job_id), "spec")
         spec = jobs_pb2.Job.FromString(data or b"")
         if not spec.HasField("output"):
             return None
+        for column, kind in zip(spec.columns, json.loads(findings or "{}").get("types", ()), strict=False):
+            column.type = kind
         amends = spec.output.amends or job_name(letter.job_id)
         output = jobs_pb2.Output(uri=spec.output.uri, format=spec.output.format, amends=amends)
         return jobs_pb2.Job(output=output, columns=spec.columns)

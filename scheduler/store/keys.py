@@ -139,7 +139,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 its id, or a reference as in job:{j}:items), file       deleted
                                 (its file in the blob store), item_bytes, error
                                 (serialized Status), attempts, bytes, pool, spec
-                                (of its job if that has an output)
+                                and findings (of its job if that has an output)
     letters             zset    all dead letters by their number, which is their time   member with its letter
                                 in microseconds
     tenant:{t}:letters  zset    the same of one tenant                                  member with its letter

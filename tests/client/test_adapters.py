@@ -86,6 +86,17 @@ def test_a_predictor_keeps_rows_in_order_wherever_it_is_sent(server: Server) -> 
         predictor({"path": np.array(["a.jpg"])})
 
 
+def test_a_predictor_keeps_the_users_columns_and_always_adds_the_same(server: Server) -> None:
+    frame = pd.DataFrame({"image": [b"xx"], "labels": ["truth"], "duration": [9]})
+    with pytest.raises(InvalidArgumentError, match="overwrite the batch's columns duration, labels; pass a prefix"):
+        Predictor(Classify("resnet50"), "image", server.address)(frame)
+    predictor = Predictor(Classify("resnet50"), "image", server.address, prefix="p_")
+    made = predictor(frame)
+    assert (made.labels[0], made.duration[0], made.p_labels[0][0]) == ("truth", 9, 2)
+    for batch in (frame.assign(image="missing.jpg"), frame[:0]):
+        assert list(predictor(batch)) == list(made)
+
+
 def test_items_of_a_coco_dataset(tmp_path: Path) -> None:
     images = [{"id": 42, "file_name": "sub/a.jpg", "height": 4, "width": 6}]
     path = tmp_path / "instances.json"

@@ -27,6 +27,7 @@ RUN: Final = {
     "docs/cameras.md": "tests/docs/test_cameras.py",
     "docs/counting.md": GUIDES,
     "docs/custom-weights.md": "tests/cluster/test_custom_weights.py",
+    "docs/delta.md": "tests/docs/test_delta.py",
     "docs/detection.md": GUIDES,
     "docs/embeddings.md": GUIDES,
     "docs/evaluate.md": GUIDES,

@@ -135,6 +135,8 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
                 result.classification.scores.append(1.0)
                 category = {"large": "x" * (3 * 1024 * 1024), "torn": _TORN}.get(word, self.name)
                 result.classification.categories.append(category)
+                if word == "embed":
+                    result.classification.embedding.extend(range(2048))
                 if word == "bad":
                     result = error_result(item.item_id, task.model, errors.InvalidMediaError("bad"))
                 if word == "away" and self.count_begun(text) <= int(arguments[0]):

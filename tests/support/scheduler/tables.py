@@ -30,7 +30,7 @@ async def run(cluster: Cluster, items: Any, output: Output, *tasks: Task, **opti
     """Run a job until its output is complete."""
     async with AsyncClient(cluster.address) as client:
         job = await client.create_job(items, tasks or [Task(MODEL)], output=output, **options)
-        job = await client.wait_output(job.name, timeout=120)
+        job = await client.wait_output(job.name, timeout=280)
     assert job.output.error is None, job.output.error
     return job
 

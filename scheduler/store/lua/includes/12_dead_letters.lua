@@ -30,14 +30,15 @@ local function keep_letter(job, task, index, status)
   local letter = whole(math.max(tonumber(newest or 0) + 1, now_us()))
   -- The job may have expired when the result is to be written to its output.
   local spec = redis.call('HEXISTS', name, 'output:rule') == 1 and redis.call('HGET', name, 'spec') or ''
-  local bytes = #item + #task_bytes + #item_id + #status + #spec
+  local findings = spec ~= '' and redis.call('HGET', name, 'findings') or ''
+  local bytes = #item + #task_bytes + #item_id + #status + #spec + #findings
   local size, file = blob_of(item)
   if file then
     count_letters_of(file, job, 1)
   end
   redis.call('HSET', key('letter', letter), 'job', job, 'tenant', tenant, 'task', task_bytes, 'item_id', item_id,
     'item', item, 'item_bytes', size or #item, 'file', file or '', 'error', status, 'attempts', attempts, 'bytes', bytes, 'spec', spec,
-    'pool', (split_pool(model or '')))
+    'findings', findings, 'pool', (split_pool(model or '')))
   redis.call('ZADD', key('letters'), letter, letter)
   redis.call('ZADD', key('tenant', tenant, 'letters'), letter, letter)
   redis.call('HINCRBY', key('letters', 'bytes'), tenant, bytes)

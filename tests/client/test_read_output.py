@@ -1,0 +1,70 @@
+"""`read_output` on the files of commands, jobs and cameras."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+from tests.support.s3 import s3
+
+from zoofleet import errors, read_output
+from zoofleet._formats.base import Layout
+from zoofleet._formats.registry import FORMATS
+from zoofleet.scheduler.outputs.parts import encode_part, with_parts
+from zoofleet.v1 import jobs_pb2
+
+__all__ = ["s3"]  # a fixture
+
+RESULT = {"model": "m", "task": "segment", "pixels": {"cat": 3}}
+TIME = datetime(2027, 1, 1, tzinfo=UTC)
+
+
+def lines(*records):
+    return "".join(json.dumps(record) + "\n" for record in records)
+
+
+def test_an_out_folder_with_images_frames_a_video_and_a_torn_line(tmp_path):
+    frame = {"frame": 3, "pts": 0.1, "results": [RESULT, RESULT | {"model": "n"}]}
+    failed = {"item": "b", "model": "m", "error": {"type": "E", "message": "no"}, "sku": "x"}
+    text = lines({"item": "a", **RESULT, "sku": 1}, failed, {"video": "v.mp4"} | frame)
+    (tmp_path / "results.jsonl").write_text(text + '{"item":"c","mo')
+    (tmp_path / "clip.jsonl").write_text(lines(frame))
+    (tmp_path / "manifest.jsonl").write_text(lines({"uri": "a.jpg"}))
+    table = read_output(tmp_path)
+    assert [(row["item"] or row["video"], row["model"]) for row in table.to_pylist()] == [
+        *[("clip", "m"), ("clip", "n"), ("a", "m"), ("b", "m"), ("v.mp4", "m"), ("v.mp4", "n")]
+    ]
+    assert table["pixels"][0].as_py() == [("cat", 3)] and table["sku"].drop_null().to_pylist() == ["1", "x"]
+    assert read_output((tmp_path / "clip.jsonl").as_uri(), columns=["frame"], as_pandas=True).frame.tolist() == [3, 3]
+    with pytest.raises(errors.InvalidArgumentError, match="no column 'nope'"):
+        read_output(tmp_path, columns=["nope"])
+    (tmp_path / "results.jsonl").write_text("garbage\n" + text)
+    with pytest.raises(errors.InvalidArgumentError, match="line 1 is not a result"):
+        read_output(tmp_path)
+    with pytest.raises(errors.NotFoundError):
+        read_output(tmp_path / "absent")
+
+
+@pytest.mark.parametrize("output_format", FORMATS)
+def test_an_empty_output_has_the_columns(s3, output_format):
+    part, uri = encode_part(output_format, 0, 0, [], print), f"s3://bucket/in/empty-{output_format}"
+    for file in part.files:
+        s3.write(f"{uri}/{file.name}", file.data)
+    s3.write(f"{uri}/_job.json", b"{}")
+    with pytest.warns(UserWarning, match="incomplete"):
+        read_output(uri)
+    s3.write(f"{uri}/manifest.json", with_parts({}, [part.entry]))
+    frame = read_output(f"{uri}/", as_pandas=True)
+    assert frame.empty and {"item", "error", "boxes"} <= set(frame)
+
+
+def test_the_files_of_cameras_in_both_formats(s3):
+    outage = {"cause": "source", "start": TIME, "end": None, "error": "down"}
+    rows = [{"stream": "gate", "time": TIME, "frame": 0, **RESULT}, {"stream": "gate", "time": TIME, "outage": outage}]
+    for number in (jobs_pb2.Output.FORMAT_JSONL, jobs_pb2.Output.FORMAT_PARQUET):
+        (data,) = FORMATS[number].encode(rows, Layout(of_camera=True)).values()
+        s3.write(f"s3://bucket/in/cameras/gate/2027-01-01/000000-ab12-{number:012d}.{FORMATS[number].suffix}", data)
+    for folder in ("", "/gate", "/gate/2027-01-01"):
+        found = read_output(f"s3://bucket/in/cameras{folder}", columns=["time", "outage"]).to_pylist()
+        assert found == 2 * [{"time": TIME, "outage": None}, {"time": TIME, "outage": outage}]

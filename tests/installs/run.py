@@ -153,6 +153,7 @@ def run_minimum_tests(venv: Path) -> None:
     (packages,) = venv.glob("lib/*/site-packages")
     (packages / "development.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PATH": f"{os.environ['PATH']}:{Path(sys.executable).parent}"}
+    environment["ZOOFLEET_WEIGHTS_MIRROR"] = str(ROOT / "demo/weights")  # the wheel does not have them
     # Old versions use what newer ones of their own dependencies deprecate.
     options = ["-q", "-W", "default", "--disable-warnings", "-m", "not slow", *MINIMUM_TESTS.split()]
     call(python, "-m", "pytest", *options, cwd=ROOT, env=environment)

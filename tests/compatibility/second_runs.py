@@ -7,6 +7,8 @@ import subprocess
 from tests.compatibility.releases import ROOT
 from tests.system.rolling.run import PATIENCE
 
+from zoofleet import read_output
+
 _IMAGE = ROOT / "tests" / "data" / "inputs" / "scene.jpg"
 
 
@@ -35,6 +37,9 @@ def write(site):
 
 def check(site):
     """Raise AssertionError unless only a repaired and a new image run, and the merge leaves one result for each."""
+    for folder in ("out", *(f"outputs/{name}" for name in _formats(site))):
+        rows = read_output(site.folder / folder, columns=["item", "labels", "error"]).sort_by("item").to_pylist()
+        assert [(len(row["labels"] or ()), bool(row["error"])) for row in rows] == [(5, False), (5, False), (0, True)]
     for name in ("repaired", "new"):
         shutil.copy(_IMAGE, site.folder / "photos" / f"{name}.jpg")
     for earlier in (*(f"outputs/{name}" for name in _formats(site)), "out"):

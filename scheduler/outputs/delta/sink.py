@@ -83,13 +83,13 @@ class TableSink:
         entry = {"file": astuple(file), "committed": True}
         if amends:
             requeued = Requeued(results, of_frames=frames is not None)
-            self.table.commit(self._name([file]), lambda *state: self._amend(*state, file, requeued))
+            self.table.commit(self._name([file]), lambda now, change: self._amend(now, change, file, requeued))
             return entry
         waiting = [*_uncommitted(earlier), file]
         # A commit reads all keys, so commits get rarer as the job grows. Videos are replaced whole, at the end.
         if frames or part.last or 4 * len(waiting) <= len(earlier) - len(waiting):
             return entry | {"committed": False}
-        self.table.commit(self._name(waiting), lambda *state: self._merge(*state, waiting))
+        self.table.commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
         return entry
 
     def finish(self, parts: Sequence[Part], inventory: Inventory | None, inputs: Storage) -> int:
@@ -100,7 +100,7 @@ class TableSink:
         waiting = _uncommitted(parts)
         pruner = None if inventory is None else Pruner(self._job.spec, inventory, inputs)
         return self.table.commit(
-            f"{self._name(waiting)}/end", lambda *state: self._merge(*state, waiting, pruner, is_last=True)
+            f"{self._name(waiting)}/end", lambda now, change: self._merge(now, change, waiting, pruner, is_last=True)
         )
 
     def _name(self, files: Sequence[DataFile]) -> str:
@@ -195,7 +195,8 @@ class TableSink:
     def _whole_videos(self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile]) -> list[DataFile]:
         """Return the files with the videos' true keys. A job that ended early keeps only its complete videos."""
         keys: dict[str, str] = {}
-        ended, failed = set(), set()
+        ended: set[str] = set()
+        failed: set[str] = set()
         for file in staged:
             for batch in snapshot.batches(file, (*ENTRY_KEYS, KEY)):
                 keys |= {key: key for key in batch[KEY].unique().to_pylist() if key not in keys}

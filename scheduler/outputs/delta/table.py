@@ -196,7 +196,8 @@ class Table:
 
 
 def _groups(batches: Iterable[Any]) -> Iterator[list[Any]]:
-    group, size = [], 0
+    group: list[Any] = []
+    size = 0
     for batch in batches:
         if size >= _FILE_BYTES:
             yield group

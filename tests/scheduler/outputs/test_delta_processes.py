@@ -63,7 +63,7 @@ async def test_schedulers_that_are_killed_in_turn_leave_one_row_per_item(cluster
         assert job.output.error is None and job.item_count == (30, 25)[night]
         expected = answers_to(files)
         assert answers_in(uri) == expected
-        frame = DeltaTable(uri, storage_options=options).to_pandas()
+        frame = DeltaTable(uri, storage_options=options).to_pandas(engine="datafusion")
         assert sorted(zip(frame["item"], (int(each[0]) for each in frame["labels"]), strict=True), key=str) == expected
         rows = pl.read_delta(uri, storage_options=options).select("item", pl.col("labels").list.first()).rows()
         assert sorted(rows, key=str) == expected

@@ -1,0 +1,35 @@
+"""Any sequence of runs into one Delta table leaves what a fresh run would, and the rows of all other items."""
+
+import pytest
+from tests.support.second_runs import FILE_KEYS, SEEDS, SecondRuns, Target, fleet_in
+
+from zoofleet import read_output
+
+pytestmark = pytest.mark.slow
+
+
+class Table(Target):
+    def arguments(self, folder, *, fresh=False):
+        return ["--output-uri", folder, "--output-format", "delta"]
+
+    def can_detach(self, folder):
+        return False  # there is nothing to collect; runs that are interrupted still detach
+
+    def settle(self, client):
+        for job in client.list_jobs():
+            client.wait_output(job.name)
+
+    def records(self, folder):
+        rows = read_output(folder).drop_columns(["_job", "_manifest"]).to_pylist()
+        return sorted(rows, key=lambda row: (row["_key"], row["frame"] or 0))
+
+    def check_files(self, folder):
+        named = [record[key] for record in self.records(folder) for key in FILE_KEYS if record.get(key)]
+        assert sorted(str(path.relative_to(folder)) for path in folder.glob("_zoofleet/*/[!.]*")) == sorted(named)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_completed_run_leaves_what_a_fresh_one_would(redis_installed, tmp_path, seed):
+    (tmp_path / "cluster").mkdir()
+    with fleet_in(tmp_path / "cluster") as fleet:
+        SecondRuns(fleet, Table(), tmp_path, seed).run()

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from zoofleet._formats.identity import ENTRY_KEYS, Entry
+from zoofleet._formats.whole_videos import WholeVideo
 from zoofleet.errors import (
     AlreadyExistsError,
     FailedPreconditionError,
@@ -94,14 +95,21 @@ def read_snapshot(opener: Opener) -> Iterator[Snapshot]:
 
 
 def read_entries(opener: Opener) -> Iterator[Entry]:
-    """Yield the results in a table, or raise as `read_snapshot` and `check_keys` do."""
+    """Yield the results in a table, one per video and model, or raise as `read_snapshot` and `check_keys` do."""
+    videos: dict[str, WholeVideo] = {}  # by key, because videos in different folders may have one name
     with read_snapshot(opener) as snapshot:
         if missing := {*ENTRY_KEYS, KEY} - set(snapshot.schema.names):
             raise InvalidArgumentError(f"it lacks the column {min(missing)!r}")
         for file in snapshot.files:
             for batch in snapshot.batches(file, (*ENTRY_KEYS, KEY)):
                 check_keys(batch)
-                yield from map(Entry.of, batch.select(ENTRY_KEYS).to_pylist())
+                for row in batch.to_pylist():
+                    entry = Entry.of(row)
+                    if entry.frame is None:
+                        yield entry
+                    else:
+                        videos.setdefault(row[KEY], WholeVideo(entry._replace(frame=None))).add(entry)
+    yield from (video.entry for video in videos.values())
 
 
 def check_keys(rows: Any) -> None:

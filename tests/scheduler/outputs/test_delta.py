@@ -18,6 +18,7 @@ from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, Task, errors, read_output
 from zoofleet._formats.base import Layout
+from zoofleet._formats.delta_log import read_entries
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.levels import LEVEL
 from zoofleet.scheduler.outputs.checks import check_output
@@ -239,6 +240,20 @@ async def test_a_table_reaches_no_file_outside_its_tenants_prefix(cluster, start
     sidecar = {"sidecar": {"path": data.as_uri(), "sizeInBytes": 1, "modificationTime": 1}}
     parquet.write_table(pa.concat_tables([actions, pa.Table.from_pylist([sidecar], actions.schema)]), checkpoint)
     assert "sidecar" in str(await refused(own))
+
+
+def test_videos_of_one_name_in_two_folders_keep_their_own_freshness(tmp_path):
+    table = empty_table(tmp_path)
+    videos = [("a" * 32, "file:///a/v.mp4", "old"), ("b" * 32, "file:///b/v.mp4", "new")]
+    rows = [
+        {"video": "v.mp4", "model": MODEL, "frame": frame, "_key": key, "task_digest": digest}
+        | ({"source": source} if frame else {})
+        for key, source, digest in videos
+        for frame in range(2)
+    ]
+    file = table.write_file([pa.RecordBatch.from_pylist(rows, table.schema)], "part")
+    table.commit("a", lambda _, change: change.added.append(file))
+    assert [(entry.source, entry.digest) for entry in read_entries(table.folder.open)] == [each[1:] for each in videos]
 
 
 def test_a_commit_is_redone_after_another_writers_and_never_applied_twice(tmp_path):

@@ -147,7 +147,7 @@ def _checked_output(asked: StreamOutput, settings: Stream, config: SchedulerConf
     if asked.format in (jobs_pb2.Output.FORMAT_COCO, jobs_pb2.Output.FORMAT_DELTA):
         name = jobs_pb2.Output.Format.Name(asked.format).removeprefix("FORMAT_")
         raise InvalidArgumentError(
-            f"the output format of a stream is {name}; accepted: JSONL, PARQUET", "output.format"
+            f"the output format of a camera is {name}; accepted: JSONL, PARQUET", "output.format"
         )
     output = checked_output(jobs_pb2.Output(uri=asked.uri, format=asked.format), (), settings.tenant, config)
     retention = seconds_of(settings.retention)

@@ -195,11 +195,11 @@ class StreamStore:
         )
         if reply == b"EXISTS":
             raise AlreadyExistsError(
-                f"stream {name!r} exists with other settings; replace it (--replace), or choose another name"
+                f"camera {name!r} exists with other settings; replace it (--replace), or choose another name"
             )
         if reply == b"QUOTA":
             raise ResourceExhaustedError(
-                f"tenant {tenant!r} has reached its limit of {limit} streams (max_tenant_streams); remove one"
+                f"tenant {tenant!r} has reached its limit of {limit} cameras (max_tenant_streams); delete one"
             )
         return _found(None if reply == b"MISSING" else reply, name)
 
@@ -356,4 +356,4 @@ def _found(reply: Mapping[bytes, bytes] | Sequence[bytes] | None, name: str) -> 
 
 
 def _not_found(name: str) -> NotFoundError:
-    return NotFoundError(f"no stream is named {name!r}", stream_name(name))
+    return NotFoundError(f"no camera is named {name!r}", stream_name(name))

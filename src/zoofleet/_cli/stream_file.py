@@ -34,6 +34,8 @@ def read_streams(file: Path, add: Any) -> list[dict[str, Any]]:
     """
     document = _parse(file)
     defaults = document.pop("defaults", {})
+    if "cameras" in document and "streams" in document:
+        raise InvalidArgumentError(f"{file} has an unexpected layout; rename its [streams.NAME] to [cameras.NAME]")
     tables = document.pop("cameras", None) or document.pop("streams", None)
     is_valid = not document and tables and isinstance(tables, dict)
     if not is_valid or not all(isinstance(table, dict) for table in (defaults, *tables.values())):

@@ -94,7 +94,7 @@ def video(
             models = [resolved(name, address) for name in model]
             panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models, regions_of(tasks))))
         client = stack.enter_context(connect(address, pool=pool))
-        bar = Bar(stack.enter_context(progress()), "Analysed", None, "s of video")
+        bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
         reached, totals = 0.0, Totals()

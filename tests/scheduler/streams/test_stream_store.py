@@ -110,7 +110,7 @@ async def test_names_and_quotas_are_per_tenant(streams, add):
     for tenant in ("a", "a-b"):
         for name in "xyz":
             await add(name, tenant)
-    with pytest.raises(ResourceExhaustedError, match=r"limit of 3 streams \(max_tenant_streams\)"):
+    with pytest.raises(ResourceExhaustedError, match=r"limit of 3 cameras \(max_tenant_streams\)"):
         await add("more")
     with pytest.raises(AlreadyExistsError):
         await add("x", pool="gpu")

@@ -93,7 +93,7 @@ async def test_a_stream_is_paused_updated_read_and_removed(cluster, client, tmp_
     written = [row["frame"] for row in map(json.loads, text.splitlines()) if "frame" in row]
     assert written == [record.frame.frame_index for record in records if record.frame]
 
-    with pytest.raises(NotFoundError, match="no stream is named 'door'"):
+    with pytest.raises(NotFoundError, match="no camera is named 'door'"):
         await client.get_stream("door")
     await client.add_stream("door", "rtsp://camera/a", TASK)
     with pytest.raises(InvalidArgumentError, match="new cursors"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import io
 import json
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -14,7 +15,7 @@ from tests.support.client.server import Server
 from zoofleet import Job, LoadedModel, Worker
 from zoofleet._cli.console import escape, job_table, table
 from zoofleet._cli.listing import print_list
-from zoofleet._cli.workers import worker_table
+from zoofleet._cli.workers import with_weight_names, worker_table
 from zoofleet.errors import DeadlineExceededError
 from zoofleet.v1 import fleet_pb2, jobs_pb2, vision_pb2
 
@@ -57,6 +58,14 @@ def test_workers_keep_their_names_whole(name: str, width: int) -> None:
     assert text.count("ready") == text.count("12345678") == 2
     assert text.count(MODEL) == 2 or "loaded" in text.partition("Not shown at this width")[2]
     assert width < 300 or "Not shown" not in text
+
+
+def test_workers_show_the_names_of_custom_weights() -> None:
+    own, other = (f"resnet18@sha256:{digit * 64}" for digit in "01")
+    loaded = tuple(LoadedModel(model, "workers/a", 1, pinned=False) for model in (own, other, MODEL))
+    client = SimpleNamespace(list_weights=lambda: [SimpleNamespace(model="resnet18@parts", pinned_model=own)])
+    (shown,) = with_weight_names(client, [dataclasses.replace(worker("a"), loaded_models=loaded)])
+    assert [each.model for each in shown.loaded_models] == ["resnet18@parts", other, MODEL]
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 300])

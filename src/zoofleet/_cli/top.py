@@ -17,6 +17,7 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import counted, escape, gib, job_state, printable, state, stderr, stdout, table
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import Address
+from zoofleet._cli.workers import with_weight_names
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError
 
@@ -105,7 +106,7 @@ def _look(client: Client, address: str, rates: _Rates) -> Group:
     """Ask for everything, and return it as a screen."""
     from rich.console import Group
 
-    workers = sorted(client.list_workers(), key=lambda worker: worker.name)
+    workers = with_weight_names(client, sorted(client.list_workers(), key=lambda worker: worker.name))
     jobs = [job for job in islice(client.list_jobs(), _JOBS) if not job.finished]
     ready = sum(worker.state.name == "READY" for worker in workers)
     left = sum(job.result_count - job.committed_count for job in jobs)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
@@ -14,11 +16,12 @@ from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
 from zoofleet._cli.options import Address
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import worker_name
-from zoofleet.errors import WorkerNotFoundError
+from zoofleet.errors import WorkerNotFoundError, ZoofleetError
 
 if TYPE_CHECKING:
     from rich.table import Table
 
+    from zoofleet import Client
     from zoofleet._values.resources import Worker
 
 app = typer.Typer(no_args_is_help=True, help="List, show and drain workers.")
@@ -47,7 +50,8 @@ _COLUMNS: Final = (
 def list_(as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
     """List the live workers."""
     with connect(address) as client:
-        print_list(client.list_workers(), "workers", worker_table, as_json)
+        workers = list(client.list_workers())
+        print_list(workers if as_json else with_weight_names(client, workers), "workers", worker_table, as_json)
 
 
 @app.command()
@@ -56,6 +60,8 @@ def show(name: _Name, as_json: AsJson = False, address: Address = DEFAULT_ADDRES
     full_name = worker_name(name.removeprefix("workers/"))
     with connect(address) as client:
         worker = next((each for each in client.list_workers() if each.name == full_name), None)
+        if worker is not None and not as_json:
+            (worker,) = with_weight_names(client, [worker])
     if worker is None:
         raise WorkerNotFoundError(f"{full_name} is not a live worker; see 'zoofleet workers list'")
     if as_json:
@@ -63,6 +69,20 @@ def show(name: _Name, as_json: AsJson = False, address: Address = DEFAULT_ADDRES
     else:
         fields = zip((column.strip(">?") for column in _COLUMNS), _cells(worker), strict=True)
         print_fields([*fields, ("address", escape(worker.address)), ("version", escape(worker.version))], width=16)
+
+
+def with_weight_names(client: Client, workers: Sequence[Worker]) -> list[Worker]:
+    """Return workers for display, with the caller's names for custom weights in place of their digests."""
+    names = {}
+    if any("@sha256:" in loaded.model for worker in workers for loaded in worker.loaded_models):
+        with suppress(ZoofleetError):  # the caller may not be allowed to list weights
+            names = {each.pinned_model: each.model for each in client.list_weights()}
+
+    def named(worker: Worker) -> Worker:
+        loaded = (replace(each, model=names.get(each.model) or each.model) for each in worker.loaded_models)
+        return replace(worker, loaded_models=tuple(loaded))
+
+    return list(map(named, workers))
 
 
 def worker_table(workers: Sequence[Worker]) -> Table:

@@ -127,6 +127,20 @@ def test_submit_sends_writes_and_reports(server: Server, photos: Path, tmp_path:
     assert len(list((tmp_path / "out" / "annotated").iterdir())) == 2
 
 
+def test_submit_adds_parquet_to_its_folder(server: Server, photos: Path, tmp_path: Path) -> None:
+    parquet = pytest.importorskip("pyarrow.parquet")
+    out = tmp_path / "out"
+    command = ("submit", photos, "-m", "resnet50@random", "--no-annotate", "-o", out)
+    run = zoofleet(*command, "--output-format", "parquet", address=server.address)
+    assert run.returncode == 0 and "warning" not in run.stderr, run.stderr
+    assert f"2 rows → {out / 'results.parquet'}" in run.stdout
+    lines = map(json.loads, (out / "results.jsonl").read_text().splitlines())
+    rows = parquet.read_table(out / "results.parquet").to_pylist()
+    assert [(row["item"], row["labels"]) for row in rows] == [(line["item"], line["labels"]) for line in lines]
+    assert sorted(path.name for path in out.iterdir()) == ["results.jsonl", "results.parquet"]
+    assert "results.parquet is from an earlier run" in zoofleet(*command, address=server.address).stderr
+
+
 def test_submit_lists_files_that_cannot_be_read(server: Server, photos: Path, tmp_path: Path) -> None:
     (photos / "broken.jpg").symlink_to(photos / "missing")
     run = zoofleet("submit", photos, "-m", "resnet50@random", "-o", tmp_path / "out", address=server.address)
@@ -145,7 +159,7 @@ def test_submit_says_nothing_of_odd_files(server: Server, tmp_path: Path) -> Non
     Image.new("1", (10_000, 9_000)).save(tmp_path / "photos" / "large.png")
     run = zoofleet("submit", tmp_path / "photos", "-m", "resnet50@random", "-o", tmp_path / "o", address=server.address)
     assert run.returncode == 0, run.stderr
-    assert "6 results" in run.stdout and "5 pictures" in run.stdout
+    assert "6 results" in run.stdout and "5 annotated images" in run.stdout
     assert not any(word in run.stderr for word in ("Warning", "warn", "PIL", "samples per pixel")), run.stderr
 
 

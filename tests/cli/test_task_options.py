@@ -226,7 +226,10 @@ def test_the_roll_interval_reaches_the_request(run, server, command):
 @pytest.mark.parametrize(
     ("command", "flags"),
     [
-        ("submit", {"--output-format": "parquet"}),
+        ("submit", {"--output-format": "coco"}),
+        ("submit", {"--output-format": "parquet", "--detach": True}),
+        ("submit", {"--mask-encoding": "png"}),
+        ("apply", {"--mask-encoding": "png"}),
         ("submit", {"--out": "here", "--output-uri": "s3://bucket/out"}),
         ("submit", {"--annotate": True, "--detach": True}),
         ("video", {"--max-delay": 2}),
@@ -241,3 +244,12 @@ def test_a_released_option_without_effect_gets_a_warning(run, server, command, f
     assert f"warning: {next(iter(flags))} has no effect" in run(command, "detect", flags)
     assert server.request is not None
     assert "warning" not in run(command, "detect", {})
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [{"--output-format": "jsonl"}, {"--mask-encoding": "png", "--model": "maskrcnn_resnet50_fpn"}],
+)
+def test_an_option_with_effect_gets_no_warning(run, server, flags):
+    assert "warning" not in run("submit", "detect", flags)
+    assert server.request is not None

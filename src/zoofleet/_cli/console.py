@@ -176,3 +176,8 @@ def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
             ago(job.create_time),
         )
     return result
+
+
+def warn(text: str) -> None:
+    """Print a warning on standard error."""
+    stderr().print(escape(f"warning: {text}"), style="yellow", soft_wrap=True)

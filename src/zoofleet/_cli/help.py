@@ -30,9 +30,8 @@ PANELS: Final = {
 EXAMPLES: Final = {
     "": "up\nsubmit photos/ -m fasterrcnn_resnet50_fpn\nvideo clip.mp4 -m fasterrcnn_resnet50_fpn --track",
     "up": "up\nup --workers 2 --data-dir /data/zoofleet",
-    "submit": "submit photos/ -m resnet50 --out out\n"
-    "submit photos/ -m fcos_resnet50_fpn \\\n    --output-uri results/ --output-format parquet",
-    "video": "video clip.mp4 -m fcos_resnet50_fpn --line door=0.5,0,0.5,1",
+    "submit": "submit photos/ -m resnet50 --out out\nsubmit photos/ -m fcos_resnet50_fpn --output-format parquet",
+    "video": "video clip.mp4 -m fcos_resnet50_fpn --line door=0.5,1,0.5,0",
     "evaluate": "evaluate resnet50 imagenet/val --json before.json",
     "compare": "compare before.json after.json",
     "bench": "bench -m resnet50 --rate 20 --duration 1m",

@@ -17,7 +17,7 @@ from urllib.parse import quote
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import stderr
+from zoofleet._cli.console import warn
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet._wire.units import parse_duration
@@ -65,7 +65,7 @@ def warn_unused(context: typer.Context, reason: str, *names: str) -> None:
         source = context.get_parameter_source(parameter.name or "")
         if parameter.name in names and source is not None and source.name == "COMMANDLINE":
             flag = max(parameter.opts, key=len)
-            stderr().print(f"warning: {flag} has no effect {reason}", markup=False, style="yellow", soft_wrap=True)
+            warn(f"{flag} has no effect {reason}")
 
 
 def _resolve_job(context: typer.Context, name: str) -> str:

@@ -91,7 +91,12 @@ def submit(
         int, typer.Option(min=-100, max=100, help="Jobs with a higher priority run first within a tenant.")
     ] = 0,
     deadline: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Fail the job if it has not finished by then: 2027-01-31T18:00.")
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Fail the job if it has not finished by this time, such as 2027-01-31T18:00, or within "
+            "a duration such as 2h.",
+        ),
     ] = None,
     max_error_share: Annotated[
         float | None,
@@ -112,8 +117,8 @@ def submit(
     output_format: Annotated[
         _OutputFormat,
         typer.Option(
-            help="Format at --output-uri. coco needs a single detection model. delta is a Delta Lake table that "
-            "each run updates with what is new, changed or failed."
+            help="Format at --output-uri; without it, parquet adds results.parquet to --out. coco needs a single "
+            "detection model. delta is a Delta Lake table that each run updates with what is new, changed or failed."
         ),
     ] = _OutputFormat.JSONL,
     prune: Annotated[
@@ -156,6 +161,7 @@ def submit(
     from zoofleet._cli.inputs import are_clips, choose
     from zoofleet._cli.results.merged_results import is_among
     from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
+    from zoofleet._cli.results.parquet_copy import can_write_parquet, warn_if_outdated, write_parquet
     from zoofleet._client.skip_done import local_outputs
 
     is_table = output_format is _OutputFormat.DELTA
@@ -181,8 +187,12 @@ def submit(
     video_tasks = in_videos(tasks, options)
     if prune and paths:
         job_options["output"] = with_prune_scope(job_options["output"], paths, found)
-    if not output_uri:
-        warn_unused(context, "without --output-uri; --out gets JSON Lines", "output_format")
+    is_local = not detach and not output_uri
+    adds_parquet = is_local and output_format is _OutputFormat.PARQUET
+    if not output_uri and not adds_parquet and (detach or output_format is not _OutputFormat.JSONL):
+        remedy = f"add --output-uri results/ to get {output_format.value} files there"
+        warn_unused(context, f"without --output-uri; {remedy}", "output_format")
+    adds_parquet = adds_parquet and can_write_parquet()
     if output_uri or detach:
         unused = ("out", "annotate") if annotate else ("out",)
         warn_unused(context, "with --output-uri" if output_uri else "with --detach", *unused)
@@ -200,7 +210,7 @@ def submit(
 
     with connect(address, pool=pool) as client, ExitStack() as stack:
         writer = None
-        if not detach and not output_uri:  # locked first, so that a second run queues nothing
+        if is_local:  # locked first, so that a second run queues nothing
             draws = (not options["embed"] if annotate is None else annotate) and not are_clips(tasks)
             writer = ResultWriter(out, picture_of if draws else None, found.items, merges=is_among(out, earlier))
             stack.enter_context(closed_on_sigterm(writer))
@@ -216,6 +226,10 @@ def submit(
                 else _follow(client, run, writer, regions_of(video_tasks), annotate=bool(annotate))
                 for run in runs
             ]
+    if adds_parquet:
+        write_parquet(out)
+    elif is_local:
+        warn_if_outdated(out)
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
     raise typer.Exit(0 if all(succeeded) else 1)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
 import typer
 
+from zoofleet._cli.console import warn
 from zoofleet._cli.options import complete_model
 from zoofleet._cli.settings import with_options
 from zoofleet._wire import task_options
@@ -84,6 +85,8 @@ def tasks_of(models: Sequence[str], values: Mapping[str, Any]) -> list[Task]:
             resolve(task.to_proto())
     except ZoofleetError as error:
         raise typer.BadParameter(str(error)) from None
+    if "mask_encoding" in given and not any(ModelName.parse(model).builder.startswith("maskrcnn") for model in models):
+        warn("--mask-encoding has no effect: none of the models returns instance masks")
     return tasks
 
 

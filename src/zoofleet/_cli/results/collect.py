@@ -59,7 +59,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     counts = (
         f"{counted(count, 'result')} in {seconds:.1f} s ({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed"
     )
-    extra = f", {counted(writer.picture_count, 'picture')}" if writer.picture_count else ""
+    extra = f", {counted(writer.picture_count, 'annotated image')}" if writer.picture_count else ""
     return _report(client.get_job(job.name), writer.file, failures, counts, extra, is_whole=is_whole)
 
 

@@ -179,5 +179,5 @@ def _shards_of(index: Path) -> list[str]:
     except (AttributeError, LookupError, TypeError):
         names = []
     if not names or not all(isinstance(name, str) and name == Path(name).name for name in names):
-        raise ValueError("the index has no weight_map that names files beside it")
+        raise ValueError("the index has no weight_map that names files in its folder")
     return names

@@ -552,7 +552,7 @@ class JobsCalls(Connection):
                 yield frame
 
     async def _read(self, name: str, *, follow: bool) -> AsyncGenerator[vision_pb2.Result]:
-        """Yield the results of a job, and go on where the connection breaks."""
+        """Yield the results of a job, and resume if the connection breaks."""
         backoff = Backoff(self._retry_timeout)
         cursor = ""
         while True:

@@ -1,4 +1,4 @@
-"""Pass-through columns: values of a manifest or shard that travel with an item and come back in its results."""
+"""Pass-through columns: values of a manifest or shard that are copied into an item's results."""
 
 from __future__ import annotations
 

@@ -173,6 +173,15 @@ def test_a_head_of_several_layers_is_never_read_as_one(model):
         _fit(SMALL, state, PLAIN, Choices(drop_unused=True))
 
 
+@pytest.mark.parametrize("key", ["temperature", "logit_scale", "prior", "pool.p", "act.weight", "bn.running_var"])
+def test_scalars_and_vectors_that_change_the_answers_need_consent(model, key):
+    state = prefixed("net.", model.state_dict())
+    state |= {name: torch.ones(3) for name in ("best_acc1", "ce.weight", "loss.temperature")}
+    _fit(SMALL, state, PLAIN)
+    with pytest.raises(InvalidArgumentError, match=rf"1 key \('{key}'\).*--drop-unused"):
+        _fit(SMALL, state | {key: torch.ones(1)}, PLAIN)
+
+
 def test_nan_is_refused(model):
     with pytest.raises(InvalidWeightsError, match=r"fc\.bias has NaN.*earlier checkpoint"):
         fit(SMALL, model.state_dict() | {"fc.bias": torch.full((3,), torch.nan)}, PLAIN)
@@ -257,6 +266,7 @@ def test_older_formats_keep_their_text_and_new_recipes_need_a_newer_one():
     )
     for new in (
         {"activation": "sigmoid"},
+        {"arguments": {"linear_head": True}},
         {"category_ids": (-1, 0)},
         {"preprocessing": Preprocessing(grayscale=True)},
         {"preprocessing": Preprocessing(resize_mode="squash", input_width=64)},

@@ -17,6 +17,7 @@ from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 
 __all__ = [
     "FORMAT",
+    "LINEAR_HEAD",
     "MAX_CALIBRATION_IMAGES",
     "MAX_CATEGORIES",
     "MIN_CALIBRATION_IMAGES",
@@ -30,6 +31,9 @@ __all__ = [
 
 FORMAT: Final = 3
 """The newest stored format of custom weights. Increase it for any change that an older version would misread."""
+
+LINEAR_HEAD: Final = "linear_head"
+"""The key in `CustomConfig.arguments` of a model whose whole classifier is one linear layer."""
 
 MAX_CATEGORIES: Final = 50_000
 MIN_CALIBRATION_IMAGES: Final = 8
@@ -215,7 +219,8 @@ class CustomConfig:
     @property
     def format(self) -> int:
         """The oldest format that can store this config."""
-        if self.category_ids or self.activation or self.preprocessing.resize_mode or self.preprocessing.grayscale:
+        has_new_input = self.preprocessing.resize_mode or self.preprocessing.grayscale
+        if self.category_ids or self.activation or has_new_input or LINEAR_HEAD in self.arguments:
             return 3
         return 2 if self.activation_ranges else 1
 

@@ -3,6 +3,7 @@
 The steps of `add_weights` run in this process. All checkpoints are variations of the demo's classifier.
 """
 
+import argparse
 import collections
 import dataclasses
 import json
@@ -174,6 +175,26 @@ def test_trained_layers_are_dropped_only_with_consent(add, good):
         assert added.run().categories[0] == "star" and "ignored 2 keys ('head.weight'" in added.notes
 
 
+@pytest.mark.parametrize("layer", ["classifier", "classifier.0", "classifier.1"])
+def test_a_whole_classifier_that_is_one_linear_layer(add, model, good, layer):
+    body = {key: tensor for key, tensor in good.items() if key.startswith("features.")}
+    head = torch.nn.Linear(576, 8).requires_grad_(False)
+    added = add(body | under(f"{layer}.", head.state_dict()))
+    features = model.features(PRESET(STAR)[None]).mean((2, 3))[0]
+    np.testing.assert_allclose(added.scores(), head(features).softmax(0), atol=1e-5)
+    np.testing.assert_allclose(added.run(embed=True, normalize=False).embedding, features, atol=1e-4)
+
+
+def test_a_hidden_layer_is_never_taken_for_the_head(add, good):
+    with pytest.raises(InvalidWeightsError, match=r"missing 2 keys \('classifier.3.weight'"):
+        add({key: tensor for key, tensor in good.items() if key not in HEAD}, None)
+
+
+def test_a_rebuilt_classifier_gets_a_warning(add, good):
+    assert "which activation functions" in add(renamed(good, "classifier.3.", "classifier.2.")).notes
+    assert "which activation functions" not in add(renamed(good, "classifier.3.", "classifier.3.1.")).notes
+
+
 def test_multi_label_scores_are_sigmoids(add, model, good):
     lightning = {"state_dict": under("model.", good) | {"loss.pos_weight": torch.ones(8)}}
     for added in (add(lightning), add(good, activation="sigmoid")):
@@ -271,6 +292,16 @@ def test_a_segmenter_with_cvats_label_map_or_one_logit(add):
 def test_activations_that_overflow_are_refused(add, good):
     with pytest.raises(InvalidWeightsError, match=r"features\.0\.1 returns NaN"):
         add(good | {"features.0.1.running_var": -good["features.0.1.running_var"] - 1})
+
+
+@pytest.mark.parametrize(("weights", "like"), [(None, "random"), ("COCO_V1", "COCO_V1")])
+def test_saved_arguments_tell_how_a_detector_began(add, weights, like):
+    builder = "retinanet_resnet50_fpn"
+    state = get_model(builder, num_classes=3, weights_backbone=None).state_dict()
+    state = {key: tensor for key, tensor in state.items() if not key.endswith("num_batches_tracked")}
+    arguments = argparse.Namespace(weights=weights, weights_backbone="ResNet50_Weights.IMAGENET1K_V1")
+    added = add({"model": state, "args": arguments}, None, builder, like="", input_size=64, max_size=128)
+    assert added.runner.name.custom.like == like
 
 
 def test_a_detector_gets_the_epsilon_that_works(add):

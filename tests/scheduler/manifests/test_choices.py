@@ -37,6 +37,18 @@ async def test_a_shard_is_the_same_by_name_glob_and_folder(tmp_path, name, colum
         assert read.warnings == [f"read column {column!r} and did not use {unused!r}; choose with --image-column"]
 
 
+async def test_masks_never_run_silently_in_place_of_the_images(tmp_path):
+    masks = [{"bytes": JPEG, "path": None}]
+    (tmp_path / "links.parquet").write_bytes(parquet_of({"image": [{"bytes": None, "path": "a.jpg"}], "label": masks}))
+    read = await Read.of(tmp_path, "links.parquet")
+    assert list(read.media.values()) == ["a.jpg"] and "did not use 'label'" in read.warnings[0]
+    (tmp_path / "nested.parquet").write_bytes(parquet_of({"sample": [{"image": masks[0]}], "mask": masks}))
+    assert "'mask', the only top-level one" in (await Read.of(tmp_path, "nested.parquet")).warnings[0]
+    (tmp_path / "pairs.parquet").write_bytes(parquet_of({"unmasked": masks, "target": masks}))
+    with pytest.raises(InvalidArgumentError, match="'unmasked', 'target' all have images"):
+        await Read.of(tmp_path, "pairs.parquet")
+
+
 async def test_the_image_column_is_chosen():
     for manifest in ("two-columns.parquet", "two-*.parquet"):
         with pytest.raises(InvalidArgumentError, match=r"'left', 'right' all have images.*--image-column"):

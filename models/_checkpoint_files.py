@@ -35,11 +35,13 @@ class Contents:
         tensors: all but an optimizer's, by their paths in the file, such as `state_dict.fc.weight`.
         names: the class names by label, for each key of `_NAME_KEYS` that has some.
         ignored: the top-level entries that hold neither.
+        began_with_backbone: whether the saved training arguments have `weights_backbone`, and no `weights`.
     """
 
     tensors: dict[str, Tensor] = field(default_factory=dict)
     names: dict[str, dict[int, str]] = field(default_factory=dict)
     ignored: list[str] = field(default_factory=list)
+    began_with_backbone: bool = False
 
     @property
     def class_names(self) -> tuple[str, Mapping[int, str]]:
@@ -129,6 +131,8 @@ class _Search:
             entries = {str(index): each for index, each in enumerate(value)}
         if "param_groups" in entries:  # an optimizer
             return False
+        if entries.get("weights_backbone") is not None and entries.get("weights", "") is None:
+            self.found.began_with_backbone = True
         keys = [key for key in entries if isinstance(key, str | int)]
         unused = [key for key in keys if not self.visit(entries[key], (*path, str(key)[:_MAX_KEY]))]
         if not path:

@@ -24,6 +24,12 @@ _AVERAGED: Final = re.compile(
 )
 _USUAL: Final = re.compile(r"((state_dict|model|model_state_dict|model_state|net|module|_orig_mod)\.)*")
 _LOSSES: Final = re.compile(r"(?<![a-z])(loss|losses|criterion|metrics?)(?![a-z])", re.IGNORECASE)
+_SMALL_LAYERS: Final = re.compile(
+    r"(?i)(.*\.)?(_?(log_)?temp(erature)?|logit_(scale|bias|adjust(ment)?)|(log_)?priors?|scale|bias|running_(mean|var))"
+    r"|.*(pool|gem)[^.]*\.p|(.*[._])?(prelu|act(ivation)?|[a-z]*norm|ln|bn)\d*\.weight"
+)
+"""Keys of scalars and vectors that change a model's answers, unlike the metrics and counters that are saved with it."""
+
 _RESNET_CHILDREN: Final = {"0": "conv1", "1": "bn1", "4": "layer1", "5": "layer2", "6": "layer3", "7": "layer4"}
 _MAX_MODELS: Final = 512
 """The most prefixes that are tried. Each block of a ResNet has a `conv1` like the model itself."""
@@ -195,7 +201,7 @@ def _layers(tensors: _State, prefix: str) -> list[str]:
     return [
         key
         for key, tensor in tensors.items()
-        if (key.endswith(".bias") or (key.endswith("weight") and tensor.ndim > 1))
+        if (key.endswith(".bias") or (key.endswith("weight") and tensor.ndim > 1) or _SMALL_LAYERS.fullmatch(key))
         and not _LOSSES.search(key)
         and not (is_averaged(key) and not is_averaged(prefix))
     ]
@@ -208,6 +214,7 @@ def _find_head(found: Found, probe: _State, prefix: str) -> None:
         return
     for tensors in (found.state, found.outside):
         weights = [key for key in _layers(tensors, prefix) if key.endswith(".weight") and key not in probe]
+        weights = [key for key in weights if tensors[key].ndim > 1]
         fitting = [key for key in weights if tensors[key].shape[1:] == wanted.shape[1:]]
         if len(fitting) > 1 and is_averaged(prefix):
             fitting = list(filter(is_averaged, fitting))
@@ -219,5 +226,12 @@ def _find_head(found: Found, probe: _State, prefix: str) -> None:
                 parts = [part for part in ("weight", "bias") if f"{layer}.{part}" in tensors]
                 found.state.update({f"{head}.{part}": tensors.pop(f"{layer}.{part}") for part in parts})
                 found.notes.append(f"read {layer:.80} as {head}")
+                parent = f"{head.rpartition('.')[0]}."
+                is_moved = layer.startswith(parent) and not layer.startswith(f"{head}.")
+                if is_moved and any(key.startswith(parent) and not key.startswith(f"{head}.") for key in probe):
+                    found.notes.append(
+                        f"{parent[:-1]} was rebuilt, and the file does not say with which activation functions; the "
+                        "scores are wrong unless they are the builder's"
+                    )
         if fitting:
             return

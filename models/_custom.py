@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from zoofleet import _catalog
 from zoofleet._catalog import RANDOM, ModelName
-from zoofleet._catalog.custom import MAX_CATEGORIES, Choices, CustomConfig, Preprocessing
+from zoofleet._catalog.custom import LINEAR_HEAD, MAX_CATEGORIES, Choices, CustomConfig, Preprocessing
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 from zoofleet.models._checkpoint_keys import find_model, is_averaged, some
 from zoofleet.models._hub import own_tensors
@@ -37,6 +37,9 @@ _MAX_KEYPOINTS: Final = 4096
 _MAX_EXPANDED_BYTES: Final = 16 * 1024**2
 _NO_CHOICES: Final = Choices()
 _TRAINED_WITHOUT_EPS: Final = re.compile(r"(fasterrcnn|maskrcnn|keypointrcnn|retinanet)_resnet50_fpn")
+_HIDDEN_LAYERS: Final = {"mobilenet_v3_small": (1024, 576), "mobilenet_v3_large": (1280, 960)}
+"""The shape of the hidden layer in classifiers that users often replace with one linear layer."""
+
 _HEAD_PARAMETERS: Final = 8_000_000
 """Parameters by which a changed head may make a checkpoint differ from its builder, when other builders are tried."""
 
@@ -119,7 +122,14 @@ def _other_builders(builder: str, state: Mapping[str, Tensor], choices: Choices)
 def _fit(builder: str, state: Mapping[str, Tensor], config: CustomConfig, choices: Choices = _NO_CHOICES) -> Fit:
     """Try the builder's variants, the likeliest first."""
     if _catalog.builders()[builder].task != "detection":
-        return _fit_variant(builder, state, config, choices, {})
+        try:
+            return _fit_variant(builder, state, config, choices, {})
+        except InvalidWeightsError:
+            hidden = _HIDDEN_LAYERS.get(builder)
+            if hidden and not any(tensor.shape == hidden for tensor in state.values()):
+                with suppress(InvalidWeightsError):
+                    return _fit_variant(builder, state, config, choices, {LINEAR_HEAD: True})
+            raise
     # A pretrained backbone has frozen batch norms, which do not count batches. In SSDlite it has a wider tail instead.
     is_frozen = not any(key.endswith("num_batches_tracked") for key in state)
     try:
@@ -234,7 +244,10 @@ def _build(builder: str, config: CustomConfig) -> nn.Module:
         arguments["image_size"] = size
     elif size and builder.startswith(("maxvit", "mvit")):
         arguments["input_size" if builder.startswith("maxvit") else "spatial_size"] = (size, size)
+    has_linear_head = arguments.pop(LINEAR_HEAD, False)
     model = empty_model(builder, **arguments)
+    if has_linear_head:
+        model.add_module("classifier", nn.Linear(_HIDDEN_LAYERS[builder][1], arguments["num_classes"]))
     if config.like != RANDOM and _TRAINED_WITHOUT_EPS.fullmatch(builder):
         drop_norm_eps(model, weights=get_model_weights(builder).named(config.like))
     return model

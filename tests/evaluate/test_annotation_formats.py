@@ -166,6 +166,24 @@ def test_implausible_boxes_get_a_warning(tmp_path, box, note):
     assert note in found and "meaningless" in found
 
 
+@pytest.mark.parametrize(
+    ("files", "note"),
+    [
+        ({"labels/classes.txt": "dog\ncat", "data.yaml": "names: [cat, dog]"}, "data.yaml lists different classes"),
+        ({"classes.txt": "dog\n\ncat\ncar"}, "skipped blank lines"),
+        ({"labels/classes.txt": "dog\n\ncat\n\n", "data.yaml": "names: [dog, cat]"}, None),
+    ],
+)
+def test_another_reading_of_the_class_names_is_named(tmp_path, files, note):
+    notes = opened(tmp_path, {"labels/a.txt": LINE} | files).notes
+    assert [note in each for each in notes] == [True] if note else not notes
+
+
+def test_detectron2s_box_mode_is_named(tmp_path):
+    text = coco(box=(20, 40, 80, 60)).replace('"bbox"', '"bbox_mode": 0, "bbox"')
+    assert "bbox_mode says otherwise" in opened(tmp_path, {"a.json": text}, annotations="a.json").notes[0]
+
+
 def test_options_choose_between_readings(tmp_path):
     files = {"labels/a.txt": LINE, "labels/a.xml": voc("cat"), "classes.txt": "dog\ncat", "obj.names": CLASSES}
     with pytest.raises(InvalidArgumentError, match="choose with --annotation-format"):

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,7 +10,8 @@ from PIL import Image
 
 from zoofleet import Classification, Segmentation
 from zoofleet._catalog import ModelName
-from zoofleet._evaluate import MeanIou, Sample
+from zoofleet._evaluate import MeanIou, Sample, TopK
+from zoofleet._evaluate.matching import match_classifier
 from zoofleet._values.weights import CustomConfig, Preprocessing
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.evaluation import Evaluation, open_dataset, save_plots
@@ -45,9 +47,22 @@ def test_the_results_decide_an_ambiguous_order_and_both_numbers_are_given(tmp_pa
     scores = measured(open_dataset(custom(UNNAMED), folders(tmp_path, names)), trained.index)
     assert scores.metrics["acc@1"] == 1 and ("text" if order == "text" else "numeric") in scores.matching
     assert f"1.0000 with --class-order {order}" in scores.notes[1] and "0.1818 with" in scores.notes[1]
+    assert scores.notes[1].startswith("WARNING: The class order is a guess") and "a guess" in scores.matching
     other = "number" if order == "text" else "text"
     scores = measured(open_dataset(custom(UNNAMED), tmp_path, class_order=other), trained.index)
     assert scores.metrics["acc@1"] == 2 / 11 and not scores.notes
+
+
+def test_the_names_of_the_weights_win_even_if_indices_score_higher():
+    names = sorted(map(str, range(11)))  # as ImageFolder orders them
+    matchings = match_classifier(custom(tuple(names)), "labels", "a.tar", names, None, are_indices=True)
+    metric = TopK(names, matchings)
+    for name in names:
+        found = Classification(np.array([int(name)]), np.array([0.9], np.float32), ("",))
+        metric.add(Sample(name, Path(name), matchings[0].labels[name]), found)
+    scores = metric.result()
+    assert scores.metrics["acc@1"] == 2 / 11 and "by name" in scores.matching
+    assert "1.0000 with --class-order index" in scores.notes[0]
 
 
 def test_numbered_folders_are_the_indices_of_published_weights(tmp_path):

@@ -152,14 +152,18 @@ def _convert(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
     use_threads(request["threads"])
     builder, given = request["builder"], CustomConfig.from_json(request["config"])
     contents = read_checkpoint(folder / UPLOAD)
-    fitted = fit(builder, contents.tensors, given, Choices(**request["choices"]))
     task, names = _catalog.builders()[builder].task, given.categories or contents.class_names[1]
+    if is_inferred := task == "detection" and contents.began_with_backbone and not given.like:
+        given = dataclasses.replace(given, like=_catalog.RANDOM)
+    fitted = fit(builder, contents.tensors, given, Choices(**request["choices"]))
     has_one_logit = fitted.config.arguments.get("num_classes") == 1 and task != "detection"
     if has_one_logit and (task == "segmentation" or len(names) == 2):
         fitted = with_negative_class(builder, fitted)
     config, notes = with_labels(builder, fitted.config, request["ids"], contents.class_names)
     fitted = proven(builder, dataclasses.replace(fitted, config=config), may_change_like=not given.like)
     save(fitted.model, fitted.config, folder)
+    if is_inferred:
+        notes.append("the checkpoint's arguments have weights_backbone and no weights, so --like is random")
     if ignored := contents.ignored:
         notes.append(f"ignored the entries {', '.join(f'{key!r:.40}' for key in ignored[:20])}")
     return {"notes": [*fitted.notes, *notes]}

@@ -19,7 +19,9 @@ _USUAL_NAMES: Final = {
 }
 """Names of the column with the media. The first is the convention of Hugging Face."""
 
-_DERIVED: Final = re.compile(r"(?i)mask|label|annotation|(?<![a-z])seg|depth|thumb|preview|conditioning|trimap")
+_DERIVED: Final = re.compile(
+    r"(?i)(mask|label)(?!l?ed)|annotation|(?<![a-z])seg|depth|thumb|preview|conditioning|trimap"
+)
 """Names of images that are made from another one."""
 
 _BATCH_ROWS: Final = 64
@@ -63,6 +65,8 @@ def image_column(table: ParquetFile, choices: Choices) -> str | None:
         raise ChoiceError(f"the columns {listed(best)} all have {wanted}s; choose one with --image-column")
     if unused := [name for name in (*found, *uris) if name not in best]:
         choices.warn(f"read column {best[0]!r} and did not use {listed(unused)}; choose with --image-column")
+    elif best and best != uris and _DERIVED.search(best[0]):
+        choices.warn(f"read column {best[0]!r}, the only top-level one with {wanted}s; its name suggests annotations")
     return best[0] if best and best != uris else None
 
 

@@ -92,7 +92,9 @@ def _media_kind(kind: Any) -> str:
 
     kind = getattr(kind, "value_type", kind)  # of a list or a dictionary
     if types.is_struct(kind):
-        return "struct" if any(part.name == "bytes" and _is_binary(part.type) for part in kind) else "nested"
+        # If all images are links, pandas and pyarrow give `bytes` the null type.
+        data = [part.type for part in kind if part.name == "bytes"]
+        return "struct" if any(_is_binary(each) or types.is_null(each) for each in data) else "nested"
     return "binary" if _is_binary(kind) else ""
 
 

@@ -84,6 +84,8 @@ def read_lines(text: str, *, is_table: bool) -> _Read:
     comments = [line for line in lines if re.match(r"\s*#+\s+\S|#label:|sep=.$", line)]
     lines = [line for line in lines if line not in comments]
     names, ids, notes = _colored(lines) or _table(lines) or _pairs(lines) or _plain(lines, is_table)
+    if not ids and 0 < len(re.findall(r"\n[ \t]*(?=\n)", text.strip())) < len(lines) - 1:  # not double spacing
+        notes.append("skipped blank lines; if they stand for classes, the later names are shifted, so name them")
     return names, ids, [f"skipped the comment {line!r:.80}" for line in comments[:3]] + notes
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from enum import StrEnum
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -65,12 +67,12 @@ def read_boxes(
         truth = read_voc(files, root, images)
     else:
         given = categories or (annotations if _is_yaml(annotations) else None)
-        sources = [given] if given else name_files(root)
+        sources, *farther = [[given]] if given else (list(name_files(root)) or [[]])
         is_pose = any(_is_yaml(path) and re.search(r"(?m)^kpt_shape *:", read_text(path)) for path in sources)
         labels = [file for file in files if file not in sources]
         names, name_notes = _names(sources)
         truth = read_yolo(labels, root, images, names, is_pose=is_pose)
-        truth = replace(truth, notes=(*name_notes, *truth.notes))
+        truth = replace(truth, notes=(*name_notes, *_other_names(farther, names), *truth.notes))
         files = files + sources
         if sources:
             origin = f" The class names are from {sources[0]}."
@@ -154,6 +156,14 @@ def _names(sources: Sequence[Path]) -> tuple[dict[int, str] | None, tuple[str, .
         if names != found[0]:
             raise InvalidArgumentError(f"{sources[0]} and {source} list different classes; choose with --categories")
     return (found[0], read[0].notes) if found else (None, ())
+
+
+def _other_names(groups: Sequence[Sequence[Path]], names: Mapping[int, str] | None) -> Iterator[str]:
+    """Yield a note for each unused file that lists other classes. It may belong to another dataset."""
+    for path in chain.from_iterable(groups):
+        with suppress(InvalidArgumentError):
+            if _names([path])[0] != names:
+                yield f"{path} lists different classes and was not used; choose with --categories."
 
 
 def _named_by_model(model: ModelName, truth: CocoFile) -> CocoFile:

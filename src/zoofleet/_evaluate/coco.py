@@ -210,6 +210,8 @@ class _Reader:
         box = _numbers(row["bbox"]) if row.get("bbox") else _extent(shapes)
         if box is None or len(box) != 4:
             raise _invalid(row, "bbox", "four numbers: x, y, width, height")
+        if row.get("bbox_mode", 1) not in (1, "BoxMode.XYWH_ABS", "XYWH_ABS"):  # Detectron2's field
+            self._note("Boxes are read as x, y, width, height, although bbox_mode says otherwise", _short(row))
         if box[2] < 0 or box[3] < 0:
             self._note("Boxes with a negative width or height match no detection", _short(row))
         area = box[2] * box[3] if row.get("area") in (None, "") else _number(row["area"])

@@ -162,7 +162,7 @@ def match_classifier(
     *,
     are_indices: bool = False,
 ) -> list[Matching]:
-    """Return the plausible matchings of a dataset to a classifier: one, or two that only the results can tell apart.
+    """Return the plausible matchings of a dataset to a classifier: one or two, the likelier first.
 
     Args:
         model, what, classes, ids: as for `matched`.
@@ -188,7 +188,7 @@ def match_classifier(
     is_unnamed = all(name == f"class_{label}" for label, name in enumerate(categories))
     is_complete = len(classes) == len(categories)
     if order is None and are_indices and all(0 <= _index(name) < len(categories) for name in classes):
-        return _different(by(ClassOrder.INDEX), *([] if unknown else [named]))
+        return _different(*([] if unknown else [named]), by(ClassOrder.INDEX))
     if not unknown and (order or not (is_unnamed and is_complete)):
         return [named]
     if order is None and is_complete:

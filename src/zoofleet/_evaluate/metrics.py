@@ -16,7 +16,7 @@ from PIL import Image
 
 from zoofleet._evaluate.details import Flows, LabelMaps, Media, Mistake, WorstItems
 from zoofleet._evaluate.flow_files import read_flow
-from zoofleet._evaluate.matching import Matching, distinct
+from zoofleet._evaluate.matching import ClassOrder, Matching, distinct
 from zoofleet._values.results import Classification, Flow, Outcome, Segmentation, UInt8
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError
 
@@ -122,8 +122,8 @@ class TopK:
 
     Args:
         categories: the names of the model's categories by index.
-        matchings: the plausible matchings of classes; the samples have the labels of the first. Of several, the one
-            with the highest `acc@1` is reported, with a note that gives the others.
+        matchings: the plausible matchings of classes; the samples have the labels of the first. If it is by name,
+            it is reported. Otherwise the one with the highest `acc@1` is, as a guess. A note gives the others.
     """
 
     def __init__(self, categories: Sequence[str], matchings: Sequence[Matching] = ()) -> None:
@@ -153,12 +153,20 @@ class TopK:
         readings = [
             (one, self._scores({first[name]: label for name, label in one.labels.items()})) for one in self._matchings
         ]
-        chosen, scores = max(readings, key=lambda row: row[1].metrics["acc@1"])
-        notes = [*chosen.notes, *scores.notes]
-        if len(readings) > 1:
-            both = " and ".join(f"{one.metrics['acc@1']:.4f} with --class-order {how.order}" for how, one in readings)
-            notes.append(f"The class order is ambiguous: acc@1 is {both}. The report uses {chosen.order}.")
-        return replace(scores, notes=tuple(notes), matching=chosen.description)
+        is_guess = len(readings) > 1 and self._matchings[0].order is not ClassOrder.NAME
+        chosen, scores = max(readings, key=lambda row: row[1].metrics["acc@1"]) if is_guess else readings[0]
+        notes, description = [*chosen.notes, *scores.notes], chosen.description
+        both = " and ".join(f"{one.metrics['acc@1']:.4f} with --class-order {how.order}" for how, one in readings)
+        if is_guess:
+            description += " This order is a guess."
+            notes.append(
+                f"WARNING: The class order is a guess, because neither the weights nor the dataset state it. acc@1 is "
+                f"{both}. The report uses {chosen.order} only because it scores at least as high, which can overstate "
+                "the accuracy. Pass --class-order with the order of training."
+            )
+        elif len(readings) > 1:
+            notes.append(f"The labels could also be indices: acc@1 is {both}. The report uses the model's names.")
+        return replace(scores, notes=tuple(notes), matching=description)
 
     def _scores(self, relabeled: Mapping[int, int]) -> Scores:
         counts = np.zeros((len(self._names), 3), dtype=np.int64)  # (K, [items, best, among five])

@@ -22,13 +22,12 @@ _MAX_CLASS: Final = 1 << 20
 _FORMAT: Final = "a class number, then x center, y center, width and height, or a polygon, as fractions of the image"
 
 
-def name_files(folder: Path) -> list[Path]:
-    """Return the files with class names that are nearest to a folder of labels: in it, or up to two levels above."""
+def name_files(folder: Path) -> Iterator[list[Path]]:
+    """Yield the files with class names in a folder of labels and in the two above it, if any, nearest first."""
     for place in (folder, *folder.absolute().parents[:2]):
         found = [path for pattern in NAME_FILES for path in sorted(place.glob(pattern)) if path.name[0] != "."]
         if found := [path for path in found if path.is_file() and _has_names(path)]:
-            return found
-    return []
+            yield found
 
 
 def _has_names(path: Path) -> bool:

@@ -15,9 +15,9 @@ from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.output_files import index_of
 from zoofleet.scheduler.manifests.selection import earlier_outputs
-from zoofleet.scheduler.manifests.turns import read_within_budget
 from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
+from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _MAX_NAME_BYTES: Final = 16 * 1024

@@ -34,15 +34,15 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
-from zoofleet.scheduler.manifests.budget import SETTING
 from zoofleet.scheduler.manifests.reader import ManifestReader
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.manifests.video_reader import VideoReader
 from zoofleet.scheduler.manifests.window import Extension, Window
 from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.queue.stats import Counts
+from zoofleet.scheduler.reading.budget import SETTING
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)

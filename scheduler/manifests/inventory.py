@@ -13,8 +13,8 @@ from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _PAGE_ITEMS: Final = 1024

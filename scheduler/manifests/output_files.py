@@ -11,8 +11,8 @@ from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.identity import Entry
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.budget import SETTING, current_budget, keep, reserve
-from zoofleet.scheduler.manifests.formats.parquet_file import ParquetFile, UnreadableError
+from zoofleet.scheduler.reading.budget import SETTING, current_budget, keep, reserve
+from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet.v1 import vision_pb2
 
 _SMALL_BYTES: Final = 1024 * 1024

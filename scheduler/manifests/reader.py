@@ -27,15 +27,15 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.budget import SETTING, Account
 from zoofleet.scheduler.manifests.formats import is_list, is_listing, is_shard, is_tar
 from zoofleet.scheduler.manifests.formats.choices import Choices
 from zoofleet.scheduler.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
 from zoofleet.scheduler.manifests.selection import Selection
 from zoofleet.scheduler.manifests.source import ManifestItem, ShardListError, read_manifest
-from zoofleet.scheduler.manifests.turns import Turns, budget_of, read_within_budget
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.reading.budget import SETTING, Account
+from zoofleet.scheduler.reading.turns import Turns, budget_of, read_within_budget
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _CHECK_SECONDS: Final = 0.5

@@ -25,7 +25,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.identities import Identities
 from zoofleet.scheduler.manifests.output_files import index_of, open_output
 from zoofleet.scheduler.manifests.source import ManifestItem
-from zoofleet.scheduler.manifests.turns import read_within_budget
+from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
 
 _CHECK_SECONDS: Final = 5.0

@@ -32,8 +32,8 @@ from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.formats import shortened
 from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest
 from zoofleet.scheduler.manifests.source import ManifestItem
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
 _FIRST_PAUSE: Final = 0.5

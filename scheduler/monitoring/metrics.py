@@ -16,10 +16,10 @@ from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, with
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
-from zoofleet.scheduler.manifests.turns import budget_of
 from zoofleet.scheduler.monitoring.stream_metrics import stream_metrics
 from zoofleet.scheduler.monitoring.watchdog import STALLS
 from zoofleet.scheduler.queue.stats import MAX_TENANTS, Census, Censuses, Counts
+from zoofleet.scheduler.reading.turns import budget_of
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.store import StreamStore
 

@@ -8,8 +8,8 @@ from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
 from zoofleet.scheduler.manifests.formats.choices import Choices, field_positions
 from zoofleet.scheduler.manifests.formats.columns import EXPECTED
 from zoofleet.scheduler.manifests.formats.embedded import image_column, passed_columns, uri_names
-from zoofleet.scheduler.manifests.formats.parquet_file import ParquetFile, UnreadableError
 from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
+from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
 
 
 class EmbeddedImagesError(InvalidArgumentError):

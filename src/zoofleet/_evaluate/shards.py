@@ -128,7 +128,7 @@ def _is_tar(path: Path) -> bool:
 def _label_column(path: Path, chosen: str | None) -> tuple[str, Sequence[str]]:
     """Return a shard's label column, and the class names that Hugging Face's metadata gives it."""
     from zoofleet.scheduler.manifests.formats.choices import position_of
-    from zoofleet.scheduler.manifests.formats.parquet_file import ParquetFile, UnreadableError
+    from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
 
     if _is_tar(path):
         return chosen or "cls", ()

@@ -20,8 +20,8 @@ from zoofleet import AsyncClient, Classify, JobState, Manifest
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InternalError, InvalidArgumentError, ResourceExhaustedError
-from zoofleet.scheduler.manifests.budget import Account, MemoryBudget, keep, reserve, shared_budget
-from zoofleet.scheduler.manifests.formats import parquet_file
+from zoofleet.scheduler.reading import parquet_file
+from zoofleet.scheduler.reading.budget import Account, MemoryBudget, keep, reserve, shared_budget
 from zoofleet.scheduler.store import keys
 
 MIB = 1024 * 1024

@@ -16,8 +16,8 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2
 
 CLASSIFY = Classify("resnet18")

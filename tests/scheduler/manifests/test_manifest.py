@@ -26,8 +26,8 @@ from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests import source as manifest
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
 from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 

@@ -26,7 +26,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader, check_manifest
-from zoofleet.scheduler.manifests.turns import Turns
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2
 
 STORAGE = Storage(["s3://", "gs://", "az://", "memory://", "file:///"])

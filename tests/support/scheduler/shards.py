@@ -14,9 +14,9 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.columns import Column
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.queue.job_reader import _status_result
 from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 

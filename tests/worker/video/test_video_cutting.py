@@ -19,9 +19,9 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.turns import Turns
 from zoofleet.scheduler.manifests.video_reader import VideoReader
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.api import cut_video as video_cutting

@@ -31,9 +31,9 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
-from zoofleet.scheduler.manifests.budget import SETTING, current_budget, reserve, reserve_item
-from zoofleet.scheduler.manifests.formats import parquet_child
-from zoofleet.scheduler.manifests.formats.parquet_child import BASE_BYTES, LENGTH_BYTES
+from zoofleet.scheduler.reading import parquet_child
+from zoofleet.scheduler.reading.budget import SETTING, current_budget, reserve, reserve_item
+from zoofleet.scheduler.reading.parquet_child import BASE_BYTES, LENGTH_BYTES
 
 _PROCESS_BYTES: Final = 32 * 1024 * 1024
 """The child's memory before it opens a file."""

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 from zoofleet._serving.host_memory import host_memory
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
+from zoofleet.scheduler.reading.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
 
 _T = TypeVar("_T")
 

@@ -1,11 +1,10 @@
-"""Tracking accuracy against supervision's ByteTrack, on two MOT15 sequences at 25, 5 and 1 frames per second.
+"""Tracking and counting on real detections, compared with the trackers package and supervision's LineZone.
 
-motmetrics ships the ground truth of TUD-Campus and TUD-Stadtmitte, but no detector's output. Both trackers get:
+The folder has `NAME.det.txt` and `NAME.gt.txt` for each sequence, in MOTChallenge's text format. Lower frame rates take
+every 5th or 12th frame, once from each possible first frame, and the scores pool all runs.
 
-- recorded: the boxes of the tracker output that motmetrics ships, without their IDs, all with a score of 0.9;
-- simulated: the true boxes with noise, misses, false positives and varying scores.
-
-Lower rates take every 5th or 25th frame, once from each possible first frame, and the scores pool all runs.
+Count error is the sum of |counted - true| over five vertical lines and both directions, as a share of the true
+crossings: those of the annotated boxes' bottom centers, at the full frame rate.
 """
 
 import argparse
@@ -15,71 +14,94 @@ from pathlib import Path
 
 import numpy as np
 
-from zoofleet._tracking.tracking import Tracker
+from zoofleet._tracking.tracking import TrackedTask
+from zoofleet.v1 import vision_pb2
 
-RATE = 25
 THRESHOLD = 0.5
+LINES = [number / 6 for number in range(1, 6)]
+STEPS = (1, 5, 12)
 
 
-def by_frame(rows, count):
-    """Return the IDs and boxes (x0, y0, x1, y1) of each frame."""
-    rows = np.array(rows)
-    rows[:, 4:] += rows[:, 2:4]
-    return [(rows[rows[:, 0] == frame, 1], rows[rows[:, 0] == frame, 2:]) for frame in range(1, count + 1)]
+def read(path):
+    """Return the rows of frame, ID, x0, y0, x1, y1 and score."""
+    rows = np.loadtxt(path, delimiter=",", usecols=range(7))
+    rows[:, 4:6] += rows[:, 2:4]
+    return rows
 
 
-def simulated(boxes, random):
-    """Return boxes and scores: corners off by 5% of the size, 10% missed, and a false box in every third frame."""
-    sizes = np.tile(boxes[:, 2:] - boxes[:, :2], 2)
-    found = (boxes + random.normal(0, 0.05, boxes.shape) * sizes)[random.random(len(boxes)) > 0.1]
-    scores = random.beta(5, 1.5, len(found))
-    if random.random() < 1 / 3:
-        corner = random.uniform([0, 100], [580, 300])
-        found = np.vstack([found, [*corner, *(corner + np.array([60, 170]) * random.uniform(0.6, 1.4))]])
-        scores = np.append(scores, random.beta(2, 3))
-    return found, scores
+def crossings(truth, lines):
+    """Return the annotated crossings to the right and to the left of each line: (5, 2)."""
+    counts = np.zeros((len(lines), 2), int)
+    for track in np.unique(truth[:, 1]):
+        rows = truth[truth[:, 1] == track]
+        changes = np.diff(((rows[:, 2] + rows[:, 4])[:, None] / 2 > lines).astype(int), axis=0)
+        counts += np.stack([(changes > 0).sum(axis=0), (changes < 0).sum(axis=0)], axis=1)
+    return counts
 
 
-def runs_of(sequence, source, step):
-    """Yield the truth, the detections and Zoofleet's tracks for each first frame."""
-    count = int(max(row[0] for row in sequence["gt"]))
-    truth, random = by_frame(sequence["gt"], count), np.random.default_rng(0)
-    if source == "recorded":
-        detections = [(boxes, np.full(len(boxes), 0.9)) for _, boxes in by_frame(sequence["test"], count)]
-    else:
-        detections = [simulated(boxes, random) for _, boxes in truth]
-    for first in range(step):
-        tracker, tracks = Tracker(THRESHOLD), []
-        for index, (boxes, scores) in enumerate(detections[first::step]):
-            ids = np.array(tracker.update(boxes, scores, np.zeros(len(boxes), np.int64), index * step / RATE), int)
-            tracks.append((ids[ids > 0], boxes[ids > 0]))
+def track(detections, rate, size):
+    """Return Zoofleet's IDs and boxes of each frame, and its crossings to the right and to the left of each line."""
+    options = vision_pb2.VideoTaskOptions(track=True)
+    for number, x in enumerate(LINES):
+        options.lines.add(name=str(number), start={"x": x, "y": 1}, end={"x": x, "y": 0})
+    task, frames = TrackedTask(THRESHOLD, options), []
+    for index, (boxes, scores) in enumerate(detections):
+        result = vision_pb2.Result()
+        found = result.detections
+        found.width, found.height = size
+        found.boxes.extend(np.clip(boxes, 0, size * 2).ravel())
+        found.scores.extend(scores)
+        found.labels.extend([1] * len(scores))
+        found.categories.extend(["person"] * len(scores))
+        task.follow(result, index / rate)
+        ids = np.array(found.track_ids, int)
+        frames.append((ids[ids > 0], np.reshape(found.boxes, (-1, 4))[ids > 0]))
+    totals = {line.name: [line.in_count, line.out_count] for line in task.totals().lines}
+    return frames, [totals.get(str(number), [0, 0]) for number in range(len(LINES))]
+
+
+def runs_of(truth, found, step, rate, size):
+    """Yield the inputs, the truth and Zoofleet's answers for each first frame."""
+    lines = [x * size[0] for x in LINES]
+    for first in range(1, step + 1):
+        frames = range(first, int(truth[:, 0].max()) + 1, step)
+        detections = [(rows[:, 2:6], rows[:, 6]) for rows in (found[found[:, 0] == frame] for frame in frames)]
+        tracks, counts = track(detections, rate / step, size)
         yield {
-            "rate": RATE // step,
-            "threshold": THRESHOLD,
-            "truth": truth[first::step],
-            "detections": detections[first::step],
-            "zoofleet": tracks,
+            "rate": rate / step,
+            "lines": lines,
+            "truth": [(rows[:, 1], rows[:, 2:6]) for rows in (truth[truth[:, 0] == frame] for frame in frames)],
+            "crossings": crossings(truth[(truth[:, 0] >= first) & (truth[:, 0] <= frames[-1])], lines),
+            "detections": detections,
+            "tracks": tracks,
+            "counts": counts,
         }
 
 
 def main():
-    """Print a table of IDF1 and MOTA."""
+    """Print a table of count error and IDF1."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path)
     parser.add_argument("--peers", required=True, help="the Python of the environment with requirements.txt")
-    python = parser.parse_args().peers
-
-    def peer(command, given=None):
-        text = json.dumps(given, default=np.ndarray.tolist)
-        arguments = [python, Path(__file__).with_name("peer.py"), command]
-        return json.loads(subprocess.run(arguments, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout)
-
-    sequences = peer("data")
-    print("| Detections | Frames/s | Zoofleet IDF1 / MOTA | ByteTrack IDF1 / MOTA |\n|---|--:|--:|--:|")
-    for source in ("recorded", "simulated"):
-        for step in (1, 5, 25):
-            scores = peer("score", [run for sequence in sequences for run in runs_of(sequence, source, step)])
-            cells = " | ".join(f"{idf1:.1f} / {mota:.1f}" for idf1, mota in scores)
-            print(f"| {source} | {RATE // step} | {cells} |", flush=True)
+    parser.add_argument("--rate", type=float, default=25, help="frames per second of the sequences")
+    parser.add_argument("--size", type=int, nargs=2, default=[640, 480], help="their width and height")
+    arguments = parser.parse_args()
+    sequences = [
+        (read(path), read(path.with_name(path.name.replace(".gt.", ".det."))))
+        for path in sorted(arguments.folder.glob("*.gt.txt"))
+    ]
+    if not sequences:
+        parser.error(f"{arguments.folder} has no NAME.gt.txt")
+    for step in STEPS:
+        runs = [run for pair in sequences for run in runs_of(*pair, step, arguments.rate, arguments.size)]
+        command = [arguments.peers, Path(__file__).with_name("peer.py")]
+        text = json.dumps(runs, default=np.ndarray.tolist)
+        scores = json.loads(subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout)
+        if step == STEPS[0]:
+            print(f"Count error in percent / IDF1\n\n| Frames/s | {' | '.join(scores)} |\n|--:|{'--:|' * len(scores)}")
+        true = np.array([run["crossings"] for run in runs])
+        cells = (f"{100 * abs(counts - true).sum() / true.sum():.0f} / {idf1:.1f}" for idf1, counts in scores.values())
+        print(f"| {arguments.rate / step:.0f} | {' | '.join(cells)} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,9 @@ from PIL import Image
 from zoofleet._media.image.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
-from zoofleet._tracking.tracking import LOW_SCORE, TrackedTask
+from zoofleet._tracking.checkpoints import places_in
+from zoofleet._tracking.tracker import LOW_SCORE
+from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.tasks import Precision
 from zoofleet._wire import kinds
 from zoofleet._wire.levels import LEVEL, check_known
@@ -31,6 +33,7 @@ from zoofleet._wire.status import to_status
 from zoofleet._wire.traffic import is_bulk
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
+from zoofleet.v1.vision_pb2 import TrackingState
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.video_preview import preview
 from zoofleet.worker.api.vision_task import VisionTask
@@ -166,9 +169,17 @@ class VideoCall:
         if len(options) != len(tasks):
             raise InvalidArgumentError(f"{len(options)} task_options for {len(tasks)} tasks; accepted: 0 or as many")
         live = header.live
-        resume_from = live.resume_from if live.HasField("resume_from") else None
-        self._tasks = [task_state(task, options[place], resume_from, place) for place, task in enumerate(tasks)]
-        self._reconnection_count = 0
+        saved = live.resume_from
+        next_id = saved.next_track_id if 0 < saved.next_track_id <= _MAX_TRACK_ID else 1
+        self._tasks = [task_state(task, each, next_id) for task, each in zip(tasks, options, strict=True)]
+        places = places_in(saved, [(str(task.model), each) for task, each in zip(tasks, options, strict=True)])
+        for state, place in zip(self._tasks, places, strict=True):
+            if state.tracker is not None and place is not None:
+                has_tracks = place < len(saved.tracking) and saved.HasField("time")
+                state.tracker.restore(saved.counts[place], saved.tracking[place] if has_tracks else TrackingState())
+        self._saved_time = saved.time.seconds + saved.time.nanos / 1e9 if saved.HasField("time") else None
+        self._time_shift = 0.0
+        """What the trackers' times are ahead of presentation times: they count from the checkpoint's frame."""
         self._preview_place = next((place for place, each in enumerate(options) if each.lines or each.zones), 0)
         self._preview_interval = self._next_preview = 0.0
         if live.HasField("preview_interval"):
@@ -316,15 +327,13 @@ class VideoCall:
                 results = await asyncio.gather(*work.results)
             finally:
                 work.cancel()
-            if work.frame.reconnection_count != self._reconnection_count:
-                self._reconnection_count = work.frame.reconnection_count
-                for state in self._tasks:
-                    if state.tracker is not None:
-                        state.tracker.interrupt()
+            if self._saved_time is not None:
+                self._time_shift = max(_arrival(work.frame) - self._saved_time, 0.0) - work.frame.pts
+                self._saved_time = None
             for state, result in zip(work.states, results, strict=True):
                 if state.tracker is not None:
                     # In whole nanoseconds, as jobs have it, so that both count alike at exact thresholds.
-                    state.tracker.follow(result, int(work.frame.pts * 1e9) / 1e9)
+                    state.tracker.follow(result, int(work.frame.pts * 1e9) / 1e9 + self._time_shift)
             if work.frame.index > self._resume_after:
                 await self._write_frame(work.frame, results, await self._preview(work, results))
             frames.finish()
@@ -344,15 +353,18 @@ class VideoCall:
         arguments = work.frame.image, results[work.states.index(shown)], self._options[self._preview_place]
         return await asyncio.to_thread(preview, *arguments)
 
-    def _checkpoint(self) -> vision_pb2.Checkpoint | None:
-        """Return what a later call needs to continue after the last frame. None if no task tracks."""
+    def _checkpoint(self, frame: TakenFrame) -> vision_pb2.Checkpoint | None:
+        """Return what a later call needs to continue after a frame. None if no task tracks."""
         trackers = [state.tracker for state in self._tasks]
         if not any(trackers):
             return None
-        return vision_pb2.Checkpoint(
+        checkpoint = vision_pb2.Checkpoint(
             next_track_id=max(tracker.next_id for tracker in trackers if tracker),
             counts=[tracker.totals() if tracker else vision_pb2.Counts() for tracker in trackers],
+            tracking=[each.save(frame.pts + self._time_shift) if each else TrackingState() for each in trackers],
         )
+        checkpoint.time.FromNanoseconds(int(_arrival(frame) * 1e9))
+        return checkpoint
 
     async def _write_frame(self, frame: TakenFrame, results: Sequence[vision_pb2.Result], picture: bytes) -> None:
         response = vision_pb2.FrameResults(
@@ -360,7 +372,7 @@ class VideoCall:
             results=results,
             ticks=frame.ticks,
             key_frame=frame.is_key,
-            checkpoint=None if self._max_delay is None else self._checkpoint(),
+            checkpoint=None if self._max_delay is None else self._checkpoint(frame),
             preview=picture,
         )
         response.pts.FromNanoseconds(int(frame.pts * 1e9))
@@ -373,6 +385,11 @@ class VideoCall:
         self._pipeline.batcher.measurements.video_frames += 1
         for message in cut(vision_pb2.AnalyzeVideoResponse, response):
             await self._context.write(message)
+
+
+def _arrival(frame: TakenFrame) -> float:
+    """Return when a live frame arrived, in seconds since the epoch."""
+    return time.time() - time.monotonic() + frame.arrived
 
 
 def _check_uri(storage: Storage, uri: str, *, live: bool) -> None:
@@ -409,13 +426,8 @@ async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int
     return largest
 
 
-def task_state(
-    task: VisionTask,
-    options: vision_pb2.VideoTaskOptions,
-    resume_from: vision_pb2.Checkpoint | None = None,
-    place: int = 0,
-) -> TaskState:
-    """Return a task at the start of a video, or after a checkpoint in which it has the position `place`.
+def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions, next_id: int = 1) -> TaskState:
+    """Return a task at the start of a video, whose first track gets `next_id`.
 
     Raises:
         InvalidArgumentError: an option does not fit the task, or a number is out of range.
@@ -425,11 +437,7 @@ def task_state(
     tracker = None
     if options.track:
         threshold = task.options.score_threshold
-        next_id, totals = 1, None
-        if resume_from is not None:
-            next_id = resume_from.next_track_id if 0 < resume_from.next_track_id <= _MAX_TRACK_ID else 1
-            totals = resume_from.counts[place] if place < len(resume_from.counts) else None
-        tracker = TrackedTask(threshold, options, next_id, totals)
+        tracker = TrackedTask(threshold, options, next_id)
         low = dataclasses.replace(task.options, score_threshold=min(threshold, LOW_SCORE))
         task = dataclasses.replace(task, options=low)
     stride = options.clip_stride or window.size - window.overlap

@@ -151,7 +151,10 @@ def _schema() -> Any:
             ("ticks", pa.int64()),
             ("key_frame", pa.bool_()),
             ("track_ids", pa.list_(pa.int64())),
-            ("events", rows(type=text, name=text, category=text, track_id=count, dwell_seconds=seconds)),
+            (
+                "events",
+                rows(type=text, name=text, category=text, track_id=count, dwell_seconds=seconds, after_gap=pa.bool_()),
+            ),
             ("lines", rows(name=text, category=text, in_count=count, out_count=count)),
             (
                 "zones",

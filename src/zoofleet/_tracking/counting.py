@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -23,12 +23,18 @@ _MARGIN: Final = 0.25
 
 _MIN_MARGIN_PIXELS: Final = 2.0
 
+_FIRST_MARGIN: Final = 0.2
+"""The fraction of the margin that gives a new object a side. It may emerge just before a line."""
+
 _SETTLE_SECONDS: Final = 1.0
 _SETTLE_FRAMES: Final = 5
 """An object that stays just inside a zone for this long enters it without passing the margin."""
 
 _RESUME_SECONDS: Final = 1.0
-"""Objects that appear in a zone this soon after a gap may have entered it before the gap."""
+"""Objects that appear in a zone this soon after a gap may have entered it earlier."""
+
+_MAX_REPAIRS: Final = 100
+"""Maximum events per frame and total that settle visits of which a checkpoint had only the count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +43,7 @@ class Sighting:
 
     track_id: int
     category: str
+    score: float
     box: Sequence[float]
     time: float
 
@@ -63,15 +70,17 @@ class _Visit:
     """An object's stay in a zone.
 
     Attributes:
-        announced: whether its entry may have been reported before a gap.
         inside: whether it counts as an occupant.
+        category: the category that it entered as.
+        after_gap: whether it began at a gap, or includes one.
         first: when the stay began, in seconds.
         last: when it was last seen within the border.
         frames: consecutive frames within the border.
     """
 
-    announced: bool
     inside: bool = False
+    category: str = ""
+    after_gap: bool = False
     first: float = 0.0
     last: float = 0.0
     frames: int = 0
@@ -79,39 +88,68 @@ class _Visit:
 
 @dataclass(slots=True)
 class _Object:
-    """A track's state for each line and zone, by name."""
+    """A track's scores by category, and its state for each line and zone by name."""
 
-    category: str
-    visits: dict[str, _Visit]
+    votes: dict[str, float] = field(default_factory=dict)
+    visits: dict[str, _Visit] = field(default_factory=dict)
     sides: dict[str, _Side] = field(default_factory=dict)
+
+    @property
+    def category(self) -> str:
+        """The category that it has had most."""
+        return max(sorted(self.votes), key=self.votes.__getitem__)
 
 
 class Counter:
-    """Counts the objects of one task in one video.
+    """Counts the objects of one task in one video. Entries minus exits always equal a zone's occupancy.
 
     Args:
         options: has the lines and zones, which `check_regions` has accepted.
-        totals: the totals of an earlier call that this one continues after a gap. None at the start of a video.
     """
 
-    def __init__(self, options: vision_pb2.VideoTaskOptions, totals: vision_pb2.Counts | None = None) -> None:
-        self._lines = {line.name: (line.start.x, line.start.y, line.end.x, line.end.y) for line in options.lines}
+    def __init__(self, options: vision_pb2.VideoTaskOptions) -> None:
+        self._lines = {line.name: _ends(line) for line in options.lines}
         self._zones = {zone.name: np.array([(point.x, point.y) for point in zone.points]) for zone in options.zones}
-        earlier = vision_pb2.Counts() if totals is None else totals
-        self._crossings = {(each.name, each.category): each for each in earlier.lines if each.name in self._lines}
-        self._stays = {(each.name, each.category): each for each in earlier.zones if each.name in self._zones}
+        self._crossings: dict[tuple[str, str], vision_pb2.LineCount] = {}
+        self._stays: dict[tuple[str, str], vision_pb2.ZoneCount] = {}
         self._objects: dict[int, _Object] = {}
         self._events: list[vision_pb2.CountEvent] = []
         self._time = 0.0
-        self._resuming_until: float | None = -math.inf if totals is None else None
+        self._resuming_until = -math.inf
 
-    def interrupt(self) -> None:
-        """Forget all objects at a gap in the video. What they do during the gap is missed, never counted twice."""
-        self._objects.clear()
-        self._resuming_until = None
+    def save(self, track: vision_pb2.TrackState, time: float) -> None:
+        """Add an object's state to its track, with times relative to `time`."""
+        found = self._objects.get(track.track_id, _Object())
+        track.votes.update(found.votes)
+        for name, side in found.sides.items():
+            track.sides[name].CopyFrom(track.Side(**asdict(side)))
+        for name, visit in found.visits.items():
+            if visit.inside:
+                saved = track.visits[name]
+                saved.category, saved.after_gap = visit.category, visit.after_gap
+                saved.first_seconds, saved.last_seconds = time - visit.first, time - visit.last
+
+    def restore(
+        self, totals: vision_pb2.Counts, tracks: Sequence[vision_pb2.TrackState], lines: Sequence[vision_pb2.Line]
+    ) -> None:
+        """Continue from a checkpoint at time 0, whose tracks refer to `lines`. Lines and zones are matched by name."""
+        self._crossings = {(each.name, each.category): each for each in totals.lines if each.name in self._lines}
+        self._stays = {(each.name, each.category): each for each in totals.zones}
+        # An object has not crossed a line that was moved past it.
+        unmoved = {line.name for line in lines if self._lines.get(line.name) == _ends(line)}
+        for track in tracks:
+            found = self._objects[track.track_id] = _Object(dict(track.votes))
+            for name in unmoved & track.sides.keys():
+                side = track.sides[name]
+                inner = side.inner if side.HasField("inner") else None
+                found.sides[name] = _Side(side.across, side.along, inner, side.between_ends)
+            for name, visit in track.visits.items():
+                if (name, visit.category) in self._stays:
+                    times = -visit.first_seconds, -visit.last_seconds
+                    found.visits[name] = _Visit(True, visit.category, visit.after_gap, *times)
 
     def update(
-        self, sightings: Sequence[Sighting], alive: Container[int], size: tuple[int, int], time: float
+        self, sightings: Sequence[Sighting], alive: Container[int], size: tuple[int, int], time: float, *, had_gap: bool
     ) -> vision_pb2.Counts:
         """Take the next frame, and return its events with the totals.
 
@@ -120,22 +158,25 @@ class Counter:
             alive: the tracks that have not ended.
             size: the frame's (W, H) in pixels.
             time: the frame's presentation time in seconds.
+            had_gap: whether the frame comes after a gap in the video.
         """
         self._time, self._events = time, []
-        if self._resuming_until is None:
+        if self._settle() or had_gap:
             self._resuming_until = time + _RESUME_SECONDS
-        for track_id in [track_id for track_id in self._objects if track_id not in alive]:
-            ended = self._objects.pop(track_id)
-            for name, visit in ended.visits.items():
-                self._exit(name, track_id, ended.category, visit)
+        for track_id, each in list(self._objects.items()):
+            for name, visit in each.visits.items():
+                visit.after_gap |= visit.inside and (had_gap or name not in self._zones)
+                if track_id not in alive or name not in self._zones:
+                    self._exit(name, track_id, visit)
+            if track_id not in alive:
+                del self._objects[track_id]
         boxes = np.array([sighting.box for sighting in sightings]).reshape(-1, 4)
         positions = np.stack([(boxes[:, 0] + boxes[:, 2]) / 2, boxes[:, 3]], axis=1)
         margins = np.maximum(_MARGIN * (boxes[:, 2:] - boxes[:, :2]).min(axis=1), _MIN_MARGIN_PIXELS).tolist()
         depths = {name: _depths(corners, positions, size) for name, corners in self._zones.items()}
         for index, (sighting, position) in enumerate(zip(sightings, positions.tolist(), strict=True)):
-            if sighting.track_id not in self._objects:
-                visits = {name: _Visit(sighting.time <= self._resuming_until) for name in self._zones}
-                self._objects[sighting.track_id] = _Object(sighting.category, visits)
+            votes = self._objects.setdefault(sighting.track_id, _Object()).votes
+            votes[sighting.category] = votes.get(sighting.category, 0.0) + sighting.score
             for name in self._lines:
                 self._cross(name, sighting, position, margins[index], size)
             for name, (values, reachable) in depths.items():
@@ -151,13 +192,25 @@ class Counter:
         for each in self._objects.values():
             for name, visit in each.visits.items():
                 if visit.inside:
-                    stay = self._stays[name, each.category]
+                    stay = self._stays[name, visit.category]
                     stay.occupancy += 1
                     stay.current_dwell_seconds = max(stay.current_dwell_seconds, round(self._time - visit.first, 3))
         return vision_pb2.Counts(
             lines=[self._crossings[key] for key in sorted(self._crossings)],
-            zones=[self._stays[key] for key in sorted(self._stays)],
+            zones=[self._stays[key] for key in sorted(self._stays) if key[0] in self._zones],
         )
+
+    def _settle(self) -> bool:
+        """Report the exits and entries that a checkpoint without tracks owes. Return whether there were any."""
+        self.totals()
+        for (name, category), stay in self._stays.items():
+            surplus = stay.enter_count - stay.exit_count - stay.occupancy
+            kind = vision_pb2.COUNT_EVENT_TYPE_EXIT if surplus > 0 else vision_pb2.COUNT_EVENT_TYPE_ENTER
+            for _ in range(min(abs(surplus), _MAX_REPAIRS)):
+                stay.exit_count += surplus > 0
+                stay.enter_count += surplus < 0
+                self._report(kind, name, 0, category, after_gap=True)
+        return bool(self._events)
 
     def _cross(
         self, name: str, sighting: Sighting, position: Sequence[float], margin: float, size: tuple[int, int]
@@ -167,8 +220,9 @@ class Counter:
         length = math.hypot(dx, dy)
         across = (dx * (y - y0 * height) - dy * (x - x0 * width)) / length
         along = (dx * (x - x0 * width) + dy * (y - y0 * height)) / length**2
-        side = self._objects[sighting.track_id].sides.setdefault(name, _Side(across, along))
-        inner = across > 0
+        found, inner = self._objects[sighting.track_id], across > 0
+        first_side = inner if abs(across) > _FIRST_MARGIN * margin else None
+        side = found.sides.setdefault(name, _Side(across, along, first_side))
         if inner != (side.across > 0):
             side.between_ends = 0 <= side.along + (along - side.along) * side.across / (side.across - across) <= 1
         side.across, side.along = across, along
@@ -178,49 +232,56 @@ class Counter:
         if abs(across) <= min(margin, max(room, 0.0)):
             return
         if side.inner is not None and side.inner != inner and side.between_ends:
-            key = name, sighting.category
-            total = self._crossings.setdefault(key, vision_pb2.LineCount(name=name, category=sighting.category))
+            category = found.category
+            total = self._crossings.setdefault((name, category), vision_pb2.LineCount(name=name, category=category))
             total.in_count += inner
             total.out_count += not inner
             kind = vision_pb2.COUNT_EVENT_TYPE_IN if inner else vision_pb2.COUNT_EVENT_TYPE_OUT
-            self._report(kind, name, sighting.track_id, sighting.category)
+            self._report(kind, name, sighting.track_id, category)
         side.inner = inner
 
     def _visit(self, name: str, sighting: Sighting, depth: float, margin: float, reachable: float) -> None:
-        visit = self._objects[sighting.track_id].visits[name]
+        found = self._objects[sighting.track_id]
+        visit = found.visits.setdefault(name, _Visit())
         if depth < 0:
             visit.frames = 0
             if depth < -margin:
-                self._exit(name, sighting.track_id, sighting.category, visit)
+                self._exit(name, sighting.track_id, visit)
             return
         if not (visit.inside or visit.frames):
-            visit.first = sighting.time
+            visit.first, visit.after_gap = sighting.time, sighting.time <= self._resuming_until
         visit.frames += 1
         visit.last = sighting.time
         settled = visit.frames >= _SETTLE_FRAMES and visit.last - visit.first >= _SETTLE_SECONDS
         if not visit.inside and (depth > min(margin, reachable) or settled):
-            visit.inside = True
-            key = name, sighting.category
-            total = self._stays.setdefault(key, vision_pb2.ZoneCount(name=name, category=sighting.category))
-            if not visit.announced:
-                total.enter_count += 1
-                self._report(vision_pb2.COUNT_EVENT_TYPE_ENTER, name, sighting.track_id, sighting.category)
+            visit.inside, category = True, found.category
+            visit.category = category
+            self._stays.setdefault(
+                (name, category), vision_pb2.ZoneCount(name=name, category=category)
+            ).enter_count += 1
+            self._report(
+                vision_pb2.COUNT_EVENT_TYPE_ENTER, name, sighting.track_id, category, after_gap=visit.after_gap
+            )
 
-    def _exit(self, name: str, track_id: int, category: str, visit: _Visit) -> None:
+    def _exit(self, name: str, track_id: int, visit: _Visit) -> None:
         if visit.inside:
-            dwell = round(visit.last - visit.first, 3)
-            total = self._stays[name, category]
+            visit.inside, dwell = False, round(visit.last - visit.first, 3)
+            total = self._stays[name, visit.category]
             total.exit_count += 1
             total.total_dwell_seconds = round(total.total_dwell_seconds + dwell, 3)
-            self._report(vision_pb2.COUNT_EVENT_TYPE_EXIT, name, track_id, category, dwell)
-        visit.inside = visit.announced = False
+            kind = vision_pb2.COUNT_EVENT_TYPE_EXIT
+            self._report(kind, name, track_id, visit.category, dwell_seconds=dwell, after_gap=visit.after_gap)
 
     def _report(
-        self, kind: vision_pb2.CountEventType.ValueType, name: str, track_id: int, category: str, dwell: float = 0.0
+        self, kind: vision_pb2.CountEventType.ValueType, name: str, track_id: int, category: str, **details: Any
     ) -> None:
         self._events.append(
-            vision_pb2.CountEvent(type=kind, name=name, category=category, track_id=track_id, dwell_seconds=dwell)
+            vision_pb2.CountEvent(type=kind, name=name, category=category, track_id=track_id, **details)
         )
+
+
+def _ends(line: vision_pb2.Line) -> tuple[float, float, float, float]:
+    return line.start.x, line.start.y, line.end.x, line.end.y
 
 
 def _depths(

@@ -102,8 +102,6 @@ class FramesInOrder:
 
     def _frames(self, name: str, place: _Place, start: int) -> Iterator[FrameResults]:
         end, result = place.waiting.pop(start)
-        if place.tracker is not None and (start != place.next_frame or result.HasField("error")):
-            place.tracker.interrupt()
         place.next_frame = end
         if result.HasField("error"):
             yield FrameResults(start, place.pts, (Result.from_proto(result),), video=name)

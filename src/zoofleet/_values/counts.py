@@ -119,9 +119,11 @@ class CountEvent:
     Attributes:
         type: "in" or "out" for a line, "enter" or "exit" for a zone.
         name: the name of the line or zone.
-        category: the object's category.
+        category: the category that the object has had most so far. An "exit" has that of its "enter".
         track_id: the object's track.
         dwell_seconds: for "exit", how long the object was in the zone. None for other types.
+        after_gap: for "enter", the object appeared right after a gap in the video. For "exit", its stay began or ended
+            at a gap, or includes one, so `dwell_seconds` is uncertain.
     """
 
     type: _EventType
@@ -129,6 +131,7 @@ class CountEvent:
     category: str
     track_id: int
     dwell_seconds: float | None = None
+    after_gap: bool = False
 
     def to_proto(self) -> vision_pb2.CountEvent:
         """Return the message of the same name."""
@@ -138,7 +141,8 @@ class CountEvent:
     def from_proto(cls, proto: vision_pb2.CountEvent) -> CountEvent:
         """Make one from the message of the same name."""
         kind = cast("_EventType", vision_pb2.CountEventType.Name(proto.type).removeprefix(_EVENT_PREFIX).lower())
-        return cls(kind, proto.name, proto.category, proto.track_id, proto.dwell_seconds if kind == "exit" else None)
+        dwell = proto.dwell_seconds if kind == "exit" else None
+        return cls(kind, proto.name, proto.category, proto.track_id, dwell, proto.after_gap)
 
 
 @dataclass(frozen=True, slots=True)

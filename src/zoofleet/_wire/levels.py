@@ -53,6 +53,9 @@ def level_of(*messages: Message) -> int:
         for field, value in _values(message):
             if field.name in DESCRIPTIVE_FIELDS and isinstance(message, vision_pb2.Task):
                 continue
+            if field.name == "resume_from":  # any worker can resume, if need be with new tracks
+                level = max(level, _LEVELS["LiveOptions.resume_from"])
+                continue
             if field.name == "feature_level":
                 level = max(level, value)
                 continue

@@ -1840,21 +1840,279 @@ class Checkpoint(message.Message):
 
     NEXT_TRACK_ID_FIELD_NUMBER: builtins.int
     COUNTS_FIELD_NUMBER: builtins.int
+    TRACKING_FIELD_NUMBER: builtins.int
+    TIME_FIELD_NUMBER: builtins.int
     next_track_id: builtins.int
     """Greater than every track id that any task has used."""
     @builtins.property
     def counts(self) -> containers.RepeatedCompositeFieldContainer[Counts]:
         """The totals of each task, in the header's order, without events. A later call matches lines and zones by name."""
 
+    @builtins.property
+    def tracking(self) -> containers.RepeatedCompositeFieldContainer[TrackingState]:
+        """The tracks of each task, in the same order. A worker that does not know this field begins new tracks."""
+
+    @builtins.property
+    def time(self) -> timestamp_pb2.Timestamp:
+        """When the frame arrived, by the worker's clock."""
+
     def __init__(
         self,
         *,
         next_track_id: builtins.int = ...,
         counts: abc.Iterable[Counts] | None = ...,
+        tracking: abc.Iterable[TrackingState] | None = ...,
+        time: timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "next_track_id", b"next_track_id", "time", b"time", "tracking", b"tracking"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class TrackingState(message.Message):
+    """The objects that one task is tracking. Only workers interpret it."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    WIDTH_FIELD_NUMBER: builtins.int
+    HEIGHT_FIELD_NUMBER: builtins.int
+    INTERVALS_FIELD_NUMBER: builtins.int
+    LINES_FIELD_NUMBER: builtins.int
+    TRACKS_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """The task's model."""
+    width: builtins.int
+    """The frame's width in pixels."""
+    height: builtins.int
+    """The frame's height in pixels."""
+    @builtins.property
+    def intervals(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The seconds between the last few frames."""
+
+    @builtins.property
+    def lines(self) -> containers.RepeatedCompositeFieldContainer[Line]:
+        """The lines that `TrackState.sides` refers to."""
+
+    @builtins.property
+    def tracks(self) -> containers.RepeatedCompositeFieldContainer[TrackState]:
+        """At most 1000 tracks, those in zones first."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        width: builtins.int = ...,
+        height: builtins.int = ...,
+        intervals: abc.Iterable[builtins.float] | None = ...,
+        lines: abc.Iterable[Line] | None = ...,
+        tracks: abc.Iterable[TrackState] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "next_track_id", b"next_track_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["height", b"height", "intervals", b"intervals", "lines", b"lines", "model", b"model", "tracks", b"tracks", "width", b"width"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class TrackState(message.Message):
+    """One tracked object."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    @typing.final
+    class Side(message.Message):
+        """Its position relative to a line."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        ACROSS_FIELD_NUMBER: builtins.int
+        ALONG_FIELD_NUMBER: builtins.int
+        INNER_FIELD_NUMBER: builtins.int
+        BETWEEN_ENDS_FIELD_NUMBER: builtins.int
+        across: builtins.float
+        """The signed distance in pixels."""
+        along: builtins.float
+        """0 at the line's start, 1 at its end."""
+        inner: builtins.bool
+        """The side that it was last clearly on."""
+        between_ends: builtins.bool
+        """Whether it last changed sides between the line's ends."""
+        def __init__(
+            self,
+            *,
+            across: builtins.float = ...,
+            along: builtins.float = ...,
+            inner: builtins.bool | None = ...,
+            between_ends: builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = typing.Literal["_inner", b"_inner", "inner", b"inner"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["_inner", b"_inner", "across", b"across", "along", b"along", "between_ends", b"between_ends", "inner", b"inner"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__inner: _TypeAlias = typing.Literal["inner"]  # noqa: Y015
+        _WhichOneofArgType__inner: _TypeAlias = typing.Literal["_inner", b"_inner"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__inner) -> _WhichOneofReturnType__inner | None: ...
+
+    @typing.final
+    class Visit(message.Message):
+        """Its stay in a zone, which has had an ENTER event and no EXIT event yet."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        CATEGORY_FIELD_NUMBER: builtins.int
+        FIRST_SECONDS_FIELD_NUMBER: builtins.int
+        LAST_SECONDS_FIELD_NUMBER: builtins.int
+        AFTER_GAP_FIELD_NUMBER: builtins.int
+        category: builtins.str
+        """The category of the ENTER event."""
+        first_seconds: builtins.float
+        """Seconds since the stay began."""
+        last_seconds: builtins.float
+        """Seconds since it was last seen in the zone."""
+        after_gap: builtins.bool
+        """Whether the stay includes a gap."""
+        def __init__(
+            self,
+            *,
+            category: builtins.str = ...,
+            first_seconds: builtins.float = ...,
+            last_seconds: builtins.float = ...,
+            after_gap: builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["after_gap", b"after_gap", "category", b"category", "first_seconds", b"first_seconds", "last_seconds", b"last_seconds"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @typing.final
+    class VotesEntry(message.Message):
+        DESCRIPTOR: descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.float
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @typing.final
+    class SidesEntry(message.Message):
+        DESCRIPTOR: descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @builtins.property
+        def value(self) -> TrackState.Side: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: TrackState.Side | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @typing.final
+    class VisitsEntry(message.Message):
+        DESCRIPTOR: descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @builtins.property
+        def value(self) -> TrackState.Visit: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: TrackState.Visit | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TRACK_ID_FIELD_NUMBER: builtins.int
+    MOTION_FIELD_NUMBER: builtins.int
+    LABELS_FIELD_NUMBER: builtins.int
+    UNSEEN_SECONDS_FIELD_NUMBER: builtins.int
+    MISSED_COUNT_FIELD_NUMBER: builtins.int
+    HIT_COUNT_FIELD_NUMBER: builtins.int
+    REST_BOX_FIELD_NUMBER: builtins.int
+    REST_SECONDS_FIELD_NUMBER: builtins.int
+    VOTES_FIELD_NUMBER: builtins.int
+    SIDES_FIELD_NUMBER: builtins.int
+    VISITS_FIELD_NUMBER: builtins.int
+    track_id: builtins.int
+    """Its track."""
+    unseen_seconds: builtins.float
+    """Seconds since its last box."""
+    missed_count: builtins.int
+    """Frames since its last box."""
+    hit_count: builtins.int
+    """The number of its boxes."""
+    rest_seconds: builtins.float
+    """Seconds that it has been seen there."""
+    @builtins.property
+    def motion(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The 20 numbers of its Kalman filter."""
+
+    @builtins.property
+    def labels(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The labels that it has had."""
+
+    @builtins.property
+    def rest_box(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The box where it last came to rest: x0, y0, x1, y1 in pixels."""
+
+    @builtins.property
+    def votes(self) -> containers.ScalarMap[builtins.str, builtins.float]:
+        """The sum of its scores, by category."""
+
+    @builtins.property
+    def sides(self) -> containers.MessageMap[builtins.str, TrackState.Side]:
+        """By the line's name."""
+
+    @builtins.property
+    def visits(self) -> containers.MessageMap[builtins.str, TrackState.Visit]:
+        """By the zone's name."""
+
+    def __init__(
+        self,
+        *,
+        track_id: builtins.int = ...,
+        motion: abc.Iterable[builtins.float] | None = ...,
+        labels: abc.Iterable[builtins.int] | None = ...,
+        unseen_seconds: builtins.float = ...,
+        missed_count: builtins.int = ...,
+        hit_count: builtins.int = ...,
+        rest_box: abc.Iterable[builtins.float] | None = ...,
+        rest_seconds: builtins.float = ...,
+        votes: abc.Mapping[builtins.str, builtins.float] | None = ...,
+        sides: abc.Mapping[builtins.str, TrackState.Side] | None = ...,
+        visits: abc.Mapping[builtins.str, TrackState.Visit] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["hit_count", b"hit_count", "labels", b"labels", "missed_count", b"missed_count", "motion", b"motion", "rest_box", b"rest_box", "rest_seconds", b"rest_seconds", "sides", b"sides", "track_id", b"track_id", "unseen_seconds", b"unseen_seconds", "visits", b"visits", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2042,16 +2300,21 @@ class CountEvent(message.Message):
     CATEGORY_FIELD_NUMBER: builtins.int
     TRACK_ID_FIELD_NUMBER: builtins.int
     DWELL_SECONDS_FIELD_NUMBER: builtins.int
+    AFTER_GAP_FIELD_NUMBER: builtins.int
     type: CountEventType.ValueType
     """What it did."""
     name: builtins.str
     """The name of the line or zone."""
     category: builtins.str
-    """The object's category."""
+    """The category that the object has had most so far. An EXIT has the category of its ENTER."""
     track_id: builtins.int
     """The object's track."""
     dwell_seconds: builtins.float
     """For EXIT: how long it was in the zone."""
+    after_gap: builtins.bool
+    """For ENTER: the object appeared right after a gap in the video, so it may have entered earlier. For EXIT: its stay
+    began or ended at a gap, or includes one, so `dwell_seconds` is uncertain.
+    """
     def __init__(
         self,
         *,
@@ -2060,10 +2323,11 @@ class CountEvent(message.Message):
         category: builtins.str = ...,
         track_id: builtins.int = ...,
         dwell_seconds: builtins.float = ...,
+        after_gap: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["category", b"category", "dwell_seconds", b"dwell_seconds", "name", b"name", "track_id", b"track_id", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["after_gap", b"after_gap", "category", b"category", "dwell_seconds", b"dwell_seconds", "name", b"name", "track_id", b"track_id", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,6 +36,7 @@ from zoofleet._client.video_segments import SegmentItems, video_tasks
 from zoofleet._formats.base import Layout
 from zoofleet._formats.parquet import Parquet
 from zoofleet._formats.records import record_of
+from zoofleet._tracking.checkpoints import places_in
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._wire.kinds import resolve
@@ -186,25 +187,117 @@ def test_a_zone_counts_real_visits_only(zone, positions, expected):
     assert types(follow(tracked(zone), [positions])) == expected
 
 
+def moved(task, time, *regions):
+    """The task as another worker restores it from the checkpoint of the frame at `time`."""
+    other = tracked(*regions, next_id=task.next_id)
+    other.restore(task.totals(), vision_pb2.TrackingState.FromString(task.save(time).SerializeToString()))
+    return other
+
+
+def is_balanced(results):
+    zones = [zone for result in results for zone in result.outcome.counts.zones]
+    return all(zone.enter_count - zone.exit_count == zone.occupancy for zone in zones)
+
+
 @pytest.mark.parametrize("other_worker", [False, True])
-def test_wherever_a_gap_falls_nothing_is_counted_twice(other_worker):
-    positions = path((300, 440), (300, 500)) + jitter(300, 500, 6) + path((300, 500), (300, 560))
-    missed = 0
-    for cut in range(1, len(positions)):
+@pytest.mark.parametrize("gap", [0, 8, 250])
+def test_wherever_a_gap_falls_nothing_is_counted_twice(other_worker, gap):
+    positions = path((300, 420), (300, 620), speed=4) + [[300, 620]] * 300
+    for cut in range(3, 50, 4):
         task = tracked(DOOR, LOWER)
-        before = follow(task, [positions[:cut]])
+        before, start = follow(task, [positions[:cut]]), cut + gap
         if other_worker:
-            task = tracked(DOOR, LOWER, next_id=task.next_id, totals=task.totals())
-        else:
-            task.interrupt()
-        after = follow(task, [positions[cut:]], start=cut)
+            task, start = moved(task, (cut - 1) / 25, DOOR, LOWER), gap + 1
+        after = follow(task, [positions[cut + gap :][:60]], start=start)
         found, totals = types(before + after), after[-1].outcome.counts
         assert found.count("in") == sum(line.in_count for line in totals.lines) <= 1
-        assert found.count("enter") == totals.zones[0].enter_count <= 1
-        assert totals.zones[0].occupancy == 1
-        assert after[-1].outcome.track_ids.tolist() == [2]
-        missed += "in" not in found
-    assert missed == 1 + sum(abs(y - 500) <= 10 for _, y in positions)  # only while it is on the line
+        assert found.count("enter") - found.count("exit") == totals.zones[0].occupancy == 1
+        assert is_balanced(before + after)
+        assert gap > 50 or sorted(found) == ["enter", "in"]
+
+
+@pytest.mark.parametrize(("gap", "stays"), [(42, True), (42, False), (3600, True)])
+def test_a_parked_object_enters_once_and_always_exits(gap, stays):
+    task = tracked(LOWER)
+    results = follow(task, [[[300, 800]] * 101], step=25)
+    task = moved(task, 4.0, LOWER)
+    results += follow(task, [[[300, 800] if stays else None] * 26 + [None] * 100], step=25, start=25 * gap)
+    enter = CountEvent("enter", "lower", "person", 1)
+    if gap > 600:  # it may be another object by now
+        again = [
+            CountEvent("enter", "lower", "person", 2, None, True),
+            CountEvent("exit", "lower", "person", 2, 1, True),
+        ]
+        assert events(results) == [enter, CountEvent("exit", "lower", "person", 1, 4, True), *again]
+    else:
+        assert events(results) == [enter, CountEvent("exit", "lower", "person", 1, 47 if stays else 4, True)]
+    assert is_balanced(results)
+
+
+def test_changed_lines_and_zones_invent_nothing():
+    task = tracked(DOOR, LOWER)
+    follow(task, [[[300, 600]] * 26])
+    task = moved(task, 1.0, Line("door", (0.1, 0.7), (0.9, 0.7)))
+    results = follow(task, [[[300, 600]] * 5], start=1)
+    assert events(results) == [CountEvent("exit", "lower", "person", 1, 1.0, True)]
+    assert results[-1].outcome.counts == Counts((), (), ())
+
+
+def test_the_visits_of_a_checkpoint_without_tracks_end():
+    task = tracked(LOWER, next_id=9)
+    totals = Counts((), (), (ZoneCount("lower", "person", 1, 5, 3, 0, 0),)).to_proto()
+    task.restore(totals, vision_pb2.TrackingState())
+    results = follow(task, [[[300, 600]] * 3])
+    assert [(event.type, event.track_id) for event in events(results)] == [("exit", 0), ("exit", 0), ("enter", 9)]
+    assert is_balanced(results)
+
+
+def test_totals_follow_their_task_to_another_position():
+    door, zone, plain = (
+        VideoTask(DETECT, **regions).to_proto() for regions in ({"lines": [DOOR]}, {"zones": [LOWER]}, {})
+    )
+    saved = vision_pb2.Checkpoint(counts=[{"lines": [{"name": "door"}]}, {"zones": [{"name": "lower"}]}])
+    assert places_in(saved, [("new", plain), ("b", zone), ("a", door)]) == [None, 1, 0]
+    saved = vision_pb2.Checkpoint(counts=[saved.counts[0]] * 2, tracking=[{"model": "a"}, {"model": "b"}])
+    assert places_in(saved, [("b", door), ("a", door), ("c", door)]) == [1, 0, None]
+
+
+def test_a_damaged_checkpoint_is_refused():
+    state = vision_pb2.TrackingState(width=9, height=9, tracks=[{"track_id": 1, "motion": [1.0]}])
+    with pytest.raises(InvalidArgumentError, match="track 1 of resume_from"):
+        tracked(DOOR, next_id=2).restore(vision_pb2.Counts(), state)
+
+
+def detected(task, time, box, categories, side=SIDE):
+    found = vision_pb2.Detections(width=side, height=side, categories=categories, scores=[0.6, 0.5][: len(categories)])
+    found.boxes.extend(box * len(categories))
+    found.labels.extend(map(len, categories))
+    task.follow(result := vision_pb2.Result(detections=found), time)
+    return Result.from_proto(result)
+
+
+@pytest.mark.parametrize("rate", [25, 2])
+@pytest.mark.parametrize(
+    "categories",
+    [
+        lambda frame, y: ["truck", "car"] if frame % 3 == 1 else ["car", "truck"],
+        lambda frame, y: ["car"] if y < 500 else ["truck"],
+    ],
+    ids=["flickers", "changes at the line"],
+)
+def test_an_object_counts_once_under_its_majority_category(rate, categories):
+    task, ys = tracked(DOOR, LOWER), range(300, 700, 100 // rate)
+    results = [detected(task, n / rate, [260, y - 80, 340, y], categories(n, y)) for n, y in enumerate(ys)]
+    assert [(event.type, event.category) for event in events(results)] == [("in", "car"), ("enter", "car")]
+
+
+def test_a_change_of_resolution_invents_no_event():
+    task = tracked(DOOR, LOWER)
+    results = [
+        detected(task, frame / 2, [side * each for each in (0.2, 0.6, 0.3, 0.8)], ["car"], side)
+        for frame, side in enumerate([320] * 4 + [640] * 8 + [320] * 4)
+    ]
+    assert types(results) == ["enter"] and results[-1].outcome.counts.zones[0].current_dwell_seconds == 7.5
 
 
 def test_counts_are_in_records_and_parquet():
@@ -299,9 +392,14 @@ async def test_a_video_and_its_segments_count_the_truth(worker, tmp_path):
     assert sorted(found.track_ids) == [50, 51, 52] and first.frame.checkpoint.next_track_id == 53
     assert Counts.from_proto(first.frame.checkpoint.counts[0]).summaries() == {
         "middle": "1 in, 1 out",
-        "floor": "1 inside, 2 entered",
+        "floor": "1 inside, 3 entered",
     }
-    assert not found.counts.events and not second.frame.preview
+    # Without its tracks, the checkpoint's occupant leaves. With them, the next call continues the same ones.
+    assert [event.type for event in Counts.from_proto(found.counts).events] == ["exit", "enter"]
+    assert not second.frame.preview
+    header.live.resume_from.CopyFrom(first.frame.checkpoint)
+    again = (await analyze(worker.address, header, video))[1].frame.results[0].detections
+    assert again.track_ids == found.track_ids and not again.counts.events
     preview = Image.open(io.BytesIO(first.frame.preview))
     assert (preview.format, preview.size) == ("JPEG", (320, 240))
     assert np.asarray(preview.convert("L"))[138:141, 200:220].max(axis=0).min() > 200  # the line

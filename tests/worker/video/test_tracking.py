@@ -11,7 +11,7 @@ from demo import world
 from tests.support.worker.calls import analyze
 from tests.support.worker.videos import FRAMES, drawn_video
 
-from zoofleet._tracking.tracking import Tracker
+from zoofleet._tracking.tracker import Tracker
 from zoofleet._values.results import Detections
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker
@@ -47,8 +47,8 @@ def test_an_object_half_hidden_is_followed_by_its_low_score() -> None:
         assert ids == [expected, 2, 3, 4]
 
 
-@pytest.mark.parametrize(("gone", "expected"), [(15, 1), (40, 5)])  # 25 frames are a second
-def test_an_object_comes_back_within_a_second(gone: int, expected: int) -> None:
+@pytest.mark.parametrize(("gone", "expected"), [(15, 1), (40, 1), (55, 5)])  # 25 frames are a second
+def test_an_object_comes_back_within_two_seconds(gone: int, expected: int) -> None:
     tracker, random = Tracker(0.5), np.random.default_rng(0)
     for frame in range(20 + gone):
         places = [0, 1, 2, 3] if frame < 10 or frame >= 10 + gone else [1, 2, 3]
@@ -56,12 +56,12 @@ def test_an_object_comes_back_within_a_second(gone: int, expected: int) -> None:
     assert ids == [expected, 2, 3, 4]
 
 
-def test_what_is_seen_once_is_no_track_and_categories_do_not_mix() -> None:
+def test_what_is_seen_once_is_no_track() -> None:
     tracker = Tracker(0.5)
     box, other = START[:1], START[1:2]
     assert tracker.update(box, np.array([0.9]), np.array([1]), 0.0) == [1]
     assert tracker.update(np.concatenate([box, other]), np.array([0.9, 0.8]), np.array([1, 1]), 0.04) == [1, 0]
-    assert tracker.update(box, np.array([0.9]), np.array([2]), 0.08) == [0]  # something else at the same place
+    assert tracker.update(box, np.array([0.9]), np.array([2]), 0.08) == [1]  # its category flickers
     assert tracker.update(other, np.array([0.8]), np.array([1]), 0.12) == [0]
     assert tracker.update(other, np.array([0.8]), np.array([1]), 0.16) == [2]
     assert tracker.update(np.zeros((0, 4)), np.zeros(0), np.zeros(0, np.int64), 0.2) == []
@@ -131,3 +131,30 @@ async def test_each_shape_of_a_video_has_a_track_of_its_own(worker: Worker) -> N
         rest = (await analyze(worker.address, header, video))[1:-1]
         for response, same in zip(rest, frames[21:], strict=True):
             assert response.frame.results[0].detections.track_ids == same.results[0].detections.track_ids
+
+
+def test_coinciding_boxes_of_two_categories_are_one_object():
+    tracker = Tracker(0.3)
+    for frame in range(10):
+        boxes = START[[0, 0]] + frame * 3 + [[0], [1]]
+        ids = tracker.update(boxes, np.array([0.55, 0.4]), np.array([1, 2] if frame % 2 else [2, 1]), frame / 25)
+        assert ids == [1, 0]
+
+
+@pytest.mark.parametrize("rate", [25, 5, 2])
+def test_a_vehicle_keeps_its_id_when_it_brakes_and_drives_off(rate):
+    tracker, x = Tracker(0.5), 0.0
+    for frame in range(8 * rate):
+        x += np.interp(frame / rate, [0, 2, 3, 5, 6], [200, 200, 0, 0, 200]) / rate
+        assert tracker.update(np.array([[x, 0, x + 120, 50]]), np.array([0.9]), np.array([1]), frame / rate) == [1]
+
+
+@pytest.mark.parametrize(("has_embeddings", "expected"), [(False, [2, 1]), (True, [1, 2])])
+def test_embeddings_tell_objects_apart_that_change_places(has_embeddings, expected):
+    tracker, random = Tracker(0.5), np.random.default_rng(0)
+    looks = np.array([[5, 1, 0, 1], [5, 0, 1, 1]])  # alike, as all embeddings after a ReLU are
+    for frame, xs in enumerate([[0, 12]] * 5 + [[10, 2]]):
+        boxes = np.array([[x, 0, x + 40, 100] for x in xs], np.float64)
+        embeddings = looks + random.normal(0, 0.05, looks.shape) if has_embeddings else None
+        ids = tracker.update(boxes, np.full(2, 0.9), np.ones(2, np.int64), frame / 2, embeddings)
+    assert ids == expected

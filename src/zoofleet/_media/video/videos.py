@@ -382,7 +382,8 @@ class VideoReader:
 
 def _open_live(url: str) -> InputContainer:
     try:
-        return av.open(url, mode="r", format="rtsp", options=_LIVE_OPTIONS, **LENIENT_METADATA)
+        container: InputContainer = av.open(url, mode="r", format="rtsp", options=_LIVE_OPTIONS, **LENIENT_METADATA)
+        return container
     except av.HTTPClientError as error:  # RTSP has HTTP's status codes
         raise InvalidMediaError(f"the source refused the request: {_reason(error)}") from None
     except FFMPEG_ERRORS as error:

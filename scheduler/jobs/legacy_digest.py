@@ -31,7 +31,7 @@ class LegacyDigest:
 
     def add(self, item: StagedItem) -> None:
         """Take the next item."""
-        for field in (item.item_id.encode(), item.content, item.status):
+        for field in (item.item_id.encode(), item.content, item.refusal):
             self._add(field)
 
     def hexdigest(self) -> str:

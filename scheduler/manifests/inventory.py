@@ -41,7 +41,7 @@ async def named_items(job: JobRecord, config: SchedulerConfig) -> AsyncGenerator
                 error = from_status(status_pb2.Status.FromString(item.status)) if item.status else None
                 if error is not None and not isinstance(error, ItemTooLargeError):
                     raise DataLossError(f"{reader.uri}: {error}")
-                yield item.item_id, vision_pb2.Item.FromString(item.data[len(item.data) - item.source_bytes :]).source
+                yield item.item_id, item.source
             reader.drop(len(reader.page))
     finally:
         reader.rest()

@@ -317,4 +317,4 @@ class _Batch:
 
 def digest(item: StagedItem) -> str:
     """Return what `lua/manifests/extend.lua` notes of a job's last item."""
-    return hashlib.sha1(item.item_id.encode() + item.content + item.status, usedforsecurity=False).hexdigest()
+    return hashlib.sha1(item.item_id.encode() + item.content + item.refusal, usedforsecurity=False).hexdigest()

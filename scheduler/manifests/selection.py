@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import posixpath
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -152,5 +153,7 @@ class Selection:
 
 
 def _is_listed_path(entry: ManifestItem) -> bool:
-    """Return whether an item's id is the relative path that its manifest lists it by, which may pass a link."""
-    return "/" in entry.item_id and len(entry.uris) == 1 and unquote(entry.uris[0]).endswith(f"/{entry.item_id}")
+    """Return whether an item's id is the path that its manifest lists it by, which may pass a link."""
+    if "/" not in entry.item_id or not entry.uris:
+        return False
+    return unquote(entry.uris[0]).endswith(posixpath.normpath(f"/{entry.item_id.lstrip('/')}"))

@@ -123,7 +123,7 @@ class VideoReader(ManifestReader):
             async with aclosing(self._cut(row, name, start if last else 0)) as items:
                 if last and ((first := await anext(items, None)) is None or digest(first) != tail):
                     changed = DataLossError(f"from frame {end} on: the video has changed, or can no longer be read")
-                    yield replace(self._staged(failed_segment(name, end, changed)), skipped=row.skipped)
+                    yield replace(self._failed(row, end, changed), skipped=row.skipped)
                     last = ""
                     continue
                 last = ""
@@ -148,7 +148,7 @@ class VideoReader(ManifestReader):
             UnavailableError: the worker cannot cut videos.
         """
         if isinstance(row.item, ZoofleetError):
-            yield self._staged(failed_segment(name, 0, row.item))
+            yield self._failed(row, 0, row.item)
             return
         row.item.item_id, row.item.tenant = name, self._tenant
         models = [ModelName.parse(task.model) for task in self._tasks]
@@ -169,9 +169,7 @@ class VideoReader(ManifestReader):
             except ZoofleetError as error:
                 failures += 1
                 if failures == _ATTEMPTS:
-                    yield self._staged(
-                        failed_segment(name, start, InternalError(f"workers failed to split the video: {error}"))
-                    )
+                    yield self._failed(row, start, InternalError(f"workers failed to split the video: {error}"))
                     return
             await asyncio.sleep(next(pauses))
 
@@ -183,14 +181,24 @@ class VideoReader(ManifestReader):
             with typed_errors():
                 async for response in call:
                     for item_id, item in joiner.take(response):
-                        if video.source.columns and isinstance(item, vision_pb2.Item):
-                            item.source.columns.extend(video.source.columns)
-                        yield StagedItem.of(item_id, item, self._max_item_bytes)
+                        yield self._staged(item_id, item, video.source)
         finally:
             call.cancel()
 
-    def _staged(self, item: vision_pb2.Item) -> StagedItem:
-        return StagedItem.of(item.item_id, item, self._max_item_bytes)
+    def _failed(self, row: ManifestItem, start: int, error: ZoofleetError) -> StagedItem:
+        item = failed_segment(_name_of(row.item_id), start, error)
+        source = row.item.source if isinstance(row.item, vision_pb2.Item) else vision_pb2.Source()
+        return self._staged(item.item_id, item, source)
+
+    def _staged(self, item_id: str, item: vision_pb2.Item | ZoofleetError, video: vision_pb2.Source) -> StagedItem:
+        """Stage a segment with its video's source. Errors need it too, to replace the video's earlier frames."""
+        if not isinstance(item, vision_pb2.Item):
+            return StagedItem.of(item_id, item, self._max_item_bytes, video.SerializeToString())
+        if video.name:
+            is_last = bool(item.source.name) and not item.source.partial
+            item.source.CopyFrom(video)
+            item.source.partial = not is_last
+        return StagedItem.of(item_id, item, self._max_item_bytes)
 
 
 def _name_of(item_id: str) -> str:

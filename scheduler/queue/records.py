@@ -32,10 +32,10 @@ class StagedItem:
         item_id: the item's id, unique in its job.
         data: the serialized `Item` without its id; empty where `status` is set.
         status: the serialized `google.rpc.Status` that stands for the item's results; empty where the item can run.
-            An item's field `source` may follow it, with the pass-through values of these results.
+            An item's field `source` may follow it, with the source or pass-through values of these results.
         skipped: for a manifest, `Job.skipped` up to this item, as JSON; may be empty.
         cursor: for a member of a shard, where it is found again, as JSON; otherwise empty.
-        source_bytes: the size of the field `source`, with which `data` ends.
+        source_bytes: the size of the field `source`, with which `data` ends, or `status` if the item is too large.
     """
 
     item_id: str
@@ -49,6 +49,17 @@ class StagedItem:
     def content(self) -> bytes:
         """`data` without the source. Digests cover only this, so that they equal those of older schedulers."""
         return self.data[: len(self.data) - self.source_bytes]
+
+    @property
+    def refusal(self) -> bytes:
+        """`status` without the source, for digests."""
+        return self.status[: len(self.status) - self.source_bytes]
+
+    @property
+    def source(self) -> vision_pb2.Source:
+        """The item's source; empty if it has none."""
+        stored = self.data or self.status
+        return vision_pb2.Item.FromString(stored[len(stored) - self.source_bytes :]).source
 
     @classmethod
     def of(
@@ -70,8 +81,8 @@ class StagedItem:
             data = item.SerializeToString(deterministic=True)
             if len(data) <= max_bytes and not item.oversized_bytes:
                 return cls(item_id, data + source, source_bytes=len(source))
-            size = item.oversized_bytes or len(data)
-            item = item_too_large(size, max_bytes)
+            status = to_status(item_too_large(item.oversized_bytes or len(data), max_bytes))
+            return cls(item_id, b"", status.SerializeToString(deterministic=True) + source, source_bytes=len(source))
         values = bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, columns) if columns else b""
         return cls(item_id, b"", to_status(item).SerializeToString(deterministic=True) + values)
 

@@ -116,6 +116,36 @@ def test_a_video_is_replaced_as_a_whole(tmp_path):
     assert [done.reason("v.mp4", f"file:///{folder}/v.mp4", "1") for folder in "abc"] == ["done", "done", None]
 
 
+def test_a_row_that_has_moved_in_its_shard_runs_again(tmp_path):
+    source = "file:///a/s.parquet/1.jpg"
+    old, new = (record(f"file:///a/s.parquet#{row}/1.jpg", source=source) for row in (3, 2))
+    store(tmp_path, [old])
+    done = read_done([tmp_path], [TASK])
+    assert [done.reason(each["item"], source, "1") for each in (old, new)] == ["done", None]
+    assert merged(tmp_path, [old], [new]) == [new]
+
+
+_TERMINATED = """
+import json, signal, sys
+from pathlib import Path
+from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
+with closed_on_sigterm(ResultWriter(Path(sys.argv[1]), None, merges=True)) as writer:
+    writer.file.begin()
+    writer.file.write(json.loads(sys.argv[2]))
+    signal.raise_signal(signal.SIGTERM)
+    sys.exit("the run went on")
+"""
+
+
+def test_sigterm_merges_before_it_ends_the_process(tmp_path):
+    store(tmp_path, [record("1.jpg"), record("2.jpg")])
+    new = record("1.jpg", version="2")
+    run = subprocess.run([PYTHON, "-c", _TERMINATED, str(tmp_path), json.dumps(new)], check=False)
+    assert run.returncode == -signal.SIGTERM
+    assert stored(tmp_path) == [record("2.jpg"), new]
+    assert [path.name for path in tmp_path.iterdir()] == ["results.jsonl"]
+
+
 def test_a_repaired_line_of_a_manifest_leaves_no_error(tmp_path):
     errors = [unsourced(f"line {line}", error=INVALID, manifest=name) for line, name in enumerate(("a.csv", "b.csv"))]
     assert merged(tmp_path, errors, [], is_complete=False) == errors

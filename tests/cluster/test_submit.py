@@ -14,7 +14,7 @@ from pyarrow import parquet
 from tests.support.cluster import Cluster
 from tests.support.forked import PYTHON
 
-from zoofleet import Client
+from zoofleet import Client, read_output
 from zoofleet._cli.results.result_file import ResultFile
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.errors import ItemTooLargeError
@@ -237,6 +237,56 @@ def test_a_second_run_skips_whole_videos(submit):
     )
     assert "0 frames" in printed.stdout and "skipped 2 items already done\n" in printed.stdout
     assert len(records()) == 3
+
+
+TABLE = ("--output-uri", "out", "--output-format", "delta")
+MERGED = ("--skip-done", "out")
+
+
+def rows(*columns):
+    return sorted((tuple(row.values()) for row in read_output("out").select(columns).to_pylist()), key=str)
+
+
+@pytest.mark.parametrize(("is_listed", "target"), [(True, MERGED), (True, TABLE), (False, TABLE)])
+def test_a_video_that_breaks_and_is_repaired_has_one_result(submit, is_listed, target):
+    Path("link").symlink_to("camcorder")
+    Path("list.csv").write_text("uri,camera,frame,_key\nlink/clip.mp4,door,7,k\n")
+    columns = ("--column", "camera", "--column", "frame:int", "--column", "_key")
+    arguments = (*(("--manifest", "list.csv", *columns) if is_listed else ["link/clip.mp4"]), "--frame-step", "10")
+    good = Path("camcorder/clip.mp4").read_bytes()
+    submit(*arguments, *target)
+    frames = rows("frame", "error")
+    Path("camcorder/clip.mp4").write_bytes(b"broken" * 50)
+    submit(*arguments, *target, code=1)
+    assert [error["type"] for (error,) in rows("error")] == ["InvalidMediaError"]
+    if is_listed:
+        assert rows("camera", "input_frame", "input__key") == [("door", 7, "k")]
+    Path("camcorder/clip.mp4").write_bytes(good)
+    submit(*(arguments if is_listed else ("camcorder/clip.mp4", "--frame-step", "10")), *target)
+    assert rows("frame", "error") == frames
+    if is_listed:
+        assert rows("camera", "input_frame", "input__key") == [("door", 7, "k")] * len(frames)
+
+
+def test_a_linked_folder_keeps_its_rows_when_it_is_read_in_place(submit):
+    Path("real").mkdir()
+    Path("link").symlink_to("real")
+    shutil.copy("scene.jpg", "real/a.jpg")
+    submit("link", *TABLE)
+    Path("real/b.jpg").write_bytes(Path("scene.jpg").read_bytes() + bytes(9 << 20))
+    run = submit("../inputs/link", *TABLE, "--prune")
+    assert "in place" in run.stderr and "skipped 1 item already done" in run.stdout
+    assert rows("item") == [("../inputs/link/b.jpg",), ("link/a.jpg",)]
+
+
+def test_annotate_reruns_what_has_no_picture(submit):
+    arguments = ("scene.jpg", "camcorder/clip.mp4", *MERGED)
+    submit(*arguments, "--no-annotate")
+    count = len(records())
+    assert "skipped" not in submit(*arguments, "--annotate").stdout
+    assert submit(*arguments, "--annotate").stdout.count("skipped 1 item already done") == 2
+    assert sorted(path.suffix for path in Path("out/annotated").iterdir()) == [".jpg", ".mp4"]
+    assert len(records()) == count
 
 
 def test_shards_give_the_results_of_a_folder(submit):

@@ -345,8 +345,5 @@ def _thumbnail(data):
 
 
 def _comparable(record):
-    """Leave out what differs between two fresh runs, and the row number, which a skipped row of a shard keeps."""
-    fields = {key: value for key, value in record.items() if key not in ("duration", "scores", "pixels", *FILE_KEYS)}
-    if "item" in fields:
-        fields["item"] = re.sub(r"#\d+/", "#/", fields["item"])
-    return fields
+    """Leave out what differs between two fresh runs."""
+    return {key: value for key, value in record.items() if key not in ("duration", "scores", "pixels", *FILE_KEYS)}

@@ -22,9 +22,11 @@ from zoofleet._cli.options import is_uri
 from zoofleet._cli.results.video_jobs import names_videos
 from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
+from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.braces import has_braces
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
+from zoofleet._wire.sources import quoted
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 
@@ -186,7 +188,6 @@ def new_manifest_path() -> Path:
 
 def write_manifest(path: Path, items: dict[str, tuple[str, ...]], skipper: Skipper) -> None:
     """Write a manifest that lists the items that are not done, by `file:` URI under their ids. Raises OSError."""
-    uri = skipper.files.uri
     try:
         with path.open("x", encoding="ascii") as file:
             for item_id, files in items.items():
@@ -194,10 +195,20 @@ def write_manifest(path: Path, items: dict[str, tuple[str, ...]], skipper: Skipp
                 if identity is not None and skipper.skips(item_id, identity, by_source=True):
                     continue
                 first, *second = files
-                row = {"item_id": item_id, "uri": uri(first)} | ({"uri2": uri(second[0])} if second else {})
+                row = {"item_id": item_id, "uri": _listed_uri(item_id, first, skipper)}
+                row |= {"uri2": skipper.files.uri(second[0])} if second else {}
                 file.write(json.dumps(row) + "\n")
             file.flush()
             os.fsync(file.fileno())  # the job survives a power cut
     except BaseException:
         path.unlink(missing_ok=True)
         raise
+
+
+def _listed_uri(item_id: str, path: str, skipper: Skipper) -> str:
+    """Return a file's URI. It keeps the links that the id has, or the scheduler takes the id for the user's own."""
+    resolved = skipper.files.uri(path)
+    if not needs_by_source(item_id, resolved):
+        return resolved
+    linked = os.path.abspath(path)  # noqa: PTH100 - links stay
+    return f"file://{quoted(linked)}" if skipper.files.uri(linked) == resolved else resolved

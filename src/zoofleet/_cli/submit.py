@@ -162,7 +162,7 @@ def submit(
     from zoofleet._cli.results.merged_results import is_among
     from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
     from zoofleet._cli.results.parquet_copy import can_write_parquet, warn_if_outdated, write_parquet
-    from zoofleet._client.skip_done import local_outputs
+    from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
 
     is_table = output_format is _OutputFormat.DELTA
     if (is_table or prune) and not (is_table and output_uri):
@@ -214,6 +214,8 @@ def submit(
             draws = (not options["embed"] if annotate is None else annotate) and not are_clips(tasks)
             writer = ResultWriter(out, picture_of if draws else None, found.items, merges=is_among(out, earlier))
             stack.enter_context(closed_on_sigterm(writer))
+            if annotate and draws and writer.file.merges and not manifest:
+                job_options["skip_done"] = [*job_options["skip_done"], AnnotatedOutput(out)]
         try:
             runs = in_turn(client, queue) if is_table and not detach else queue()
         except KeyboardInterrupt:

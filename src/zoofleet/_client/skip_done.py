@@ -6,19 +6,53 @@ import glob
 import os
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
 
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
-from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, read_output
+from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
+from zoofleet._formats.identity import Entry
+from zoofleet._formats.json_lines import entries_of
+from zoofleet._formats.whole_videos import WholeVideos
 from zoofleet._wire.sources import Identity, LocalSources
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 from zoofleet.v1 import vision_pb2
 
 
-def split_outputs(outputs: Sequence[str | os.PathLike[str]], *, on_scheduler: bool) -> tuple[list[str], list[Path]]:
+@dataclass(frozen=True, slots=True)
+class AnnotatedOutput:
+    """An `--out` folder in which a result is done only if it was annotated."""
+
+    folder: Path
+
+    def __fspath__(self) -> str:
+        return str(self.folder)
+
+    def entries(self) -> Iterator[Entry]:
+        """Yield the results. Those that were not annotated count as errors."""
+        videos = WholeVideos(in_order=True)
+        with _open(str(self.folder / RESULTS_FILE)) as file:
+            for line in file:
+                is_drawn = b'"annotated":' in line or b'"annotation_error":' in line
+                with suppress(ValueError):  # a line that is no result makes nothing done
+                    for entry in entries_of(line):
+                        undrawn = entry._replace(error=entry.error or "NotAnnotated")
+                        if entry.frame is None:
+                            yield entry if is_drawn else undrawn
+                            continue
+                        count, video = len(videos.all), videos.add(entry)
+                        if len(videos.all) > count and not is_drawn:  # the first frame names the annotated video
+                            video.entry = video.entry._replace(error=undrawn.error)
+        yield from (video.entry for video in videos.all)
+
+
+def split_outputs(
+    outputs: Sequence[str | os.PathLike[str]], *, on_scheduler: bool
+) -> tuple[list[str], list[Path | AnnotatedOutput]]:
     """Return the URIs that the scheduler reads, and the paths that the client reads: none if `on_scheduler`.
 
     Raises:
@@ -30,11 +64,15 @@ def split_outputs(outputs: Sequence[str | os.PathLike[str]], *, on_scheduler: bo
     texts = [os.path.expanduser(each) for each in outputs if each not in uris]  # noqa: PTH111
     if on_scheduler:
         return [*uris, *map(_file_uri, texts)], []
-    paths: list[Path] = []
+    paths: list[Path | AnnotatedOutput] = []
     for text in texts:
         if not (found := local_outputs(text)):
             raise NotFoundError(f"the pattern {text!r} (--skip-done) matches no earlier output")
         paths += found
+    for each in outputs:
+        if isinstance(each, AnnotatedOutput):
+            own = {os.path.realpath(each), os.path.realpath(each.folder / RESULTS_FILE)}
+            paths = [each, *(path for path in paths if os.path.realpath(path) not in own)]
     return uris, list(dict.fromkeys(paths))
 
 
@@ -63,9 +101,13 @@ def _file_uri(text: str) -> str:
     return f"{folder}/{quote(os.fsencode(found[0]), safe='/*?[]!')}"
 
 
-def read_done(paths: Sequence[Path], tasks: Sequence[vision_pb2.Task]) -> DoneItems:
+def read_done(paths: Sequence[Path | AnnotatedOutput], tasks: Sequence[vision_pb2.Task]) -> DoneItems:
     """Read local outputs, or raise as `read_output` does. This blocks."""
-    return DoneItems(tasks, [read_output(str(path), _open, repr(str(path))) for path in paths])
+    return DoneItems(tasks, map(_entries_in, paths))
+
+
+def _entries_in(path: Path | AnnotatedOutput) -> Iterator[Entry]:
+    return path.entries() if isinstance(path, AnnotatedOutput) else read_output(str(path), _open, repr(str(path)))
 
 
 def _open(path: str) -> BinaryIO:

@@ -11,6 +11,7 @@ from typing import BinaryIO
 from zoofleet._catalog import ModelName
 from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
+from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.sources import read_error
 from zoofleet._values.segment_items import failed_segment, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo
@@ -99,18 +100,25 @@ class SegmentItems:
         go on.
         """
         for name, path in self._files.items():
-            end, identity = 0, self._skipper.files.identity(path)
+            identity = self._skipper.files.identity(path)
             if identity is not None and self._skipper.skips(name, identity, by_source=True):
                 continue
-            try:
-                with path.open("rb") as file:
-                    for item in self._segments(name, file):
-                        if identity is not None:
-                            set_source(item, identity, self._cut[name].last_taken)
-                        yield item
-                        end = span_of(item.item_id)[2]
-            except (OSError, ValueError) as error:
-                yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
+            for item in self._items(name, path):
+                if identity is not None:
+                    set_source(item, identity, self._videos.last_frames.get(name, -1))
+                    if needs_by_source(name, identity[0]):
+                        item.source.by_source = True
+                yield item
+
+    def _items(self, name: str, path: Path) -> Iterator[vision_pb2.Item]:
+        end = 0
+        try:
+            with path.open("rb") as file:
+                for item in self._segments(name, file):
+                    end = span_of(item.item_id)[2]
+                    yield item
+        except (OSError, ValueError) as error:
+            yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
 
     def _segments(self, name: str, file: BinaryIO) -> Iterator[vision_pb2.Item]:
         from zoofleet._media.video.cutting import read_index

@@ -11,7 +11,15 @@ from typing import Final
 import numpy as np
 from google.protobuf.message import Message
 
-from zoofleet._formats.identity import Entry, covers_content, has_columns, item_key, may_be_location, model_name_of
+from zoofleet._formats.identity import (
+    Entry,
+    covers_content,
+    has_columns,
+    item_key,
+    may_be_location,
+    model_name_of,
+    row_of,
+)
 from zoofleet._formats.whole_videos import whole_results
 from zoofleet._media.discovery import FileKind
 from zoofleet._wire.sources import task_digest
@@ -77,9 +85,9 @@ class DoneItems:
         for digest, named, pinned, is_early in self._tasks:
             # A result under the weights' name, fresh or not, is the one that counts.
             model = pinned if named != pinned and not self._sourced.has((key, named)) else named
-            if self._fresh.has((key, model, name, version, digest)):
+            if self._fresh.has((key, model, name, version, digest, row_of(item_id))):
                 continue
-            if not item_id and self._fresh.has(("", model, name, version, digest)):
+            if not item_id and self._fresh.has(("", model, name, version, digest, "")):
                 continue
             # A record without a source counts only if no other record tells more, and if it lacks no columns.
             if not (is_early and self._by_name.values) or has_columns(version) or self._sourced.has((key, model)):
@@ -102,11 +110,11 @@ class DoneItems:
             if key != source and not by_source and not error and may_be_location(name, source):
                 # The record does not say whether the user chose the id.
                 alias = "" if name.isdecimal() else item_key(name, source, by_source=True)
-                aliases.append(hash((alias, model, source, version, digest)))
+                aliases.append(hash((alias, model, source, version, digest, row_of(name))))
                 aliased.append(len(fresh))
             identities.append(hash((key, model)))
             names.append(hash((name, model)))
-            fresh.append(0 if error else hash((key, model, source, version, digest)))
+            fresh.append(0 if error else hash((key, model, source, version, digest, row_of(name))))
         _, group, counts = np.unique(np.frombuffer(identities, np.int64), return_inverse=True, return_counts=True)
         is_sole = (counts <= self._most_equal)[group] & ~np.isin(np.frombuffer(names, np.int64), unsourced)
         self._fresh.values.frombytes(np.frombuffer(fresh, np.int64)[is_sole].tobytes())

@@ -1,7 +1,7 @@
 """Which results are the same, and when a stored one is still current. docs/bulk.md states both rules for users.
 
 A result's *identity* is its item's key and its model's name. An output holds one result per identity.
-It is *fresh* if it is a success with the source, source version and task digest that a new run would give it. The
+It is *fresh* if it is a success with the source, source version, row and task digest that a new run would give it. The
 version covers the item's pass-through values, and the digest covers the weights and all options.
 """
 
@@ -25,6 +25,7 @@ ENTRY_KEYS: Final = (
 _NEVER_RAN: Final = frozenset({"CancelledError", "AbortedError", "DeadlineExceededError"})
 _COLUMNS_MARK: Final = "+columns-"
 _SECOND_URI: Final = re.compile(r" (?=[a-z][a-z0-9+]*://)")
+_SHARD_ROW: Final = re.compile(r"\w+://[^#]*#(\d+)/")
 _SHORTENED: Final = re.compile(r"~[0-9a-f]{16}$|^\d+:.{200}", re.DOTALL)
 """How manifests and the client shorten a location that is too long for an id."""
 
@@ -103,6 +104,12 @@ def item_key(item_id: str, source: str, *, by_source: bool = False) -> str:
     if _is_absolute(item_id) or unquote(first).endswith("/" + re.sub(r"^(\.\.?/)+", "", item_id)):
         return first
     return f"{first} {item_id}"  # a path through a link, or an id such as `sku-1/front.jpg`
+
+
+def row_of(item_id: str) -> str:
+    """Return the row number in the id of a Parquet shard's member that its source lacks; empty for other ids."""
+    found = _SHARD_ROW.match(item_id) if "#" in item_id else None
+    return found[1] if found else ""
 
 
 def may_be_location(item_id: str, source: str) -> bool:

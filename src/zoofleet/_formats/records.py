@@ -25,7 +25,8 @@ RESERVED_KEYS: Final = frozenset(
     "item model model_name error source source_version task_digest by_source task duration labels categories scores "  # noqa: SIM905
     "embedding image_size boxes masks areas keypoints keypoint_scores keypoint_names crop_model crop_labels "
     "crop_categories crop_scores crop_embeddings track_ids events lines zones pixels label_map mean_speed flow video "
-    "frame pts ticks key_frame results files annotated annotation_error manifest image_id".split()
+    "frame pts ticks key_frame results files annotated annotation_error manifest image_id "
+    "_key _job _manifest".split()
 )
 """The keys that Zoofleet gives the records of jobs, in any format."""
 

@@ -6,11 +6,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from zoofleet._tracking.tracking import TrackedTask
-from zoofleet._values.columns import values_of
 from zoofleet._values.results import Result
 from zoofleet._values.segment_items import span_of
 from zoofleet._values.video import FrameResults
-from zoofleet._wire.status import from_status
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import vision_pb2
 
@@ -28,6 +26,7 @@ def _label_frames(name: str, result: vision_pb2.Result) -> None:
     if found and result.HasField("source") and not result.source.partial:
         found[-1].source.partial = False
         found[-1].source.name, found[-1].source.version = result.source.name or name, result.source.version
+        found[-1].source.by_source = result.source.by_source
 
 
 @dataclass(slots=True)
@@ -114,6 +113,12 @@ class FramesInOrder:
                     place.tracker.follow(found, frame.pts.ToNanoseconds() / 1e9)
             yield FrameResults.from_proto(frame, name)
         if result.segment.HasField("error"):
-            error, columns = from_status(result.segment.error), values_of(result.source)
-            damage = Result(result.item_id, result.model, error, columns=columns, model_name=result.model_name)
-            yield FrameResults(end, place.pts, (damage,), video=name)
+            damage = vision_pb2.Result(
+                item_id=result.item_id,
+                model=result.model,
+                model_name=result.model_name,
+                task_digest=result.task_digest,
+                source=result.source if result.HasField("source") else None,
+                error=result.segment.error,
+            )
+            yield FrameResults(end, place.pts, (Result.from_proto(damage),), video=name)

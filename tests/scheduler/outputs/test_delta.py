@@ -242,6 +242,15 @@ async def test_a_table_reaches_no_file_outside_its_tenants_prefix(cluster, start
     assert "sidecar" in str(await refused(own))
 
 
+async def test_a_file_that_grows_too_large_replaces_its_row(cluster, tmp_path):
+    await cluster.start(output_prefixes=(tmp_path.as_uri(),), max_item_bytes=2000)
+    await cluster.start_worker("a")
+    for content, expected in (("one", "one"), ("x" * 3000, "bad"), ("two", "two")):
+        write_files(tmp_path, {"1.jpg": content})
+        await run(cluster, [tmp_path / "1.jpg"], table_at(tmp_path / "table"))
+        assert answers_in(tmp_path / "table") == answers_to({"1.jpg": expected})
+
+
 def test_videos_of_one_name_in_two_folders_keep_their_own_freshness(tmp_path):
     table = empty_table(tmp_path)
     videos = [("a" * 32, "file:///a/v.mp4", "old"), ("b" * 32, "file:///b/v.mp4", "new")]

@@ -9,18 +9,15 @@ from typing import Any, BinaryIO, Final, cast
 
 from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.identity import Entry
+from zoofleet._formats.whole_videos import added_bytes
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.reading.budget import SETTING, current_budget, keep, reserve
+from zoofleet.scheduler.reading.budget import JSON_COPIES, SETTING, current_budget, keep, reserve
 from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet.v1 import vision_pb2
 
 _SMALL_BYTES: Final = 1024 * 1024
-_JSON_COPIES: Final = 32
-"""Memory per byte of JSON while it is parsed, at worst."""
-
 _RESULT_BYTES: Final = 16
-_VIDEO_BYTES: Final = 512
 _KEPT_AT_ONCE: Final = 256 * 1024
 
 
@@ -86,11 +83,11 @@ class OutputFile(io.BufferedIOBase):
             return data
         total = current_budget().total
         self._has_reserved = True
-        most = reserve(total) // _JSON_COPIES
+        most = reserve(total) // JSON_COPIES
         data += read(most if size is None or size < 0 else min(size - len(data), most))
         if len(data) > most:
             raise InvalidArgumentError(
-                f"it has a JSON text of more than {most} bytes, which is 1/{_JSON_COPIES} of the memory that the "
+                f"it has a JSON text of more than {most} bytes, which is 1/{JSON_COPIES} of the memory that the "
                 f"scheduler has for readers ({SETTING})"
             )
         return data
@@ -109,12 +106,13 @@ class _Charge:
 
     def charged(self, entries: Iterable[Entry]) -> Iterator[Entry]:
         """Yield results, and charge for each. Raises as `keep`."""
-        size, video = 0, ""
+        size = 0
+        videos: set[tuple[str, str]] = set()
         for entry in entries:
             size += _RESULT_BYTES
-            if entry.frame is not None and entry.name != video:
-                video = entry.name
-                size += _VIDEO_BYTES + len(video) + len(entry.model)
+            if entry.frame is not None:
+                size += added_bytes(entry, is_first=(entry.name, entry.model) not in videos)
+                videos.add((entry.name, entry.model))
             if size >= _KEPT_AT_ONCE:
                 keep(self, size)
                 size = 0

@@ -26,6 +26,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.identities import Identities
 from zoofleet.scheduler.manifests.output_files import index_of, open_output
 from zoofleet.scheduler.manifests.source import ManifestItem
+from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
 from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
 
@@ -40,7 +41,7 @@ def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator
     def read(uri: str) -> Iterator[Entry]:
         is_own = uri.rstrip("/") == job.output.uri and job.output.format == jobs_pb2.Output.FORMAT_DELTA
         if not is_own or has_table(lambda name: storage.open(f"{job.output.uri}/{name}")):  # a first job has none yet
-            yield from read_output(uri, partial(open_output, storage), shown(uri))
+            yield from read_output(uri, partial(open_output, storage), shown(uri), WITHIN_BUDGET)
 
     return [read(uri) for uri in job.skip_done]
 

@@ -11,7 +11,7 @@ import json
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
@@ -28,9 +28,14 @@ from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.parts import File, encode_part, with_parts
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.reading.budget import JSON_COPIES, SETTING, current_budget
+from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
+from zoofleet.scheduler.reading.parquet_file import UnreadableError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _ERROR_KEYS: Final = ("item", "video", "frame", "model", "error")
+_CHUNK_BYTES: Final = 1024
+"""Memory for the footer, per column and row group."""
 
 Test = Callable[[Mapping[str, Any]], bool]
 
@@ -81,7 +86,7 @@ class _KnownIds(ImageIds):
         for number in self._numbers:
             with suppress(NotFoundError):
                 data = self._folder.read(FORMATS[jobs_pb2.Output.FORMAT_COCO].part_names(number)[1])
-                known.update((row["item"], row["image_id"]) for row in map(json.loads, data.splitlines()))
+                known.update((row["item"], row["image_id"]) for row in map(_parsed, io.BytesIO(data)))
         return known
 
     def assign(self, item_id: str) -> int:
@@ -136,8 +141,8 @@ def _without(folder: Folder, names: Sequence[str], entry: dict[str, Any], is_rep
     files = [File(errors_name, data)]
     others = {file["name"]: file for file in entry.get("files", ())}
     if len(names) > 1 and names[1] in others:
-        lines = folder.read(names[1]).splitlines(keepends=True)
-        files.append(File(names[1], b"".join(line for line in lines if not is_replaced(json.loads(line)))))
+        lines = io.BytesIO(folder.read(names[1]))
+        files.append(File(names[1], b"".join(line for line in lines if not is_replaced(_parsed(line)))))
     for file in files:
         folder.write(file.name, file.data)
     changed = {"files": list((others | {file.name: file.entry for file in files}).values())}
@@ -145,16 +150,22 @@ def _without(folder: Folder, names: Sequence[str], entry: dict[str, Any], is_rep
     return entry | (changed if others else files[0].entry) | counts
 
 
+def _parsed(line: bytes) -> Any:
+    if JSON_COPIES * len(line) > current_budget().total:
+        raise DataLossError(f"it has a line of {len(line)} bytes, which is too long for {SETTING}")
+    return json.loads(line)
+
+
 def _lines_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
     """Return JSON Lines without the replaced errors, and the number of errors left."""
-    kept, errors = [], 0
-    for line in data.splitlines(keepends=True):
-        if b'"error":' in line and "error" in (record := json.loads(line)):
+    kept, errors = io.BytesIO(), 0
+    for line in io.BytesIO(data):
+        if b'"error":' in line and "error" in (record := _parsed(line)):
             if is_replaced(record):
                 continue
             errors += 1
-        kept.append(line)
-    return b"".join(kept), errors
+        kept.write(line)
+    return kept.getvalue(), errors
 
 
 def _parquet_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
@@ -162,9 +173,18 @@ def _parquet_without(data: bytes, is_replaced: Test) -> tuple[bytes, int]:
     import pyarrow as pa
     from pyarrow import parquet
 
-    table = parquet.ParquetFile(io.BytesIO(data)).read(use_threads=False)
-    rows = table.select([key for key in _ERROR_KEYS if key in table.column_names]).to_pylist()
-    table = table.filter(pa.array([not (row["error"] and is_replaced(row)) for row in rows], pa.bool_()))
-    buffer = io.BytesIO()
-    parquet.write_table(table, buffer)
-    return buffer.getvalue(), table.num_rows - table["error"].null_count
+    buffer, errors = io.BytesIO(), 0
+    with WITHIN_BUDGET.memory("a part") as charge, ExitStack() as stack:
+        writer = None
+        try:
+            for batch in WITHIN_BUDGET.batches(io.BytesIO(data), rows=1024):
+                writer = writer or stack.enter_context(parquet.ParquetWriter(buffer, batch.schema))
+                rows = batch.select([key for key in _ERROR_KEYS if key in batch.schema.names]).to_pylist()
+                kept = batch.filter(pa.array([not (row["error"] and is_replaced(row)) for row in rows], pa.bool_()))
+                errors += kept.num_rows - kept["error"].null_count
+                written = buffer.tell()
+                writer.write_batch(kept)
+                charge(buffer.tell() - written + _CHUNK_BYTES * kept.num_columns)
+        except UnreadableError as error:
+            raise DataLossError(f"a part cannot be read: {error}") from None
+    return (buffer.getvalue() if writer else data), errors

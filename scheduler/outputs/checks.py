@@ -11,7 +11,6 @@ from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import require_deltalake
 from zoofleet._formats.identity import model_name_of
 from zoofleet._formats.registry import FORMATS
-from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import filters, split_pattern
 from zoofleet._wire.kinds import TaskKind
@@ -23,6 +22,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import Folder
+from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
 
 DELTA: Final = jobs_pb2.Output.FORMAT_DELTA
@@ -96,7 +96,8 @@ async def check_output(spec: jobs_pb2.Job, config: SchedulerConfig) -> None:
     folder = Folder(Storage(config.output_prefixes).of(spec.tenant), spec.output.uri)
     with suppress(TimeoutError, UnavailableError):  # then it is tried until it can be written
         async with asyncio.timeout(_CHECK_SECONDS):
-            await in_thread((lambda: _check_table(folder, spec)) if spec.output.format == DELTA else folder.check)
+            check = (lambda: _check_table(folder, spec)) if spec.output.format == DELTA else folder.check
+            await read_within_budget(config, spec.tenant, check)
 
 
 def _check_table(folder: Folder, spec: jobs_pb2.Job) -> None:

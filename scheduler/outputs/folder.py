@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 from contextlib import suppress
@@ -16,6 +17,7 @@ from zoofleet.errors import (
     FailedPreconditionError,
     NotFoundError,
 )
+from zoofleet.scheduler.reading.budget import JSON_COPIES, require
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT, too_new
 
 MANIFEST: Final = "manifest.json"
@@ -50,17 +52,22 @@ class Folder:
 
     def create(self, name: str, data: bytes) -> bool:
         """Write a file unless it exists with other content, and return whether it now has this content."""
-        # A request that was retried finds the file of its first attempt.
-        return self._storage.create(f"{self._uri}/{name}", data) or self.read(name) == data
+        if self._storage.create(f"{self._uri}/{name}", data):
+            return True
+        with self.open(name) as file:  # a request that was retried finds the file of its first attempt
+            return file.read(len(data) + 1) == data
 
     def open(self, name: str) -> BinaryIO:
         """Open a file."""
         return self._storage.open(f"{self._uri}/{name}")
 
-    def read(self, name: str) -> bytes:
-        """Return a file's content."""
+    def read(self, name: str, copies: int = 4) -> bytes:
+        """Return a file's content, and reserve `copies` times its size. Also raises as `require` does."""
         with self.open(name) as file:
-            return file.read()
+            size = file.seek(0, io.SEEK_END)
+            require(copies * size, name)
+            file.seek(0)
+            return file.read(size)
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
@@ -79,7 +86,7 @@ class Folder:
         """Return the content of `manifest.json`, or None if there is no valid one."""
         self._check_format()
         try:
-            return dict(json.loads(self.read(MANIFEST)))
+            return dict(json.loads(self.read(MANIFEST, JSON_COPIES)))
         except (NotFoundError, ValueError, TypeError):
             return None
 

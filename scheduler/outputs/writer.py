@@ -8,6 +8,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zoofleet._formats.base import Layout
@@ -30,6 +31,8 @@ from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.reading.budget import Account
+from zoofleet.scheduler.reading.turns import budget_of, read_within_budget
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
@@ -100,7 +103,7 @@ class OutputWriter:
         try:
             if not part.complete:
                 if job.spec.output.format == DELTA and not output.parts:  # the columns' types are known by now
-                    await self._in_thread(lambda: self._table(job).table.check())
+                    await self._in_thread(job, lambda: self._table(job).table.check())
                 # Twice as many: what is read in vain is never more than what is written.
                 await self._progress.wait_for(claim, min(2 * len(part.results) + 1, output.rule.results))
             elif part.results or (frames is not None and frames.is_waiting) or _lacks_part(job, output):
@@ -120,13 +123,15 @@ class OutputWriter:
         entry: Mapping[str, Any] = {}
         if job.spec.output.format == DELTA:
             earlier = (await self._progress.parts(job.job_id))[: output.parts]
-            entry = await self._in_thread(lambda: self._table(job).write_part(earlier, output.written, part, frames))
+            entry = await self._in_thread(
+                job, lambda: self._table(job).write_part(earlier, output.written, part, frames)
+            )
         elif job.spec.output.amends:
-            await self._in_thread(lambda: amend_folder(self._folder(job), job, output.parts, part, frames))
+            await self._in_thread(job, lambda: amend_folder(self._folder(job), job, output.parts, part, frames))
         else:
             is_coco = job.spec.output.format == jobs_pb2.Output.FORMAT_COCO
             image_ids = ImageIds((await self._progress.parts(job.job_id))[: output.parts] if is_coco else ())
-            entry = await self._in_thread(lambda: self._write_part(job, output, part, frames, image_ids))
+            entry = await self._in_thread(job, lambda: self._write_part(job, output, part, frames, image_ids))
         # A job that fits into one part stays readable.
         drops = output.drops and part.is_stored and bool(output.parts or not part.last)
         dropped = sum(map(len, part.results)) if drops else 0
@@ -139,13 +144,13 @@ class OutputWriter:
         pruned, warning = 0, ""
         if job.spec.output.format == DELTA:
             inventory, warning = await self._inventory(job)
-            pruned = await self._in_thread(lambda: self._table(job).finish(entries, inventory, self._inputs(job)))
+            pruned = await self._in_thread(job, lambda: self._table(job).finish(entries, inventory, self._inputs(job)))
         elif not job.spec.output.amends:
-            await self._in_thread(lambda: self._write_manifest(job, entries))
+            await self._in_thread(job, lambda: self._write_manifest(job, entries))
         await self._progress.end(claim, pruned, warning)
         if job.spec.output.prune and not job.spec.manifest_uri:
             with suppress(_SinkError):
-                await self._in_thread(lambda: self._folder(job).delete(inventory_name(job.job_id)))
+                await self._in_thread(job, lambda: self._folder(job).delete(inventory_name(job.job_id)))
         self._videos.forget(job)
         _log.info("%s: %d parts written to its output", job_name(job.job_id), len(entries))
 
@@ -155,7 +160,8 @@ class OutputWriter:
             return None, ""
         try:
             if not job.spec.manifest_uri:
-                return Inventory(await asyncio.to_thread(self._folder(job).read, inventory_name(job.job_id))), ""
+                read = partial(self._folder(job).read, inventory_name(job.job_id))
+                return Inventory(await read_within_budget(self._config, job.spec.tenant, read)), ""
             inventory = Inventory()
             async with aclosing(self._named_items(job, self._config)) as items:
                 async for item_id, source in items:
@@ -218,18 +224,21 @@ class OutputWriter:
         public = [{key: value for key, value in entry.items() if key != ENTRY_KEY} for entry in entries]
         folder.write(MANIFEST, encode_manifest(job.to_proto(), public))
 
-    async def _in_thread(self, work: Callable[[], _T]) -> _T:
-        """Do work that blocks.
+    async def _in_thread(self, job: JobRecord, work: Callable[[], _T]) -> _T:
+        """Do work that blocks. What it reads back from the output counts against the readers' budget.
 
         Raises:
             _SinkError: it failed.
         """
+        account = Account(budget_of(self._config), job.spec.tenant)
         try:
-            return await asyncio.to_thread(work)
+            return await asyncio.to_thread(account.run, work)
         except ZoofleetError as error:
             raise _SinkError(error) from error
         except Exception as error:
             raise _SinkError(fault("writing an output")) from error
+        finally:
+            account.close()
 
     @asynccontextmanager
     async def _renewing(self, claim: Claim) -> AsyncIterator[None]:

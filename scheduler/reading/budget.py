@@ -16,7 +16,7 @@ from functools import cache
 from typing import Final, TypeVar
 
 from zoofleet._serving.storage.calls import progress
-from zoofleet.errors import CancelledError, ResourceExhaustedError
+from zoofleet.errors import CancelledError, FailedPreconditionError, ResourceExhaustedError
 
 _T = TypeVar("_T")
 
@@ -24,6 +24,9 @@ MAX_BUDGET: Final = 6 * 1024**3
 """Enough to decode the largest page that Parquet allows."""
 
 SETTING: Final = "--reader-memory-bytes"
+
+JSON_COPIES: Final = 32
+"""Memory per byte of JSON while it is parsed, at worst."""
 
 _LARGE_ITEM: Final = 4 * 1024 * 1024
 _ITEM_COPIES: Final = 5
@@ -154,10 +157,14 @@ class Account:
 _current: Final[ContextVar[Account | None]] = ContextVar("memory_account", default=None)
 
 
+def current_account() -> Account:
+    """Return the current account, or one with a budget of its own."""
+    return _current.get() or Account(MemoryBudget(MAX_BUDGET), "")
+
+
 def current_budget() -> MemoryBudget:
     """Return the budget of the current account."""
-    account = _current.get()
-    return MemoryBudget(MAX_BUDGET) if account is None else account.budget
+    return current_account().budget
 
 
 def reserve(size: int) -> int:
@@ -169,6 +176,22 @@ def reserve(size: int) -> int:
     if account.reserved:
         account.budget.release(account)
     return 0
+
+
+def require(size: int, what: str) -> None:
+    """Replace the current reservation with one of exactly `size` bytes, if that is large.
+
+    Raises:
+        FailedPreconditionError: the budget is smaller.
+        ResourceExhaustedError: open manifests keep too much of it.
+    """
+    budget = current_budget()
+    if size > budget.total:
+        raise FailedPreconditionError(
+            f"{what} needs more than the scheduler's {budget.total} bytes for readers ({SETTING})"
+        )
+    if size > _LARGE_ITEM and reserve(size) < size:
+        raise budget.exhausted()
 
 
 def reserve_item(size: int) -> None:

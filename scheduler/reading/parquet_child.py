@@ -28,6 +28,10 @@ LENGTH_BYTES: Final = 8
 BASE_BYTES: Final = 96 * 1024 * 1024
 """Memory for the footer, buffers and a batch of rows."""
 
+VALUES: Final = "values"
+PLAIN_BATCHES: Final = "batches"
+"""How rows are sent: as Python values, or as record batches of the file's types without dictionaries and views."""
+
 _PAGE_COPIES: Final = 2.2
 """Peak memory per byte of a page: it is held compressed and decompressed, and then decompressed and decoded."""
 
@@ -123,9 +127,20 @@ def _column_type(kind: Any) -> str:
 
 
 def _decode(
-    table: Any, names: Sequence[str], start: int, stop: int, batch_rows: int, wanted: int, max_bytes: int, limit: int
+    table: Any,
+    names: Sequence[str],
+    start: int,
+    stop: int,
+    batch_rows: int,
+    wanted: int,
+    max_bytes: int,
+    form: Any,
+    limit: int,
 ) -> None:
-    """Send the rows from `start` on, until about `wanted` bytes are sent. The last message says what comes next."""
+    """Send the rows from `start` on, until about `wanted` bytes are sent. The last message says what comes next.
+
+    `form` is `VALUES`, `PLAIN_BATCHES`, or the `pyarrow.Schema` of the record batches to send.
+    """
     end = sent = 0
     prefixes = tuple(f"{name}." for name in names)
     for index in range(table.num_row_groups):
@@ -155,6 +170,8 @@ def _decode(
                 resumed = time.monotonic()
             if row + len(batch) <= start:
                 skipped += batch.nbytes
+            elif not isinstance(form, str) or form == PLAIN_BATCHES:
+                own += _send_batch(max(row, start), _cast(batch.slice(max(start - row, 0)), form), max_bytes)
             else:
                 columns = dict(zip(batch.schema.names, batch.slice(max(start - row, 0)).columns, strict=True))
                 arrays = columns.values() if len(names) == 1 else map(columns.__getitem__, names)  # one may be a leaf
@@ -200,6 +217,52 @@ def _send_rows(row: int, columns: list[list[Any]], max_bytes: int) -> int:
         if (size := _memory_of(columns)) > max_bytes:
             _send("large", row, row + 1, size)
             return 1
+    _send("rows", row, row + count, size, len(data))
+    sys.stdout.buffer.write(data)
+    return len(data)
+
+
+def _cast(batch: Any, form: Any) -> Any:
+    import pyarrow as pa
+
+    schema = pa.schema(map(_plain, batch.schema)) if isinstance(form, str) else form
+    batch = batch.select(schema.names)
+    return batch if batch.schema.equals(schema) else batch.cast(schema)
+
+
+def _plain(field: Any) -> Any:
+    """Return a field with a type whose size in memory grows with its values."""
+    import pyarrow as pa
+
+    kind = field.type
+    if pa.types.is_dictionary(kind):
+        return _plain(field.with_type(kind.value_type))
+    if pa.types.is_struct(kind):
+        return field.with_type(pa.struct(map(_plain, kind)))
+    if pa.types.is_map(kind):
+        return field.with_type(pa.map_(_plain(kind.key_field), _plain(kind.item_field)))
+    if hasattr(kind, "value_field"):
+        return field.with_type(pa.list_(_plain(kind.value_field)))
+    return field.with_type(
+        {"null": pa.string(), "string_view": pa.string(), "binary_view": pa.binary()}.get(str(kind), kind)
+    )
+
+
+def _send_batch(row: int, batch: Any, max_bytes: int) -> int:
+    """Send a record batch as `_send_rows` does, each block as a single value in Arrow's stream format."""
+    import pyarrow as pa
+
+    count, size = len(batch), batch.nbytes
+    if size > _BATCH_BYTES and count > 1:
+        step = max(1, count * _BATCH_BYTES // size // 2)
+        return sum(_send_batch(row + at, batch.slice(at, step), max_bytes) for at in range(0, count, step))
+    if size > max(max_bytes, _BATCH_BYTES):
+        _send("large", row, row + 1, size)
+        return 1
+    stream = io.BytesIO()
+    with pa.ipc.new_stream(stream, batch.schema) as writer:
+        writer.write_batch(batch)
+    data = pickle.dumps([[stream.getvalue()]])
     _send("rows", row, row + count, size, len(data))
     sys.stdout.buffer.write(data)
     return len(data)

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from typing import IO, Any, BinaryIO, Final, NamedTuple, cast
@@ -33,7 +33,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.reading import parquet_child
 from zoofleet.scheduler.reading.budget import SETTING, current_budget, reserve, reserve_item
-from zoofleet.scheduler.reading.parquet_child import BASE_BYTES, LENGTH_BYTES
+from zoofleet.scheduler.reading.parquet_child import BASE_BYTES, LENGTH_BYTES, PLAIN_BATCHES, VALUES
 
 _PROCESS_BYTES: Final = 32 * 1024 * 1024
 """The child's memory before it opens a file."""
@@ -41,6 +41,9 @@ _PROCESS_BYTES: Final = 32 * 1024 * 1024
 _BLOCK_BYTES: Final = 1024 * 1024
 _STEP_BYTES: Final = 64 * 1024 * 1024
 """Output after which a step starts no further row group. Steps begin smaller, so that the first rows come early."""
+
+_ROW_COPIES: Final = 8
+"""Copies of a record batch's row while it is written to another file."""
 
 _ATTEMPTS: Final = 3
 _POLL_SECONDS: Final = 0.1
@@ -74,7 +77,7 @@ class Rows(NamedTuple):
 
 
 class UnreadableError(Exception):
-    """The file's footer cannot be read."""
+    """The file's footer, or a row that is required, cannot be read."""
 
 
 class ParquetFile:
@@ -131,15 +134,52 @@ class ParquetFile:
             batch_rows: the maximum rows that are decoded at once.
             max_bytes: the size of an item above which a row is not read.
         """
-        needed, wanted = BASE_BYTES, _BLOCK_BYTES
         # A row may have several images, so smaller limits are left to the caller.
         row_bytes = max(max_bytes, DEFAULT_MAX_ITEM_BYTES) + _BLOCK_BYTES
+        return self._read(
+            names, start, stop, batch_rows, row_bytes, VALUES, lambda size: item_too_large(size, max_bytes)
+        )
+
+    def batches(self, schema: Any, batch_rows: int) -> Iterator[Any]:
+        """Yield all rows as `pyarrow.RecordBatch`es that have a few MiB or one row.
+
+        Args:
+            schema: the `pyarrow.Schema` of the columns to read; None for all, without dictionaries.
+            batch_rows: the maximum rows that are decoded at once.
+
+        Raises:
+            UnreadableError: a row is damaged or too large.
+        """
+        import pyarrow as pa
+
+        def too_large(size: int) -> ZoofleetError:
+            return ResourceExhaustedError(f"a row of {size} bytes {_over_budget()}")
+
+        names = [column.name for column in self.columns] if schema is None else schema.names
+        form, row_bytes = PLAIN_BATCHES if schema is None else schema, current_budget().total // _ROW_COPIES
+        for _, _, columns in self._read(names, 0, sys.maxsize, batch_rows, row_bytes, form, too_large):
+            if isinstance(columns, ZoofleetError):
+                raise UnreadableError(columns)
+            yield pa.ipc.open_stream(columns[0][0]).read_next_batch()
+
+    def _read(
+        self,
+        names: Sequence[str],
+        start: int,
+        stop: int,
+        batch_rows: int,
+        row_bytes: int,
+        form: Any,
+        too_large: Callable[[int], ZoofleetError],
+    ) -> Iterator[Rows]:
+        needed, wanted = BASE_BYTES, _BLOCK_BYTES
         while start < stop:
             step = _Step(start, needed)
             rows = 1 if needed == sys.maxsize else batch_rows
             with tempfile.SpooledTemporaryFile(_BLOCK_BYTES) as spool:
-                outcome, *details = self._run(step, "decode", (names, start, stop, rows, wanted, row_bytes), spool)
-                yield from _spooled(step, spool, max_bytes)
+                arguments = (names, start, stop, rows, wanted, row_bytes, form)
+                outcome, *details = self._run(step, "decode", arguments, spool)
+                yield from _spooled(step, spool, too_large)
             is_stuck = step.end == start and needed == sys.maxsize
             start, needed, wanted = step.end, BASE_BYTES, min(4 * wanted, _STEP_BYTES)
             if outcome == "done":
@@ -227,7 +267,7 @@ class _Step:
         self.blocks: list[tuple[int, int, int, int]] = []
 
 
-def _spooled(step: _Step, spool: IO[bytes], max_bytes: int) -> Iterator[Rows]:
+def _spooled(step: _Step, spool: IO[bytes], too_large: Callable[[int], ZoofleetError]) -> Iterator[Rows]:
     spool.seek(0)
     for start, end, size, length in step.blocks:
         progress()
@@ -235,7 +275,7 @@ def _spooled(step: _Step, spool: IO[bytes], max_bytes: int) -> Iterator[Rows]:
             reserve_item(size)
             yield Rows(start, end, pickle.loads(spool.read(length)))  # noqa: S301 - from our child
         else:
-            yield Rows(start, end, item_too_large(size, max_bytes))
+            yield Rows(start, end, too_large(size))
 
 
 def _over_budget() -> str:

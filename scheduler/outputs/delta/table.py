@@ -22,13 +22,14 @@ from zoofleet._formats.records import column_keys
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import KEY_COLUMNS, Mask, table_schema
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
+from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
 
 _FILE_BYTES: Final = 32 * 1024 * 1024
 """Bytes of rows in memory at which a rewritten file is split."""
 
 _ATTEMPTS: Final = 10
 _ATTACHMENTS: Final = ("label_map", "flow")
-_ATTACHMENT: Final = re.compile(rf"{TABLE_FILES}/(?:label_maps|flows)/[\w-][\w.-]*", re.ASCII)
+_ATTACHMENT: Final = re.compile(rf"{TABLE_FILES}/(?:label_maps|flows)/[\w-][\w.-]{{,1024}}", re.ASCII)
 
 
 @dataclass(slots=True)
@@ -80,7 +81,7 @@ class Table:
                 return False
             if not has_table(self.folder.open):  # unless it was created just now
                 raise AlreadyExistsError(f"it has {other[:200]!r}, but no Delta table; choose an empty folder")
-        with read_snapshot(self.folder.open) as snapshot:
+        with read_snapshot(self.folder.open, WITHIN_BUDGET) as snapshot:
             self._check_columns(snapshot.schema)
             for file in snapshot.files if rows else ():
                 for batch in snapshot.batches(file, [KEY]):
@@ -165,7 +166,7 @@ class Table:
         """
         for _ in range(_ATTEMPTS):
             change = Change()
-            with read_snapshot(self.folder.open) as snapshot:
+            with read_snapshot(self.folder.open, WITHIN_BUDGET) as snapshot:
                 if (note := snapshot.transaction(transaction)) is not None:
                     return note
                 try:

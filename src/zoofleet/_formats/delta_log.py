@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,8 +17,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from zoofleet._formats.base import Layout
+from zoofleet._formats.guard import UNLIMITED, Charge, Guard
 from zoofleet._formats.identity import ENTRY_KEYS, Entry
-from zoofleet._formats.whole_videos import WholeVideo
+from zoofleet._formats.parquet import schema_of
+from zoofleet._formats.whole_videos import WholeVideo, added_bytes
 from zoofleet.errors import (
     AlreadyExistsError,
     FailedPreconditionError,
@@ -45,7 +47,12 @@ _PROTOCOL: Final = (1, 2)
 """The highest reader and writer versions. Later ones have features, such as deletion vectors, that are not handled."""
 
 _FILE_NAME: Final = re.compile(r"[\w-][\w.-]*\.parquet", re.ASCII)
-_BATCH_BYTES: Final = 8 * 1024 * 1024
+_BLOCK_BYTES: Final = 64 * 1024
+
+_LOG_COPIES: Final = 8
+_JSON_COPIES: Final = 32
+_STATISTICS_BYTES: Final = 24
+"""Memory of `deltalake` per byte of a log, per byte of a long JSON text, and per data file and object of the schema."""
 
 Opener = Callable[[str], BinaryIO]
 """Opens a file by its path in the table. It raises NotFoundError if there is none."""
@@ -80,26 +87,32 @@ def has_table(opener: Opener) -> bool:
 
 
 @contextmanager
-def read_snapshot(opener: Opener) -> Iterator[Snapshot]:
+def read_snapshot(opener: Opener, guard: Guard = UNLIMITED) -> Iterator[Snapshot]:
     """Yield the latest version of a table.
 
     Raises:
         NotFoundError: there is no table.
-        FailedPreconditionError: it is another writer's, has a newer format, or uses an unsupported Delta feature.
+        FailedPreconditionError: it is another writer's, has a newer format, uses an unsupported Delta feature, or
+            its log is too large for `guard`.
         InvalidArgumentError: its log is damaged, or names a file outside its folder.
     """
     require_deltalake()
-    with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder:
-        _copy_log(opener, Path(folder))
-        yield Snapshot(opener, Path(folder))
+    with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder, guard.memory("its log") as charge:
+        _LogCopy(opener, Path(folder), guard, charge).make()
+        yield Snapshot(opener, Path(folder), guard)
 
 
-def read_entries(opener: Opener) -> Iterator[Entry]:
+def read_entries(opener: Opener, guard: Guard = UNLIMITED) -> Iterator[Entry]:
     """Yield the results in a table, one per video and model, or raise as `read_snapshot` and `check_keys` do."""
     videos: dict[str, WholeVideo] = {}  # by key, because videos in different folders may have one name
-    with read_snapshot(opener) as snapshot:
+    with read_snapshot(opener, guard) as snapshot, guard.memory("the list of its videos") as charge:
         if missing := {*ENTRY_KEYS, KEY} - set(snapshot.schema.names):
             raise InvalidArgumentError(f"it lacks the column {min(missing)!r}")
+        for ours in map(schema_of(Layout()).field, ENTRY_KEYS):
+            if (found := snapshot.schema.field(ours.name).type) != ours.type:
+                raise InvalidArgumentError(
+                    f"its column {ours.name!r} has the type {found!s:.200}; accepted: {ours.type}"
+                )
         for file in snapshot.files:
             for batch in snapshot.batches(file, (*ENTRY_KEYS, KEY)):
                 check_keys(batch)
@@ -108,6 +121,7 @@ def read_entries(opener: Opener) -> Iterator[Entry]:
                     if entry.frame is None:
                         yield entry
                     else:
+                        charge(added_bytes(entry, is_first=row[KEY] not in videos))
                         videos.setdefault(row[KEY], WholeVideo(entry._replace(frame=None))).add(entry)
     yield from (video.entry for video in videos.values())
 
@@ -138,12 +152,13 @@ class Snapshot:
         files: its data files, oldest first.
     """
 
-    def __init__(self, opener: Opener, copy: Path) -> None:
+    def __init__(self, opener: Opener, copy: Path, guard: Guard) -> None:
         import pyarrow as pa
         from deltalake import DeltaTable
 
         self._opener = opener
         self._copy = copy
+        self._guard = guard
         with _damage("its log"):
             self._table = DeltaTable(copy)
             metadata, protocol = self._table.metadata(), self._table.protocol()
@@ -178,7 +193,6 @@ class Snapshot:
             InvalidArgumentError: the file is missing or damaged.
         """
         import pyarrow as pa
-        from pyarrow import parquet
 
         schema = self.schema if columns is None else pa.schema(map(self.schema.field, columns))
         is_narrow = not any(pa.types.is_list(each.type) for each in schema)
@@ -187,10 +201,7 @@ class Snapshot:
         except NotFoundError:
             raise InvalidArgumentError(f"its data file {file.name} is missing") from None
         with opened, _damage(file.name):
-            reader = parquet.ParquetFile(opened, pre_buffer=False, buffer_size=1024 * 1024)
-            rows = 8192 if is_narrow else min(max(reader.metadata.num_rows * _BATCH_BYTES // (file.size + 1), 1), 1024)
-            for batch in reader.iter_batches(rows, columns=schema.names, use_threads=False):
-                yield batch.select(schema.names).cast(schema)
+            yield from self._guard.batches(opened, schema, 8192 if is_narrow else 1024)
 
     def next_commit(
         self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: str, note: int
@@ -230,48 +241,94 @@ def _check_format(version: str | None) -> None:
         )
 
 
-def _copy_log(opener: Opener, target: Path) -> None:
-    """Copy the last checkpoint and the commits after it."""
-    (target / LOG).mkdir()
+class _LogCopy:
+    """Copies the last checkpoint and the commits after it, and charges for what `deltalake` will need to load them."""
 
-    def copy(name: str) -> bool:
+    def __init__(self, opener: Opener, target: Path, guard: Guard, charge: Charge) -> None:
+        self._opener = opener
+        self._target = target
+        self._guard = guard
+        self._charge = charge
+        self._files = self._schema_objects = 0
+
+    def make(self) -> None:
+        (self._target / LOG).mkdir()
+        version = 0
+        if self._copy(LAST_CHECKPOINT):
+            with _damage(LAST_CHECKPOINT):
+                version = int(self._parsed((self._target / LAST_CHECKPOINT).read_bytes())["version"])
+            (self._target / LAST_CHECKPOINT).unlink()  # it can name further files
+            self._checkpoint(_checkpoint_name(version))
+            self._commit(version)
+        elif not self._commit(0):
+            raise NotFoundError("it has no Delta table")
+        while True:
+            version += 1
+            if self._commit(version):
+                continue
+            if not self._commit(version + 1):
+                break
+            if not self._commit(version):  # unless both were committed just now
+                raise InvalidArgumentError(f"its log lacks {_commit_name(version)}")
+        self._charge(_STATISTICS_BYTES * self._files * self._schema_objects)
+
+    def _copy(self, name: str) -> bool:
         try:
-            source = opener(name)
+            source = self._opener(name)
         except NotFoundError:
             return False
-        with source, (target / name).open("wb") as file:
-            shutil.copyfileobj(source, file)
+        self._charge(_BLOCK_BYTES)
+        with source, (self._target / name).open("wb") as file:
+            while data := source.read(_BLOCK_BYTES):
+                self._charge(_LOG_COPIES * len(data))
+                file.write(data)
         return True
 
-    version = 0
-    if copy(LAST_CHECKPOINT):
-        with _damage(LAST_CHECKPOINT):
-            version = int(json.loads((target / LAST_CHECKPOINT).read_bytes())["version"])
-        (target / LAST_CHECKPOINT).unlink()  # it can name further files
-        if not copy(_checkpoint_name(version)):
-            raise FailedPreconditionError(f"it lacks {_checkpoint_name(version)}; accepted: single-file checkpoints")
-        _refuse_sidecars(target / _checkpoint_name(version))
-        copy(_commit_name(version))
-    elif not copy(_commit_name(0)):
-        raise NotFoundError("it has no Delta table")
-    while True:
-        version += 1
-        if copy(_commit_name(version)):
-            continue
-        if not copy(_commit_name(version + 1)):
-            return
-        if not copy(_commit_name(version)):  # unless both were committed just now
-            raise InvalidArgumentError(f"its log lacks {_commit_name(version)}")
+    def _parsed(self, text: bytes) -> Any:
+        if len(text) > _BLOCK_BYTES:
+            self._charge(_JSON_COPIES * len(text))
+        return json.loads(text)
 
+    def _note_schema(self, text: str) -> None:
+        self._charge(_JSON_COPIES * len(text))
+        self._schema_objects = max(self._schema_objects, text.count("{"))
 
-def _refuse_sidecars(checkpoint: Path) -> None:
-    """Sidecars are the only files that `deltalake` opens while it loads a log, and they may be anywhere."""
-    from pyarrow import parquet
+    def _commit(self, version: int) -> bool:
+        if not self._copy(name := _commit_name(version)):
+            return False
+        with _damage("its log"), (self._target / name).open("rb") as file:
+            for action in map(self._parsed, filter(bytes.strip, file)):
+                self._files += action.get("add") is not None
+                if metadata := action.get("metaData"):
+                    self._note_schema(metadata["schemaString"])
+        return True
 
-    with _damage(checkpoint.name), parquet.ParquetFile(checkpoint) as file:
-        names = [name for name in file.schema_arrow.names if name.lower() == "sidecar"]
-        if any(column.null_count < len(column) for column in file.read(names).columns):
-            raise FailedPreconditionError("its checkpoint has sidecar files; accepted: single-file checkpoints")
+    def _checkpoint(self, name: str) -> None:
+        """Copy a checkpoint's rows into a new file, because its pages may expand far beyond them."""
+        import pyarrow as pa
+        from pyarrow import parquet
+
+        if not self._copy(name):
+            raise FailedPreconditionError(f"it lacks {name}; accepted: single-file checkpoints")
+        batches = []
+        with _damage(name), (self._target / name).open("rb") as file:
+            for batch in self._guard.batches(file):
+                self._charge(_LOG_COPIES * batch.nbytes + 256 * batch.num_columns)
+                batches.append(batch)
+                for column, values in zip(batch.schema.names, batch.columns, strict=True):
+                    count = len(values) - values.null_count
+                    # Sidecars are the only files that `deltalake` opens while it loads a log, and they may be anywhere.
+                    if count and column.lower() == "sidecar":
+                        raise FailedPreconditionError(
+                            "its checkpoint has sidecar files; accepted: single-file checkpoints"
+                        )
+                    if column == "add":
+                        self._files += count
+                    elif count and column == "metaData":
+                        for text in values.field("schemaString").filter(values.is_valid()).cast(pa.string()):
+                            self._note_schema(text.as_py())
+        with _damage(name):
+            parquet.write_table(pa.Table.from_batches(batches), self._target / name, store_schema=False)
 
 
 def _commit_name(version: int) -> str:

@@ -9,6 +9,7 @@ from itertools import count
 from typing import BinaryIO, Final
 
 from zoofleet._formats.delta_log import has_table, read_entries
+from zoofleet._formats.guard import UNLIMITED, Guard
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.json_lines import JsonLines
 from zoofleet._formats.registry import FORMATS, format_of
@@ -37,13 +38,14 @@ Opener = Callable[[str], BinaryIO]
 """Opens a path or URI. It raises NotFoundError if there is no such file, and otherwise only errors of Zoofleet."""
 
 
-def read_output(location: str, opener: Opener, shown: str) -> Iterator[Entry]:
+def read_output(location: str, opener: Opener, shown: str, guard: Guard = UNLIMITED) -> Iterator[Entry]:
     """Yield the results of an output.
 
     Args:
         location: the path or URI of the folder, or of a JSON Lines file of results.
         opener: opens its files.
         shown: the location as messages show it.
+        guard: limits the memory.
 
     Raises:
         NotFoundError: there is no output, or one of its parts is missing.
@@ -58,12 +60,12 @@ def read_output(location: str, opener: Opener, shown: str) -> Iterator[Entry]:
 
     try:
         if not location.endswith(".jsonl") and has_table(in_folder):
-            yield from read_entries(in_folder)
+            yield from read_entries(in_folder, guard)
             return
         lines = _find(opener, folder if location.endswith(".jsonl") else f"{folder}/{RESULTS_FILE}")
         if lines is not None:
             with lines:
-                yield from whole_results(JsonLines().read(lines, RESULTS_FILE), in_order=True)
+                yield from whole_results(JsonLines().read(lines, RESULTS_FILE), in_order=True, guard=guard)
         jobs = [each for each in (folder, f"{folder}/{VIDEOS_FOLDER}") if _has_job_output(opener, each)]
         if lines is None and not jobs:
             raise NotFoundError(f"it has no {RESULTS_FILE} or manifest.json")

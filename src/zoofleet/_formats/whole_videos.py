@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
+from zoofleet._formats.guard import UNLIMITED, Guard
 from zoofleet._formats.identity import Entry
+
+_VIDEO_BYTES: Final = 512
 
 
 @dataclass(slots=True)
@@ -67,12 +71,22 @@ class WholeVideos:
         return video
 
 
-def whole_results(entries: Iterable[Entry], *, in_order: bool) -> Iterator[Entry]:
+def added_bytes(frame: Entry, *, is_first: bool) -> int:
+    """Return the memory that a frame may add to its `WholeVideo`."""
+    if not (is_first or frame.source or frame.error):
+        return 0
+    return _VIDEO_BYTES * is_first + sum(len(each) for each in frame if isinstance(each, str))
+
+
+def whole_results(entries: Iterable[Entry], *, in_order: bool, guard: Guard = UNLIMITED) -> Iterator[Entry]:
     """Yield the entries, with one for each video and model in place of its frames."""
     videos = WholeVideos(in_order=in_order)
-    for entry in entries:
-        if entry.frame is None:
-            yield entry
-        else:
-            videos.add(entry)
-    yield from (video.entry for video in videos.all)
+    with guard.memory("the list of its videos") as charge:
+        for entry in entries:
+            if entry.frame is None:
+                yield entry
+            else:
+                count = len(videos.all)
+                videos.add(entry)
+                charge(added_bytes(entry, is_first=len(videos.all) > count))
+        yield from (video.entry for video in videos.all)

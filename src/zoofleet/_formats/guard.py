@@ -1,0 +1,36 @@
+"""The hooks by which a scheduler limits the memory for reading an output that a tenant may have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, BinaryIO, Final
+
+Charge = Callable[[int], None]
+"""Called with a number of bytes before they are used. It raises a ZoofleetError if they are not available."""
+
+
+class Guard:
+    """Reads in this process without limits, as a client does with its own files."""
+
+    def batches(self, file: BinaryIO, schema: Any = None, rows: int = 8192) -> Iterator[Any]:
+        """Yield a Parquet file as `pyarrow.RecordBatch`es. Raises any exception if it is damaged.
+
+        Args:
+            file: the open file.
+            schema: the `pyarrow.Schema` of the columns to read; None for all columns.
+            rows: the maximum rows per batch.
+        """
+        from pyarrow import parquet
+
+        reader = parquet.ParquetFile(file, pre_buffer=False, buffer_size=1024 * 1024)
+        for batch in reader.iter_batches(rows, columns=None if schema is None else schema.names, use_threads=False):
+            yield batch if schema is None else batch.select(schema.names).cast(schema)
+
+    @contextmanager
+    def memory(self, what: str) -> Iterator[Charge]:
+        """Account for memory that is used until the block ends. `what` names it in errors."""
+        yield lambda _: None
+
+
+UNLIMITED: Final = Guard()

@@ -93,10 +93,12 @@ class OutputFile(io.BufferedIOBase):
         return data
 
 
-def index_of(tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]]) -> DoneItems:
+def index_of(
+    tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]], *, is_update: bool = False
+) -> DoneItems:
     """Return `DoneItems`, whose memory is charged to the budget while it lives. Raises as it and `keep` do."""
     charge = _Charge()
-    done = DoneItems(tasks, map(charge.charged, outputs))
+    done = DoneItems(tasks, map(charge.charged, outputs), is_update=is_update)
     weakref.finalize(done, id, charge)  # keeps the charge alive for as long
     return done
 

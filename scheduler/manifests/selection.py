@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
-from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, read_output
+from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
 from zoofleet._formats.identity import Entry, needs_by_source, version_with_columns
 from zoofleet._serving.storage.calls import in_thread, progress
 from zoofleet._serving.storage.storage import Storage
@@ -119,7 +119,8 @@ class Selection:
             ZoofleetError: an earlier output cannot be read.
         """
         if self._job.skip_done and self._done is None:
-            self._done = index_of(self._job.tasks, earlier_outputs(self._job, self._config))
+            outputs = earlier_outputs(self._job, self._config)
+            self._done = index_of(self._job.tasks, outputs, is_update=_is_update(self._job))
         before = json.loads(skipped or "{}")
         self._counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
         for place, entry in enumerate(entries):
@@ -151,6 +152,14 @@ class Selection:
     def with_done(self, skipped: str) -> str:
         """Add the items that were left out so far to a `Job.skipped` in JSON."""
         return json.dumps(json.loads(skipped or "{}") | self._counts) if self._counts else skipped
+
+
+def _is_update(job: jobs_pb2.Job) -> bool:
+    """Return whether a job's results are merged into an earlier output: its table, or the client's `--out` folder."""
+    if job.HasField("output"):
+        return job.output.format == jobs_pb2.Output.FORMAT_DELTA
+    earlier = {uri.removesuffix(f"/{RESULTS_FILE}").rstrip("/") for uri in job.skip_done}
+    return any(folder.rstrip("/") in earlier for folder in job.result_folders)
 
 
 def _is_listed_path(entry: ManifestItem) -> bool:

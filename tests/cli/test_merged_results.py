@@ -116,15 +116,6 @@ def test_a_video_is_replaced_as_a_whole(tmp_path):
     assert [done.reason("v.mp4", f"file:///{folder}/v.mp4", "1") for folder in "abc"] == ["done", "done", None]
 
 
-def test_a_row_that_has_moved_in_its_shard_runs_again(tmp_path):
-    source = "file:///a/s.parquet/1.jpg"
-    old, new = (record(f"file:///a/s.parquet#{row}/1.jpg", source=source) for row in (3, 2))
-    store(tmp_path, [old])
-    done = read_done([tmp_path], [TASK])
-    assert [done.reason(each["item"], source, "1") for each in (old, new)] == ["done", None]
-    assert merged(tmp_path, [old], [new]) == [new]
-
-
 _TERMINATED = """
 import json, signal, sys
 from pathlib import Path

@@ -279,6 +279,16 @@ def test_a_linked_folder_keeps_its_rows_when_it_is_read_in_place(submit):
     assert rows("item") == [("../inputs/link/b.jpg",), ("link/a.jpg",)]
 
 
+@pytest.mark.parametrize("target", [MERGED, TABLE])
+def test_a_row_that_has_moved_in_its_shard_gets_its_new_number(submit, target):
+    for names in ("abc", "ac"):
+        images = [{"path": f"{name}.jpg", "bytes": Path("scene.jpg").read_bytes()} for name in names]
+        parquet.write_table(pa.table({"image": images}), "moved.parquet")
+        printed = submit("--manifest", "moved.parquet", *target).stdout
+    assert "skipped 1 item already done" in printed
+    assert [item.partition("#")[2] for (item,) in rows("item")] == ["0/a.jpg", "1/b.jpg", "1/c.jpg"]
+
+
 def test_annotate_reruns_what_has_no_picture(submit):
     arguments = ("scene.jpg", "camcorder/clip.mp4", *MERGED)
     submit(*arguments, "--no-annotate")

@@ -204,7 +204,7 @@ def submit(
         if not manifest:
             return queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
         uri = to_uri(manifest)
-        result_folders = (to_uri(f"{out}/"),) if uri.startswith("file:") else ()
+        result_folders = (to_uri(f"{out}/"),) if uri.startswith("file:") or is_among(out, earlier) else ()
         listed = Manifest(uri, result_folders, columns or (), image_column, member_suffix)
         return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
 

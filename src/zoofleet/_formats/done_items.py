@@ -54,12 +54,17 @@ class DoneItems:
     Args:
         tasks: the job's tasks, as the scheduler has resolved them.
         outputs: the results of each output.
+        is_update: whether the job's results are merged into one of them. A row that has moved in its shard then runs
+            again, because the row number in its `item` would be wrong.
 
     Raises:
         ZoofleetError: what reading the outputs raises.
     """
 
-    def __init__(self, tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]]) -> None:
+    def __init__(
+        self, tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]], *, is_update: bool = False
+    ) -> None:
+        self._is_update = is_update
         # Releases up to 0.3 recorded custom weights only by their digest.
         self._tasks = [(task_digest(task), model_name_of(task), task.model, _is_early(task)) for task in tasks]
         self._most_equal = max(Counter(map(model_name_of, tasks)).values(), default=1)
@@ -81,11 +86,12 @@ class DoneItems:
             by_source: whether the id is known to be a path.
         """
         key = item_key(item_id, name, by_source=by_source or not item_id)
+        row = row_of(item_id) if self._is_update else ""
         reason = _DONE if covers_content(version) else _DONE_BY_NAME
         for digest, named, pinned, is_early in self._tasks:
             # A result under the weights' name, fresh or not, is the one that counts.
             model = pinned if named != pinned and not self._sourced.has((key, named)) else named
-            if self._fresh.has((key, model, name, version, digest, row_of(item_id))):
+            if self._fresh.has((key, model, name, version, digest, row)):
                 continue
             if not item_id and self._fresh.has(("", model, name, version, digest, "")):
                 continue
@@ -107,14 +113,15 @@ class DoneItems:
                     self._by_name.values.append(unsourced[-1])
                 continue
             key = item_key(name, source, by_source=by_source)
+            row = row_of(name) if self._is_update else ""
             if key != source and not by_source and not error and may_be_location(name, source):
                 # The record does not say whether the user chose the id.
                 alias = "" if name.isdecimal() else item_key(name, source, by_source=True)
-                aliases.append(hash((alias, model, source, version, digest, row_of(name))))
+                aliases.append(hash((alias, model, source, version, digest, row)))
                 aliased.append(len(fresh))
             identities.append(hash((key, model)))
             names.append(hash((name, model)))
-            fresh.append(0 if error else hash((key, model, source, version, digest, row_of(name))))
+            fresh.append(0 if error else hash((key, model, source, version, digest, row)))
         _, group, counts = np.unique(np.frombuffer(identities, np.int64), return_inverse=True, return_counts=True)
         is_sole = (counts <= self._most_equal)[group] & ~np.isin(np.frombuffer(names, np.int64), unsourced)
         self._fresh.values.frombytes(np.frombuffer(fresh, np.int64)[is_sole].tobytes())

@@ -192,6 +192,7 @@ def _check_camera(fleet, earlier):
     """The release's camera must continue its records, counts and files."""
     count = _runs(fleet.new, "door", "workers/new").output.file_count
     _until(lambda: fleet.new.get_stream("door").output.file_count > count, "the camera writes a file")
+    files = sorted(path for path in fleet.files() if "cameras" in path.parts)  # before the records, which grow
     records = list(fleet.new.read_records("door"))
     assert [record.cursor for record in records[: len(earlier)]] == [record.cursor for record in earlier]
     frames = [record.frame for record in records if record.frame]
@@ -201,7 +202,6 @@ def _check_camera(fleet, earlier):
         sum(line.in_count + line.out_count for line in frame.results[0].outcome.counts.lines) for frame in frames
     ]
     assert crossings == sorted(crossings) and crossings[-1] > 0, f"the counts were not continued: {crossings}"
-    files = sorted(path for path in fleet.files() if "cameras" in path.parts)
     written = [index for path in files for index in pyarrow.parquet.read_table(path)["frame"].to_pylist()]
     written = [index for index in written if index is not None]
     assert written == indices[: len(written)], "the camera's files lack or repeat a frame"

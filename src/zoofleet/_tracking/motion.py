@@ -128,8 +128,9 @@ def _log_likelihoods(states: Array, measured: Array, scores: Array) -> Array:
     values, variances = states[:, None, 0], states[:, None, 2]  # (T, 1, 4)
     least = _noise((values + measured) / 2, np.array(1.0))  # (T, N, 4)
     total = variances + least * (1 + _LOW_SCORE_NOISE * (1 - scores[:, None])) ** 2
-    costs: Array = (_DEGREES + 1) * np.log1p((measured - values) ** 2 / total / _DEGREES) + np.log(total / least)
-    return costs.sum(axis=2) / -2
+    costs = (_DEGREES + 1) * np.log1p((measured - values) ** 2 / total / _DEGREES) + np.log(total / least)
+    likelihoods: Array = costs.sum(axis=2) / -2
+    return likelihoods
 
 
 def iou(first: Array, second: Array) -> Array:
@@ -145,4 +146,5 @@ def _noise(measured: Array, score: Array) -> Array:
     """Return the variances of detections: (..., 4)."""
     units = np.ones_like(measured)
     units[..., :2] = np.exp(measured[..., 2:])
-    return (units * _BOX_NOISE * (1 + _LOW_SCORE_NOISE * (1 - score))) ** 2
+    variances: Array = (units * _BOX_NOISE * (1 + _LOW_SCORE_NOISE * (1 - score))) ** 2
+    return variances

@@ -84,8 +84,8 @@ class TrackedTask:
         boxes = np.array(found.boxes, np.float64).reshape(-1, 4)
         scores = np.array(found.scores, np.float64)
         size = max(found.width, 1), max(found.height, 1)
-        if self._size not in (None, size):
-            self._tracker.rescale(np.divide(size, self._size or size))
+        if self._size is not None and self._size != size:
+            self._tracker.rescale(np.divide(size, self._size))
         self._model, self._size = result.model, size
         ids = self._tracker.update(boxes, scores, np.array(found.labels, np.int64), time, _embeddings(found))
         if self._counter:

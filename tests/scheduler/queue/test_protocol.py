@@ -168,5 +168,5 @@ async def test_a_state_that_does_not_fit_together_is_seen(queue: Queue, store: S
 
 
 def test_each_check_has_a_state_that_it_sees() -> None:
-    (marks,) = test_a_state_that_does_not_fit_together_is_seen.pytestmark  # type: ignore[attr-defined]
+    (marks,) = [mark for mark in test_a_state_that_does_not_fit_together_is_seen.pytestmark if mark.name != "slow"]
     assert {f"check_{check}" for check, _ in marks.args[1]} == {check.__name__ for check in CHECKS}

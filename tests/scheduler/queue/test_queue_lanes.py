@@ -38,9 +38,9 @@ class CountingStore(Store):
         self.trips += 1
         return await super().call_many(commands)
 
-    async def run(self, name: str, *arguments: Any) -> Any:
+    async def run(self, name: str, /, *arguments: Any, **named: Any) -> Any:
         self.trips += 1
-        return await super().run(name, *arguments)
+        return await super().run(name, *arguments, **named)
 
 
 async def cost_of_claim(queue: Queue, store: Store, items: int = 4) -> int:

@@ -55,7 +55,9 @@ def listed(uri: str, after: str = "") -> list[str]:
 
 
 def reader_of(uri: str, **settings: float) -> ManifestReader:
-    job = SimpleNamespace(spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="", cursor="")
+    job = SimpleNamespace(
+        spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="", cursor="", warnings=[]
+    )
     return ManifestReader(STORAGE, job, SchedulerConfig(**settings), Turns())
 
 

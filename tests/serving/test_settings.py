@@ -103,7 +103,7 @@ def command(*arguments: str, **environment: str) -> None:
 def another(each: Setting) -> tuple[str, object]:
     """A valid value that is not the default: as text and as it reaches the program."""
     if each.unit and not each.has_several:
-        value = each.kind((each.default or 2) * 1.25 + (each.kind is int))
+        value = each.kind((each.default or max(each.minimum or 0, 2)) * 1.25 + (each.kind is int))
         return str(value), value
     if each.name == "webhook_prefixes":
         return "http://a/ https://b/", ("http://a/", "https://b/")

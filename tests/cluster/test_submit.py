@@ -301,15 +301,15 @@ def test_annotate_reruns_what_has_no_picture(submit):
 
 def test_shards_give_the_results_of_a_folder(submit):
     paths = sorted(Path("frames").iterdir())
-    Path("shards").mkdir()
-    with tarfile.open("shards/0.tar", "w") as archive:
+    Path("packed").mkdir()
+    with tarfile.open("packed/0.tar", "w") as archive:
         for path in paths[:6]:
             archive.add(path)
     images = [{"bytes": path.read_bytes(), "path": path.name} for path in paths[6:]]
-    parquet.write_table(pa.table({"image": images}), "shards/1.parquet")
-    Path("shards/2.tar").write_bytes(Path("shards/0.tar").read_bytes()[:3000])
+    parquet.write_table(pa.table({"image": images}), "packed/1.parquet")
+    Path("packed/2.tar").write_bytes(Path("packed/0.tar").read_bytes()[:3000])
     submit("frames", "--no-annotate")
-    assert "damaged shard" in submit("--manifest", "shards", "--output-uri", "lake", code=1).stdout
+    assert "damaged shard" in submit("--manifest", "packed", "--output-uri", "lake", code=1).stdout
     expected = {Path(record["item"]).name: record for record in records()}
     found = [record for record in records("lake/part-00000.jsonl") if "error" not in record]
     assert sorted(Path(record["item"]).name for record in found) == sorted(expected)

@@ -18,6 +18,7 @@ import pandas as pd
 import pytest
 from moto.server import ThreadedMotoServer
 from tests.support.client.up import Up
+from tests.support.s3 import empty_bucket
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -50,7 +51,7 @@ def bucket(media: Path) -> Iterator[dict[str, str]]:
     host, port = server.get_host_and_port()
     url = f"http://{host}:{port}"
     files = fsspec.filesystem("s3", key="a", secret="b", endpoint_url=url, skip_instance_cache=True)
-    files.mkdir("bucket")
+    empty_bucket(files)
     files.put_file(str(media / "rocket.jpg"), "bucket/photos/rocket.jpg")
     yield {
         "AWS_ENDPOINT_URL": url,

@@ -130,7 +130,7 @@ def test_transcripts(home: tuple[Path, Up], page: str, monkeypatch: pytest.Monke
     assert shown
     for line in shown:
         pattern = ".+".join(map(re.escape, re.split(r"…|[0-9a-f]{32}|\d+\.\d(?= s|/s)", line)))
-        assert re.search(f"(?m)^{pattern}$", printed), (line, printed)
+        assert re.search(f"(?m)^{pattern}$", printed), f"{line}\nis not in:\n{printed}"
     assert list((home[0] / "out" / "annotated").glob("demo_scene-*"))
 
 

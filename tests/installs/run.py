@@ -154,8 +154,10 @@ def run_minimum_tests(venv: Path) -> None:
     (packages / "development.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PATH": f"{os.environ['PATH']}:{Path(sys.executable).parent}"}
     environment["ZOOFLEET_WEIGHTS_MIRROR"] = str(ROOT / "demo/weights")  # the wheel does not have them
+    environment["TORCH_HOME"] = str(venv.parent / "torch")
     # Old versions use what newer ones of their own dependencies deprecate.
     options = ["-q", "-W", "default", "--disable-warnings", "-m", "not slow", *MINIMUM_TESTS.split()]
+    options += ["-k", "not test_a_set_of_the_repository_is_complete"]  # it needs the package to be in a clone
     call(python, "-m", "pytest", *options, cwd=ROOT, env=environment)
 
 

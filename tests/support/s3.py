@@ -19,6 +19,14 @@ def point_at(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
 
 
+def empty_bucket(files) -> None:
+    """Create the bucket, or empty it: moto keeps its buckets for the life of the process."""
+    files.makedirs("bucket", exist_ok=True)
+    if left := files.find("bucket"):
+        files.rm(left)
+    files.invalidate_cache()
+
+
 @pytest.fixture(scope="module")
 def s3() -> Iterator[Storage]:
     """A bucket, of which a folder is allowed."""
@@ -28,8 +36,7 @@ def s3() -> Iterator[Storage]:
         host, port = server.get_host_and_port()
         point_at(f"http://{host}:{port}", patched)
         object_files._shared.cache_clear()
-        # A process may run this twice, and moto keeps its buckets.
-        object_files._client("s3", False, 64).files.makedirs("bucket", exist_ok=True)
+        empty_bucket(object_files._client("s3", False, 64).files)
         yield Storage(["s3://bucket/in"])
         object_files._shared.cache_clear()
     server.stop()

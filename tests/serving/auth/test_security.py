@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
+import gc
 import hashlib
 import json
 import logging
@@ -581,6 +582,7 @@ async def test_a_revoked_certificate_opens_nothing_any_more(authority: Authority
 
 
 async def test_jwts_say_who_calls(authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    gc.collect()  # a finalizer that runs while a deeply nested token is parsed would exceed the recursion limit
     key, other = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     public = jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True) | {"kid": "one", "use": "sig"}
     (tmp_path / "jwks").write_text(json.dumps({"keys": [public]}))

@@ -121,8 +121,8 @@ async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) 
     assert (frames[4].reconnection_count, frames[-1].reconnection_count) == (0, 1)
     assert frames[-1].results[0].item_id == str(frames[-1].frame_index)
     assert frames[-1].pts - frames[-2].pts > 0.5 * (arrivals[-1] - arrivals[-2])
-    *before, after = (frame.results[0].outcome.track_ids for frame in frames)
-    assert after.min() > max(ids.max() for ids in before) > 0
+    highest = max(frame.results[0].outcome.track_ids.max() for frame in frames)
+    assert analysis._header.live.resume_from.next_track_id > highest > 0, "the second worker would reuse ids"
 
 
 @pytest.mark.slow

@@ -39,11 +39,11 @@ async def test_a_search_that_ran_out_of_memory_is_repeated_and_times_full_batche
     monkeypatch.setattr(planner, "_RETRY_SECONDS", 0.0)
     requests, build = [], planner.Planner._build
 
-    def second_has_memory(self, key, folder):
+    def second_has_memory(self, key, folder, **options):
         if requests:
             monkeypatch.delenv(CAPACITY_VARIABLE)
         requests.append((key, served.loaded, served.models.residents[-1].runner.plans[()]))
-        return build(self, key, folder)
+        return build(self, key, folder, **options)
 
     monkeypatch.setattr(planner.Planner, "_build", second_has_memory)
     async with serving(plan_cache=str(tmp_path), batch_sizes={"classify": 6}) as served:

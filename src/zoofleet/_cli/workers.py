@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
+from zoofleet._catalog import is_pinned
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import ago, escape, gib, state, stdout, table
 from zoofleet._cli.deletion_costs import deletion_costs
@@ -74,7 +75,7 @@ def show(name: _Name, as_json: AsJson = False, address: Address = DEFAULT_ADDRES
 def with_weight_names(client: Client, workers: Sequence[Worker]) -> list[Worker]:
     """Return workers for display, with the caller's names for custom weights in place of their digests."""
     names = {}
-    if any("@sha256:" in loaded.model for worker in workers for loaded in worker.loaded_models):
+    if any(is_pinned(loaded.model) for worker in workers for loaded in worker.loaded_models):
         with suppress(ZoofleetError):  # the caller may not be allowed to list weights
             names = {each.pinned_model: each.model for each in client.list_weights()}
 

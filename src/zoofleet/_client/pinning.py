@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from zoofleet._catalog import is_pinned
 from zoofleet.v1 import vision_pb2
 
 
@@ -35,7 +36,7 @@ class Pins:
 
 
 def _answers(result: vision_pb2.Result, task: vision_pb2.Task) -> bool:
-    if _is_digest(task.model):
+    if is_pinned(task.model):
         return result.model == task.model
     if result.model_name:
         return result.model_name == task.model
@@ -43,9 +44,5 @@ def _answers(result: vision_pb2.Result, task: vision_pb2.Task) -> bool:
 
 
 def _pin(task: vision_pb2.Task, model: str) -> None:
-    if _is_digest(model):
+    if is_pinned(model):
         task.model = model
-
-
-def _is_digest(model: str) -> bool:
-    return "@sha256:" in model

@@ -51,6 +51,19 @@ class BuilderInfo:
     num_params: int
 
 
+ONNX_BUILDERS: Final[Mapping[str, BuilderInfo]] = MappingProxyType(
+    {
+        name: BuilderInfo(name, task, function="", num_params=0)
+        for name, task in (
+            ("onnx_classifier", "classification"),
+            ("onnx_detector", "detection"),
+            ("onnx_segmenter", "segmentation"),
+        )
+    }
+)
+"""The builders of users' ONNX files. They are not part of the zoo, and have only custom weights."""
+
+
 @dataclass(frozen=True, slots=True)
 class WeightsInfo:
     """One weight set.
@@ -80,7 +93,7 @@ class ModelName:
     """A builder with a weight set, written `builder@member`.
 
     Attributes:
-        builder: a name in `builders()`.
+        builder: a name in `all_builders()`.
         weights: a member of the builder's weights, `random`, or custom weights: a tenant's lowercase name for them, or
             `sha256:DIGEST`, which a scheduler resolves that name to. Never `DEFAULT`, which parsing resolves.
         custom: the config of custom weights, once it has been looked up.
@@ -114,10 +127,14 @@ class ModelName:
                 f"model name {text[:80]!r} is invalid; accepted: 'builder', 'builder@MEMBER', 'builder@DEFAULT' or "
                 "'builder@random'"
             )
-        if builder not in builders():
+        if builder not in all_builders():
             near = _similar_builders(builder)
             hint = f"; did you mean {', '.join(near)}?" if near else "; see 'zoofleet models list'"
             raise UnknownModelError(f"no model is named {builder[:80]!r}{hint}", f"models/{builder[:80]}")
+        if builder in ONNX_BUILDERS:
+            if not (model := cls(builder, member)).is_custom or member == "default":
+                raise model.unknown()
+            return model
         if member == RANDOM:
             return cls(builder, RANDOM)
         published = weights(builder)
@@ -134,6 +151,12 @@ class ModelName:
 
     def unknown(self, custom: Iterable[str] = ()) -> UnknownWeightsError:
         """Return the error for weights that do not exist. It lists the published sets and the given custom ones."""
+        if self.is_onnx:
+            missing = f"has no model {self.weights[:80]!r}" if self.weights else "needs the name of a model"
+            return UnknownWeightsError(
+                f"{self.builder} {missing}; it has {', '.join(custom) or 'only those that were added'}. Add one with "
+                f"'zoofleet models add {self.builder}@NAME FILE'"
+            )
         names = ", ".join([*(w.member for w in weights(self.builder)), "DEFAULT", RANDOM, *custom])
         return UnknownWeightsError(f"{self.builder} has no weights {self.weights[:80]!r}; it has {names}")
 
@@ -141,6 +164,11 @@ class ModelName:
     def is_custom(self) -> bool:
         """Whether this names custom weights, by a tenant's name or by digest."""
         return self.weights != RANDOM and _CUSTOM.fullmatch(self.weights) is not None
+
+    @property
+    def is_onnx(self) -> bool:
+        """Whether this names a user's ONNX file."""
+        return self.builder in ONNX_BUILDERS
 
     @property
     def digest(self) -> str:
@@ -160,7 +188,7 @@ class ModelName:
     @property
     def info(self) -> BuilderInfo:
         """The builder's row in the catalog."""
-        return builders()[self.builder]
+        return all_builders()[self.builder]
 
     @property
     def weights_info(self) -> WeightsInfo | None:
@@ -212,9 +240,15 @@ def metric_label(model: str) -> str:
 
 @cache
 def builders() -> Mapping[str, BuilderInfo]:
-    """Return all builders of this version by name."""
+    """Return the zoo's builders by name."""
     rows = _load("builders.json")
     return MappingProxyType({name: BuilderInfo(name, **row) for name, row in rows.items()})
+
+
+@cache
+def all_builders() -> Mapping[str, BuilderInfo]:
+    """Return every builder that a model's name may begin with: the zoo's, and those of ONNX files."""
+    return MappingProxyType({**builders(), **ONNX_BUILDERS})
 
 
 @cache
@@ -261,6 +295,6 @@ def _similar_builders(text: str) -> list[str]:
         return "".join(filter(str.isalnum, name.lower()))
 
     wanted = plain(text)
-    containing = [name for name in builders() if len(wanted) >= 3 and wanted in plain(name)]
+    containing = [name for name in all_builders() if len(wanted) >= 3 and wanted in plain(name)]
     containing.sort(key=lambda name: (plain(name) != wanted, not plain(name).startswith(wanted)))
-    return containing[:3] or difflib.get_close_matches(text.lower(), builders(), n=3)
+    return containing[:3] or difflib.get_close_matches(text.lower(), all_builders(), n=3)

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
+from zoofleet._catalog.onnx_recipe import OnnxGraph, OnnxRecipe, from_fields
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 
 __all__ = [
@@ -29,8 +30,12 @@ __all__ = [
     "check_format",
 ]
 
-FORMAT: Final = 3
-"""The newest stored format of custom weights. Increase it for any change that an older version would misread."""
+FORMAT: Final = 4
+"""The newest stored format of custom weights. Increase it for any change that an older version would misread.
+
+Formats 1 to 3 hold a state dict: 2 adds INT8 calibration, and 3 further recipes. Format 4 holds an ONNX file as the
+uint8 tensor `graph`.
+"""
 
 LINEAR_HEAD: Final = "linear_head"
 """The key in `CustomConfig.arguments` of a model whose whole classifier is one linear layer."""
@@ -56,6 +61,19 @@ _APPLICABLE: Final = {
     "optical_flow": (),
 }
 _MODES: Final = {"interpolation": ("bilinear", "bicubic"), "resize_mode": ("shorter-side", "squash")}
+_ONNX_APPLICABLE: Final = (*_RESIZING, "resize_size", "max_size", *_COLORS, "bgr", "floor_crop", "stride")
+_ONNX_MODES: Final = {
+    "interpolation": (*_MODES["interpolation"], "bilinear-opencv"),
+    "resize_mode": (*_MODES["resize_mode"], "center-crop", "letterbox"),
+}
+_ONNX_ONLY_WITH: Final = {
+    "input_width": ("squash", "center-crop", "letterbox"),
+    "resize_size": ("squash", "center-crop"),
+    "floor_crop": ("squash", "center-crop"),
+    "max_size": ("shorter-side",),
+    "stride": ("letterbox",),
+}
+_MAX_STRIDE: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,14 +87,21 @@ class Preprocessing:
         max_size: in pixels, the maximum longer side after a detector has resized an image.
         mean: the mean of R, G and B, or one for all three, for pixel values in [0, 1].
         std: the standard deviation of R, G and B, or one for all three.
-        interpolation: `bilinear` or `bicubic`.
+        interpolation: `bilinear` or `bicubic`, as in Pillow. An ONNX model also accepts `bilinear-opencv`, which does
+            not antialias.
         anchor_sizes: a detector's anchor sizes in pixels, one group per feature map. A single group is spread over the
             maps if the builder has one size per map, and otherwise used for every map.
         aspect_ratios: a detector's anchor aspect ratios (height / width), for every feature map.
         resize_mode: `shorter-side` keeps the aspect ratio. `squash` resizes to `input_size` x `input_size` without a
-            crop, like `Resize((224, 224))`. With `resize_size`, it resizes to that square and then crops.
+            crop, like `Resize((224, 224))`. With `resize_size`, it resizes to that square and then crops. An ONNX model
+            also accepts `center-crop` and `letterbox` (centered, gray 114), and never crops with `shorter-side`.
         input_width: in pixels, the width of a squashed input that is not square. `input_size` is then its height.
         grayscale: converts images to grayscale first. Implied by a checkpoint whose first layer has one channel.
+        bgr: an ONNX model takes its channels in the order B, G, R. `mean` and `std` are still given as R, G, B.
+        floor_crop: an ONNX model's center crop between two pixels begins at the lower one, as in transformers, instead
+            of the even one.
+        stride: in pixels. An ONNX model's `letterbox` pads each side to a multiple of this, instead of to the whole
+            input size.
     """
 
     input_size: int | None = None
@@ -90,6 +115,9 @@ class Preprocessing:
     resize_mode: str = ""
     input_width: int | None = None
     grayscale: bool = False
+    bgr: bool = False
+    floor_crop: bool = False
+    stride: int | None = None
 
     @classmethod
     def from_dict(cls, fields: Mapping[str, Any]) -> Preprocessing:
@@ -103,15 +131,44 @@ class Preprocessing:
 
     def check(self, task: str) -> None:
         """Raise InvalidArgumentError if a value is out of range, or does not apply to a builder's `task`."""
+        self._check_values(task, _APPLICABLE[task], _MODES)
+        if self.input_width and (self.resize_mode != "squash" or self.resize_size):
+            raise InvalidArgumentError(
+                f"input_width is {self.input_width}; accepted: only with resize_mode squash, and without resize_size",
+                "input_width",
+            )
+
+    def check_onnx(self, task: str) -> None:
+        """Raise InvalidArgumentError if this is not the preprocessing of an ONNX model for a builder's `task`."""
+        self._check_values("ONNX", _ONNX_APPLICABLE, _ONNX_MODES)
+        if not self.resize_mode:
+            accepted = ", ".join(_ONNX_MODES["resize_mode"])
+            raise InvalidArgumentError(f"resize_mode is not set; accepted: {accepted}", "resize_mode")
         for name, value in self.given().items():
-            if name not in _APPLICABLE[task]:
-                accepted = ", ".join(_APPLICABLE[task]) or "none"
+            if self.resize_mode not in (modes := _ONNX_ONLY_WITH.get(name, (self.resize_mode,))):
+                raise InvalidArgumentError(
+                    f"{name} is {value} with resize_mode {self.resize_mode}; accepted: only with {' or '.join(modes)}",
+                    name,
+                )
+        if task != "classification" and (self.resize_mode == "center-crop" or self.resize_size):
+            raise InvalidArgumentError(
+                f"a crop would hide part of each image from a {task} model; accepted: resize_mode letterbox, "
+                "shorter-side, or squash without resize_size",
+                "resize_mode",
+            )
+
+    def _check_values(self, task: str, applicable: Sequence[str], modes: Mapping[str, Sequence[str]]) -> None:
+        for name, value in self.given().items():
+            if name not in applicable:
+                accepted = ", ".join(applicable) or "none"
                 raise InvalidArgumentError(f"{name} does not apply to {task} models; accepted: {accepted}", name)
             if name.endswith(("_size", "_width")):
                 is_valid, accepted = 16 <= value <= _MAX_SIDE, f"16 to {_MAX_SIDE} pixels"
-            elif name in _MODES:
-                is_valid, accepted = value in _MODES[name], " or ".join(_MODES[name])
-            elif name == "grayscale":
+            elif name == "stride":
+                is_valid, accepted = 1 <= value <= _MAX_STRIDE, f"1 to {_MAX_STRIDE} pixels"
+            elif name in modes:
+                is_valid, accepted = value in modes[name], " or ".join(modes[name])
+            elif name in ("grayscale", "bgr", "floor_crop"):
                 continue
             elif name in ("mean", "std"):
                 is_valid = len(value) in (1, 3) and all(0 <= x <= 1 and (x > 0 or name == "mean") for x in value)
@@ -123,11 +180,6 @@ class Preprocessing:
                 accepted = f"1 to {_MAX_ANCHOR_VALUES} positive numbers"
             if not is_valid:
                 raise InvalidArgumentError(f"{name} is {value!r:.80}; accepted: {accepted}", name)
-        if self.input_width and (self.resize_mode != "squash" or self.resize_size):
-            raise InvalidArgumentError(
-                f"input_width is {self.input_width}; accepted: only with resize_mode squash, and without resize_size",
-                "input_width",
-            )
 
     def applied_to(self, transforms: Mapping[str, Any]) -> dict[str, Any]:
         """Return a catalog row's `transforms` with these overrides. Detectors take theirs as builder arguments."""
@@ -204,6 +256,8 @@ class CustomConfig:
         activation_ranges: the calibration of a quantized model, by region. Empty for a float model.
         category_ids: the user's id for each label, or -1 if it has none. Empty if the ids are the labels.
         activation: `sigmoid` if a classifier's scores are independent, otherwise empty. A user may give `softmax`.
+        onnx: what the outputs of an ONNX model mean. None for a checkpoint.
+        graph: what was found in an ONNX model. None for a checkpoint, and until a worker has run the model.
     """
 
     tenant: str
@@ -215,10 +269,14 @@ class CustomConfig:
     activation_ranges: Mapping[str, Ranges] = field(default_factory=dict)
     category_ids: tuple[int, ...] = ()
     activation: str = ""
+    onnx: OnnxRecipe | None = None
+    graph: OnnxGraph | None = None
 
     @property
     def format(self) -> int:
         """The oldest format that can store this config."""
+        if self.onnx is not None:
+            return 4
         has_new_input = self.preprocessing.resize_mode or self.preprocessing.grayscale
         if self.category_ids or self.activation or has_new_input or LINEAR_HEAD in self.arguments:
             return 3
@@ -227,7 +285,7 @@ class CustomConfig:
     def to_json(self) -> str:
         """Return the config with its format number. Equal configs give equal text."""
         fields = {**dataclasses.asdict(self), "preprocessing": self.preprocessing.given(), "format": self.format}
-        for name in ("activation_ranges", "category_ids", "activation"):  # unknown to older formats
+        for name in ("activation_ranges", "category_ids", "activation", "onnx", "graph"):  # unknown to older formats
             if not fields[name]:
                 del fields[name]
         return json.dumps(fields, sort_keys=True)
@@ -241,6 +299,9 @@ class CustomConfig:
         """
         fields = {name: _tuples(value) for name, value in json.loads(text).items()}
         check_format(fields.pop("format"))
+        for name, kind in (("onnx", OnnxRecipe), ("graph", OnnxGraph)):
+            if name in fields:
+                fields[name] = from_fields(kind, fields[name])
         return cls(**{**fields, "preprocessing": Preprocessing.from_dict(fields["preprocessing"])})
 
 

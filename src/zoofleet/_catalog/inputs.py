@@ -26,6 +26,8 @@ _DETECTORS: Final[dict[str, dict[str, Any]]] = {
 
 def effective_input(model: ModelName) -> dict[str, Any]:
     """Return the `preset` of a model with published or looked-up custom weights, and every setting of its input."""
+    if model.is_onnx and model.custom:
+        return {"preset": "Onnx", **model.custom.preprocessing.given()}
     row = dict(model.published.transforms) if model.published else {}
     given = model.custom.preprocessing.given() if model.custom else {}
     if row["preset"] != "ObjectDetection":  # the row has them under its own names

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import unicodedata
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from zoofleet._catalog import RANDOM, ModelName, builders
+from zoofleet._catalog import RANDOM, ModelName, all_builders
 from zoofleet._catalog.custom import (
     MAX_CALIBRATION_IMAGES,
     MAX_CATEGORIES,
@@ -17,12 +18,15 @@ from zoofleet._catalog.custom import (
     Preprocessing,
     Quantization,
 )
+from zoofleet._catalog.onnx_recipe import YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe, from_fields
 from zoofleet._wire.levels import check_known
 from zoofleet.errors import InvalidArgumentError, InvalidModelNameError, UnknownWeightsError
 from zoofleet.v1 import models_pb2
 
 __all__ = [
     "CustomWeights",
+    "OnnxGraph",
+    "OnnxRecipe",
     "Preprocessing",
     "Quantization",
     "check_names",
@@ -30,6 +34,7 @@ __all__ = [
     "described",
     "max_calibration_images",
     "preprocessing_to_proto",
+    "recipe_to_proto",
 ]
 
 _MAX_NAME_CHARACTERS: Final = 256
@@ -58,6 +63,10 @@ class CustomWeights:
         category_ids: for each label of a detector or segmentation model, its id in the file of categories, or -1 if it
             has none, like an added background. Empty if the ids are the labels or none were given, and in listings.
         activation: how a classifier's logits become scores: `softmax` or `sigmoid`. Empty for other models.
+        onnx: what the outputs of an ONNX model mean. None for a checkpoint.
+        graph: what a worker found in an ONNX model. None for a checkpoint.
+        memory_bytes: the memory of an ONNX model's process on the worker that added it. 0 for a checkpoint.
+        item_milliseconds: the CPU time per image of an ONNX model on one thread of that worker. 0 for a checkpoint.
     """
 
     model: str
@@ -74,11 +83,16 @@ class CustomWeights:
     quantization: Quantization | None = None
     category_ids: tuple[int, ...] = ()
     activation: str = ""
+    onnx: OnnxRecipe | None = None
+    graph: OnnxGraph | None = None
+    memory_bytes: int = 0
+    item_milliseconds: float = 0.0
 
     @classmethod
     def from_proto(cls, proto: models_pb2.CustomWeights) -> CustomWeights:
         """Convert the message of the same name."""
-        builder = builders().get(proto.pinned_model.partition("@")[0])
+        builder = all_builders().get(proto.pinned_model.partition("@")[0])
+        has_logits = builder and builder.task in _CLASSIFIERS and proto.onnx.outputs in ("", "logits")
         return cls(
             model=proto.model,
             pinned_model=proto.pinned_model,
@@ -93,7 +107,11 @@ class CustomWeights:
             notes=tuple(proto.notes),
             quantization=_quantization(proto.quantization) if proto.HasField("quantization") else None,
             category_ids=tuple(proto.category_ids),
-            activation=(proto.activation or "softmax") if builder and builder.task in _CLASSIFIERS else "",
+            activation=(proto.activation or "softmax") if has_logits else "",
+            onnx=_dataclass(OnnxRecipe, proto.onnx) if proto.HasField("onnx") else None,
+            graph=_dataclass(OnnxGraph, proto.graph) if proto.HasField("graph") else None,
+            memory_bytes=proto.memory_bytes,
+            item_milliseconds=proto.item_milliseconds,
         )
 
     @property
@@ -109,7 +127,8 @@ def described(weights: CustomWeights) -> ModelName:
     config = CustomConfig(
         weights.tenant, weights.like, weights.categories, weights.keypoint_names, weights.preprocessing
     )
-    return ModelName(name.builder, name.weights, replace(config, category_ids=weights.category_ids))
+    config = replace(config, category_ids=weights.category_ids, onnx=weights.onnx, graph=weights.graph)
+    return ModelName(name.builder, name.weights, config)
 
 
 def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]:
@@ -121,7 +140,7 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
     """
     check_known(spec)
     builder = spec.model.partition("@")[0]
-    task = ModelName.parse(f"{builder}@{RANDOM}").info.task
+    task = (all_builders().get(builder) or ModelName.parse(f"{builder}@{RANDOM}").info).task
     if task == "quantization":
         raise InvalidArgumentError(f"{builder} is an INT8 model; accepted: a float builder", "model")
     try:
@@ -135,6 +154,7 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
         )
     if spec.HasField("calibration"):
         _check_calibration(model, spec)
+    recipe = _checked_recipe(model, spec)
     # A pretrained backbone alone brings none of the settings of the builder's own weight sets.
     is_backbone = spec.like in _BACKBONE_SETS and task in ("detection", "segmentation")
     like = ModelName.parse(f"{builder}@{RANDOM if is_backbone else spec.like}") if spec.like else None
@@ -145,7 +165,11 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
     if len(set(spec.category_ids)) != len(spec.category_ids) or len(spec.category_ids) not in (0, len(spec.categories)):
         raise InvalidArgumentError("category_ids must be empty, or hold a distinct id per category", "category_ids")
     preprocessing = _preprocessing(spec.preprocessing)
-    preprocessing.check(task)
+    if recipe is None:
+        preprocessing.check(task)
+        preprocessing = replace(preprocessing, resize_mode="squash" if preprocessing.resize_mode == "squash" else "")
+    else:
+        preprocessing = _onnx_preprocessing(preprocessing, recipe, task)
     if spec.activation and (spec.activation not in ("softmax", "sigmoid") or task not in _CLASSIFIERS):
         raise InvalidArgumentError(
             f"activation is {spec.activation[:80]!r} for a {task} model; accepted: softmax or sigmoid, for classifiers",
@@ -155,12 +179,68 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
         preprocessing,
         mean=preprocessing.mean * 3 if len(preprocessing.mean) == 1 else preprocessing.mean,
         std=preprocessing.std * 3 if len(preprocessing.std) == 1 else preprocessing.std,
-        resize_mode="squash" if preprocessing.resize_mode == "squash" else "",
     )
     names = tuple(spec.categories), tuple(spec.keypoint_names)
     return model, CustomConfig(
-        spec.tenant, like.weights if like else "", *names, preprocessing, activation=spec.activation
+        spec.tenant, like.weights if like else "", *names, preprocessing, activation=spec.activation, onnx=recipe
     )
+
+
+def _checked_recipe(model: ModelName, spec: models_pb2.WeightsSpec) -> OnnxRecipe | None:
+    """Return the recipe of an ONNX file, or None if the upload is a checkpoint or calibration images."""
+    if not model.is_onnx or spec.HasField("calibration"):
+        if spec.HasField("onnx"):
+            raise InvalidArgumentError(
+                f"onnx is set for {model}; accepted: only with the ONNX file of an onnx_classifier, onnx_detector or "
+                "onnx_segmenter",
+                "onnx",
+            )
+        return None
+    recipe: OnnxRecipe = _dataclass(OnnxRecipe, spec.onnx)
+    recipe.check(model.info.task)
+    unused = ["like", "select", "drop_unused", *["activation"] * (recipe.outputs != "logits")]
+    unused += ["categories"] * (recipe.outputs == "embedding") + ["keypoint_names"] * (not recipe.keypoint_shape)
+    for name in unused:
+        if getattr(spec, name):
+            raise InvalidArgumentError(
+                f"{name} does not apply to this ONNX model ({recipe.outputs}); leave it out", name
+            )
+    if recipe.outputs in YOLO_CONVENTIONS and not spec.categories:
+        raise InvalidArgumentError(
+            f"{recipe.outputs} needs categories (--categories), because its shapes do not show the number of classes",
+            "categories",
+        )
+    return recipe
+
+
+def _onnx_preprocessing(given: Preprocessing, recipe: OnnxRecipe, task: str) -> Preprocessing:
+    """Check the preprocessing of an ONNX model, and fill in what its convention implies."""
+    given.check_onnx(task)
+    is_yolo = recipe.outputs in YOLO_CONVENTIONS
+    if not (is_yolo or (given.mean and given.std)):
+        raise InvalidArgumentError(
+            "an ONNX model needs the mean and std that it was trained with (--mean, --std); for pixel values from 0 to "
+            "1, they are 0 and 1",
+            "std" if given.mean else "mean",
+        )
+    interpolation = given.interpolation or ("bilinear-opencv" if is_yolo else "bilinear")
+    return replace(given, mean=given.mean or (0.0,), std=given.std or (1.0,), interpolation=interpolation)
+
+
+def recipe_to_proto(recipe: OnnxRecipe) -> models_pb2.OnnxRecipe:
+    """Convert to the message of the same name.
+
+    Raises:
+        InvalidArgumentError: a field has the wrong type.
+    """
+    try:
+        return models_pb2.OnnxRecipe(**dataclasses.asdict(recipe))
+    except (TypeError, ValueError) as error:
+        raise InvalidArgumentError(f"{recipe!r:.300} is not accepted: {error}", "onnx") from None
+
+
+def _dataclass(kind: type[Any], proto: models_pb2.OnnxRecipe | models_pb2.OnnxGraph) -> Any:
+    return from_fields(kind, {field.name: value for field, value in proto.ListFields()})
 
 
 def max_calibration_images(source: ModelName) -> int:
@@ -230,7 +310,7 @@ def preprocessing_to_proto(preprocessing: Preprocessing) -> models_pb2.Preproces
 
 
 def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
-    optional: Final = ("input_size", "input_width", "resize_size", "max_size")
+    optional: Final = ("input_size", "input_width", "resize_size", "max_size", "stride")
     sizes = {name: getattr(proto, name) for name in optional if proto.HasField(name)}
     return Preprocessing(
         **sizes,
@@ -241,4 +321,6 @@ def _preprocessing(proto: models_pb2.Preprocessing) -> Preprocessing:
         aspect_ratios=tuple(proto.aspect_ratios),
         resize_mode=proto.resize_mode,
         grayscale=proto.grayscale,
+        bgr=proto.bgr,
+        floor_crop=proto.floor_crop,
     )

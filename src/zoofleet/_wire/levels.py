@@ -19,7 +19,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from zoofleet._catalog import builders
+from zoofleet._catalog import all_builders
 from zoofleet.errors import InvalidArgumentError, UnimplementedError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
@@ -65,7 +65,7 @@ def level_of(*messages: Message) -> int:
             elif field.enum_type is not None:
                 known = field.enum_type.values_by_number.get(value)  # `check_known` rejects the others
                 level = max(level, _LEVELS.get(f"{field.enum_type.name}.{known.name}", LEVEL) if known else BASIC)
-            elif field.name == "model" and value.partition("@")[0] in builders():
+            elif field.name == "model" and value.partition("@")[0] in all_builders():
                 level = max(level, builder_level(value))
     return level
 

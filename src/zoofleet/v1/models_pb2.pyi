@@ -151,6 +151,7 @@ class LoadedModel(message.Message):
     PINNED_FIELD_NUMBER: builtins.int
     PLANS_FIELD_NUMBER: builtins.int
     ITEM_MILLISECONDS_FIELD_NUMBER: builtins.int
+    LEVELED_ITEM_MILLISECONDS_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
     model: builtins.str
     """With its weights resolved: `resnet50@IMAGENET1K_V2`."""
@@ -162,6 +163,8 @@ class LoadedModel(message.Message):
     """Whether it stays until unpinned."""
     item_milliseconds: builtins.float
     """Device time that an item takes of late, however many share a batch. 0 if none has run, and outside of heartbeats."""
+    leveled_item_milliseconds: builtins.float
+    """In place of `item_milliseconds`, for a builder that Zoofleet 0.3 lacks: its schedulers fail on such a cost."""
     tenant: builtins.str
     """The owner of custom weights; empty for the catalog's. Other tenants do not see this message."""
     @builtins.property
@@ -177,11 +180,12 @@ class LoadedModel(message.Message):
         pinned: builtins.bool = ...,
         plans: abc.Iterable[Plan] | None = ...,
         item_milliseconds: builtins.float = ...,
+        leveled_item_milliseconds: builtins.float = ...,
         tenant: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["item_milliseconds", b"item_milliseconds", "memory_bytes", b"memory_bytes", "model", b"model", "pinned", b"pinned", "plans", b"plans", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["item_milliseconds", b"item_milliseconds", "leveled_item_milliseconds", b"leveled_item_milliseconds", "memory_bytes", b"memory_bytes", "model", b"model", "pinned", b"pinned", "plans", b"plans", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -525,6 +529,9 @@ class Preprocessing(message.Message):
     RESIZE_MODE_FIELD_NUMBER: builtins.int
     INPUT_WIDTH_FIELD_NUMBER: builtins.int
     GRAYSCALE_FIELD_NUMBER: builtins.int
+    BGR_FIELD_NUMBER: builtins.int
+    FLOOR_CROP_FIELD_NUMBER: builtins.int
+    STRIDE_FIELD_NUMBER: builtins.int
     input_size: builtins.int
     """In pixels: the side of a classifier's center crop, or the shorter side for a detector or segmentation model."""
     resize_size: builtins.int
@@ -532,13 +539,21 @@ class Preprocessing(message.Message):
     max_size: builtins.int
     """In pixels: the maximum longer side after a detector has resized an image."""
     interpolation: builtins.str
-    """`bilinear` or `bicubic`."""
+    """`bilinear` or `bicubic`, as in Pillow. An ONNX model also accepts `bilinear-opencv`, which does not antialias."""
     resize_mode: builtins.str
-    """`shorter-side` keeps the aspect ratio. `squash` resizes to a fixed size, and crops only if `resize_size` is set."""
+    """`shorter-side` keeps the aspect ratio. `squash` resizes to a fixed size, and crops only if `resize_size` is set.
+    An ONNX model also accepts `center-crop` and `letterbox`, and never crops with `shorter-side`.
+    """
     input_width: builtins.int
     """In pixels: the width of a squashed input that is not square. `input_size` is then its height."""
     grayscale: builtins.bool
     """Converts images to grayscale first. Implied by a checkpoint whose first layer has one channel."""
+    bgr: builtins.bool
+    """ONNX only: the model takes its channels in the order B, G, R. `mean` and `std` are still given as R, G, B."""
+    floor_crop: builtins.bool
+    """ONNX only: a center crop between two pixels begins at the lower one, as in transformers, instead of the even one."""
+    stride: builtins.int
+    """ONNX only, in pixels: `letterbox` pads each side to a multiple of this, instead of to the whole input size."""
     @builtins.property
     def mean(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
         """The mean of R, G and B, for pixel values from 0 to 1."""
@@ -571,10 +586,13 @@ class Preprocessing(message.Message):
         resize_mode: builtins.str = ...,
         input_width: builtins.int | None = ...,
         grayscale: builtins.bool = ...,
+        bgr: builtins.bool = ...,
+        floor_crop: builtins.bool = ...,
+        stride: builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_input_width", b"_input_width", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "input_size", b"input_size", "input_width", b"input_width", "max_size", b"max_size", "resize_size", b"resize_size"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_input_width", b"_input_width", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "_stride", b"_stride", "input_size", b"input_size", "input_width", b"input_width", "max_size", b"max_size", "resize_size", b"resize_size", "stride", b"stride"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_input_width", b"_input_width", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "anchor_sizes", b"anchor_sizes", "aspect_ratios", b"aspect_ratios", "grayscale", b"grayscale", "input_size", b"input_size", "input_width", b"input_width", "interpolation", b"interpolation", "max_size", b"max_size", "mean", b"mean", "resize_mode", b"resize_mode", "resize_size", b"resize_size", "std", b"std"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_input_size", b"_input_size", "_input_width", b"_input_width", "_max_size", b"_max_size", "_resize_size", b"_resize_size", "_stride", b"_stride", "anchor_sizes", b"anchor_sizes", "aspect_ratios", b"aspect_ratios", "bgr", b"bgr", "floor_crop", b"floor_crop", "grayscale", b"grayscale", "input_size", b"input_size", "input_width", b"input_width", "interpolation", b"interpolation", "max_size", b"max_size", "mean", b"mean", "resize_mode", b"resize_mode", "resize_size", b"resize_size", "std", b"std", "stride", b"stride"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__input_size: _TypeAlias = typing.Literal["input_size"]  # noqa: Y015
     _WhichOneofArgType__input_size: _TypeAlias = typing.Literal["_input_size", b"_input_size"]  # noqa: Y015
@@ -584,6 +602,8 @@ class Preprocessing(message.Message):
     _WhichOneofArgType__max_size: _TypeAlias = typing.Literal["_max_size", b"_max_size"]  # noqa: Y015
     _WhichOneofReturnType__resize_size: _TypeAlias = typing.Literal["resize_size"]  # noqa: Y015
     _WhichOneofArgType__resize_size: _TypeAlias = typing.Literal["_resize_size", b"_resize_size"]  # noqa: Y015
+    _WhichOneofReturnType__stride: _TypeAlias = typing.Literal["stride"]  # noqa: Y015
+    _WhichOneofArgType__stride: _TypeAlias = typing.Literal["_stride", b"_stride"]  # noqa: Y015
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__input_size) -> _WhichOneofReturnType__input_size | None: ...
     @typing.overload
@@ -592,6 +612,89 @@ class Preprocessing(message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_size) -> _WhichOneofReturnType__max_size | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__resize_size) -> _WhichOneofReturnType__resize_size | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stride) -> _WhichOneofReturnType__stride | None: ...
+
+@typing.final
+class OnnxRecipe(message.Message):
+    """What the outputs of an ONNX model mean. Shapes: N images, C classes, D features, A anchors, Q queries."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    OUTPUTS_FIELD_NUMBER: builtins.int
+    OUTPUT_NAMES_FIELD_NUMBER: builtins.int
+    EMBEDDING_NAME_FIELD_NUMBER: builtins.int
+    KEYPOINT_SHAPE_FIELD_NUMBER: builtins.int
+    LICENSE_FIELD_NUMBER: builtins.int
+    outputs: builtins.str
+    """For `onnx_classifier`: `logits` (N, C), `probabilities` (N, C) or `embedding` (N, D). For `onnx_segmenter`:
+    `label-map` (N, C, h, w). For `onnx_detector`: `yolo` (N, 4 + C, A), `yolo-final` (N, Q, 6), `detr` (N, Q, C + 1)
+    with (N, Q, 4), or `detr-sigmoid` (N, Q, C) with (N, Q, 4).
+    """
+    embedding_name: builtins.str
+    """The tensor (N, D) that is a classifier's embedding. Empty for the last linear layer's input."""
+    license: builtins.str
+    """The license that the file declares."""
+    @builtins.property
+    def output_names(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The outputs to read, if their shapes do not identify them. DETR's logits come before its boxes, and YOLO's
+        detections before its mask prototypes.
+        """
+
+    @builtins.property
+    def keypoint_shape(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """For a YOLO pose model: the number of keypoints, and of values per keypoint (2 or 3)."""
+
+    def __init__(
+        self,
+        *,
+        outputs: builtins.str = ...,
+        output_names: abc.Iterable[builtins.str] | None = ...,
+        embedding_name: builtins.str = ...,
+        keypoint_shape: abc.Iterable[builtins.int] | None = ...,
+        license: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["embedding_name", b"embedding_name", "keypoint_shape", b"keypoint_shape", "license", b"license", "output_names", b"output_names", "outputs", b"outputs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class OnnxGraph(message.Message):
+    """What a worker found when it first ran an ONNX model."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    BATCH_SIZE_FIELD_NUMBER: builtins.int
+    HAS_FIXED_SIZE_FIELD_NUMBER: builtins.int
+    HAS_MASKS_FIELD_NUMBER: builtins.int
+    PARAMETER_COUNT_FIELD_NUMBER: builtins.int
+    OPSET_FIELD_NUMBER: builtins.int
+    batch_size: builtins.int
+    """The number of images that every run takes. 0 if it takes any number."""
+    has_fixed_size: builtins.bool
+    """Whether the height and width of its input are fixed."""
+    has_masks: builtins.bool
+    """Whether its detections have masks."""
+    parameter_count: builtins.int
+    """The number of values in its constants."""
+    opset: builtins.int
+    """The version of the operator set that it uses."""
+    def __init__(
+        self,
+        *,
+        batch_size: builtins.int = ...,
+        has_fixed_size: builtins.bool = ...,
+        has_masks: builtins.bool = ...,
+        parameter_count: builtins.int = ...,
+        opset: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["batch_size", b"batch_size", "has_fixed_size", b"has_fixed_size", "has_masks", b"has_masks", "opset", b"opset", "parameter_count", b"parameter_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class WeightsSpec(message.Message):
@@ -611,13 +714,14 @@ class WeightsSpec(message.Message):
     SELECT_FIELD_NUMBER: builtins.int
     DROP_UNUSED_FIELD_NUMBER: builtins.int
     ACTIVATION_FIELD_NUMBER: builtins.int
+    ONNX_FIELD_NUMBER: builtins.int
     model: builtins.str
     """A float builder and a name of up to 63 of a-z, 0-9, `.`, `_` and `-`, such as `resnet18@parts`."""
     tenant: builtins.str
     """The owner. Empty for the caller's own tenant, or `default`."""
     size_bytes: builtins.int
     """The size of the checkpoint: a safetensors file, a file of `torch.save`, or an uncompressed tar archive of the shards
-    of one. With `calibration`, of all images.
+    of one. With `onnx`, of an ONNX file without external data. With `calibration`, of all images.
     """
     like: builtins.str
     """The weight set that training began with, or `random`. Empty for the builder's default set."""
@@ -649,6 +753,12 @@ class WeightsSpec(message.Message):
     def calibration(self) -> Calibration:
         """Set to quantize a model instead of adding a checkpoint. All fields but 1 to 3 must then be unset."""
 
+    @builtins.property
+    def onnx(self) -> OnnxRecipe:
+        """Required for the builders `onnx_classifier`, `onnx_detector` and `onnx_segmenter`, which also need
+        `preprocessing.resize_mode` and, except for YOLO, `mean` and `std`. Label 0 is a class like any other.
+        """
+
     def __init__(
         self,
         *,
@@ -664,10 +774,11 @@ class WeightsSpec(message.Message):
         select: builtins.str = ...,
         drop_unused: builtins.bool = ...,
         activation: builtins.str = ...,
+        onnx: OnnxRecipe | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "preprocessing", b"preprocessing"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "onnx", b"onnx", "preprocessing", b"preprocessing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "drop_unused", b"drop_unused", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "preprocessing", b"preprocessing", "select", b"select", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "drop_unused", b"drop_unused", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "onnx", b"onnx", "preprocessing", b"preprocessing", "select", b"select", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -786,6 +897,10 @@ class CustomWeights(message.Message):
     QUANTIZATION_FIELD_NUMBER: builtins.int
     CATEGORY_IDS_FIELD_NUMBER: builtins.int
     ACTIVATION_FIELD_NUMBER: builtins.int
+    ONNX_FIELD_NUMBER: builtins.int
+    GRAPH_FIELD_NUMBER: builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: builtins.int
+    ITEM_MILLISECONDS_FIELD_NUMBER: builtins.int
     model: builtins.str
     """Such as `resnet18@parts`. Empty if they were looked up by digest."""
     pinned_model: builtins.str
@@ -802,6 +917,10 @@ class CustomWeights(message.Message):
     """The stored format. A server refuses formats newer than its own."""
     activation: builtins.str
     """How a classifier's logits become scores: `softmax` or `sigmoid`. Empty means `softmax`."""
+    memory_bytes: builtins.int
+    """The memory of an ONNX model's process after its first runs on the worker that added it. 0 for other weights."""
+    item_milliseconds: builtins.float
+    """The CPU time per image of an ONNX model on one thread of that worker. 0 for other weights."""
     @builtins.property
     def create_time(self) -> timestamp_pb2.Timestamp:
         """When these weights were first added."""
@@ -832,6 +951,14 @@ class CustomWeights(message.Message):
         an added background. Empty if the ids are the labels or none were given, and in listings.
         """
 
+    @builtins.property
+    def onnx(self) -> OnnxRecipe:
+        """Set for an ONNX model, with the names of the tensors that are read."""
+
+    @builtins.property
+    def graph(self) -> OnnxGraph:
+        """Set for an ONNX model."""
+
     def __init__(
         self,
         *,
@@ -850,10 +977,14 @@ class CustomWeights(message.Message):
         quantization: Quantization | None = ...,
         category_ids: abc.Iterable[builtins.int] | None = ...,
         activation: builtins.str = ...,
+        onnx: OnnxRecipe | None = ...,
+        graph: OnnxGraph | None = ...,
+        memory_bytes: builtins.int = ...,
+        item_milliseconds: builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "preprocessing", b"preprocessing", "quantization", b"quantization"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "graph", b"graph", "onnx", b"onnx", "preprocessing", b"preprocessing", "quantization", b"quantization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "categories", b"categories", "category_count", b"category_count", "category_ids", b"category_ids", "create_time", b"create_time", "format", b"format", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "notes", b"notes", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "categories", b"categories", "category_count", b"category_count", "category_ids", b"category_ids", "create_time", b"create_time", "format", b"format", "graph", b"graph", "item_milliseconds", b"item_milliseconds", "keypoint_names", b"keypoint_names", "like", b"like", "memory_bytes", b"memory_bytes", "model", b"model", "notes", b"notes", "onnx", b"onnx", "pinned_model", b"pinned_model", "preprocessing", b"preprocessing", "quantization", b"quantization", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,104 @@
+"""How an ONNX model's outputs are read. Needs neither torch nor ONNX Runtime."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zoofleet.errors import InvalidArgumentError
+
+__all__ = ["CONVENTIONS", "YOLO_CONVENTIONS", "OnnxGraph", "OnnxRecipe", "from_fields"]
+
+CONVENTIONS: Final = {
+    "classification": ("logits", "probabilities", "embedding"),
+    "segmentation": ("label-map",),
+    "detection": ("yolo", "yolo-final", "detr", "detr-sigmoid"),
+}
+"""The values of `OnnxRecipe.outputs`, by the builder's task."""
+
+YOLO_CONVENTIONS: Final = ("yolo", "yolo-final")
+
+_MAX_KEYPOINTS: Final = 1000
+_MAX_CHARACTERS: Final = 256
+
+
+@dataclass(frozen=True, slots=True)
+class OnnxRecipe:
+    """What the outputs of an ONNX model mean.
+
+    Shapes: N images, C classes, D features, A anchors, Q queries.
+
+    Attributes:
+        outputs: the convention. For `onnx_classifier`: `logits` (N, C), `probabilities` (N, C) or `embedding` (N, D).
+            For `onnx_segmenter`: `label-map` (N, C, h, w). For `onnx_detector`: `yolo` (N, 4 + C, A), `yolo-final`
+            (N, Q, 6), `detr` (N, Q, C + 1) with (N, Q, 4), or `detr-sigmoid` (N, Q, C) with (N, Q, 4).
+        output_names: the outputs to read, if their shapes do not identify them. DETR's logits come before its boxes,
+            and YOLO's detections before its mask prototypes.
+        embedding_name: the tensor (N, D) that is a classifier's embedding. Empty for the last linear layer's input.
+        keypoint_shape: for a YOLO pose model, the number of keypoints and of values per keypoint (2 or 3).
+        license: the license that the file declares.
+    """
+
+    outputs: str = ""
+    output_names: tuple[str, ...] = ()
+    embedding_name: str = ""
+    keypoint_shape: tuple[int, ...] = ()
+    license: str = ""
+
+    def check(self, task: str) -> None:
+        """Raise InvalidArgumentError if a value is not accepted for a builder's `task`."""
+        if self.outputs not in CONVENTIONS[task]:
+            given = repr(self.outputs[:80]) if self.outputs else "not set"
+            raise InvalidArgumentError(
+                f"outputs is {given}; accepted for {task}: {', '.join(CONVENTIONS[task])} (--outputs)", "outputs"
+            )
+        if len(self.output_names) > (most := 2 if task == "detection" else 1):
+            raise InvalidArgumentError(
+                f"{len(self.output_names)} output_names; accepted for {self.outputs}: at most {most}", "output_names"
+            )
+        if self.embedding_name and self.outputs not in ("logits", "probabilities"):
+            raise InvalidArgumentError(
+                f"embedding_name is set for {self.outputs}; accepted: only for logits and probabilities",
+                "embedding_name",
+            )
+        shape = self.keypoint_shape
+        is_shape = len(shape) == 2 and 0 < shape[0] <= _MAX_KEYPOINTS and shape[1] in (2, 3)
+        if shape and not (is_shape and self.outputs in YOLO_CONVENTIONS):
+            raise InvalidArgumentError(
+                f"keypoint_shape is {shape!r:.80} for {self.outputs}; accepted: 1 to {_MAX_KEYPOINTS} keypoints of 2 "
+                "or 3 values, for yolo and yolo-final",
+                "keypoint_shape",
+            )
+        for text in (*self.output_names, self.embedding_name, self.license):
+            if len(text) > _MAX_CHARACTERS or not text.isprintable():
+                raise InvalidArgumentError(
+                    f"the recipe has the text {text[:80]!r}; accepted: up to {_MAX_CHARACTERS} printable characters",
+                    "onnx",
+                )
+
+
+@dataclass(frozen=True, slots=True)
+class OnnxGraph:
+    """What a worker found when it first ran an ONNX model. The same file and recipe always give the same values.
+
+    Attributes:
+        batch_size: the number of images that every run takes. 0 if it takes any number.
+        has_fixed_size: whether the height and width of its input are fixed.
+        has_masks: whether its detections have masks.
+        parameter_count: the number of values in its constants.
+        opset: the version of the operator set that it uses.
+    """
+
+    batch_size: int = 0
+    has_fixed_size: bool = False
+    has_masks: bool = False
+    parameter_count: int = 0
+    opset: int = 0
+
+
+def from_fields(kind: type[Any], fields: Mapping[str, Any]) -> Any:
+    """Return a dataclass of this module from the values of its JSON object or protobuf message."""
+    values = {each.name: fields[each.name] for each in dataclasses.fields(kind) if each.name in fields}
+    return kind(**{name: value if isinstance(value, str | int) else tuple(value) for name, value in values.items()})

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from tests.support.waiting import until
 
 from zoofleet._serving.handlers import Outermost, RequestCheck, aborting
 from zoofleet.errors import InvalidArgumentError
@@ -76,12 +77,18 @@ async def test_calls_that_were_refused_leave_nothing_behind() -> None:
     jobs_pb2_grpc.add_JobsServicer_to_server(Refusing(), server)  # type: ignore[abstract]  # the others are not called
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        stub: Any = jobs_pb2_grpc.JobsStub(channel)
-        for _ in range(20):
-            calls = [stub.GetJob(jobs_pb2.GetJobRequest(name="jobs/1")) for _ in range(8)]
-            for call in calls:
-                assert await call.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+    def is_freed() -> bool:
         gc.collect()
-        assert not alive
-    await server.stop(None)
+        return not alive
+
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            stub: Any = jobs_pb2_grpc.JobsStub(channel)
+            for _ in range(20):
+                calls = [stub.GetJob(jobs_pb2.GetJobRequest(name="jobs/1")) for _ in range(8)]
+                for call in calls:
+                    assert await call.code() is grpc.StatusCode.INVALID_ARGUMENT
+            await until(is_freed)  # a caller can have its status before the handler has returned
+    finally:
+        await server.stop(None)

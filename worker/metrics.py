@@ -72,6 +72,11 @@ class WorkerMetrics:
             pipeline.batcher.measurements.video_frames,
         )
         yield counter(
+            "zoofleet_worker_gated_frames_total",
+            "Frames that skipped a model because nothing moved.",
+            pipeline.batcher.measurements.gated_frames,
+        )
+        yield counter(
             "zoofleet_worker_subimages_total",
             "Parts of images that ran through a model, by kind: tile or crop. Each also counts as an item.",
             pipeline.batcher.measurements.subimages,

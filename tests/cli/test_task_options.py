@@ -28,6 +28,7 @@ MODELS = {
     "estimate_flow": "raft_small",
 }
 TEXTS = {"categories": "person", "crop_task": "resnet18", "lines": "door=0,0,1,1", "zones": "yard=0,0,1,0,1,1"}
+TEXTS["ignored_regions"] = "clock=0,0,1,0,1,1"
 COMMANDS = ("submit", "video", "add", "apply", "evaluate", "bench")
 REQUESTS = {
     "RunJobs": jobs_pb2.RunJobsRequest,

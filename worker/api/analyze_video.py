@@ -7,7 +7,6 @@ those, and write the results in frame order. It decodes a bounded way ahead of w
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import functools
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -17,15 +16,11 @@ from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
-from PIL import Image
 
 from zoofleet._media.image.reduction import original_size
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet._tracking.checkpoints import places_in
-from zoofleet._tracking.tracker import LOW_SCORE
-from zoofleet._tracking.tracking import TrackedTask
-from zoofleet._values.tasks import Precision
 from zoofleet._wire import kinds
 from zoofleet._wire.levels import LEVEL, check_known
 from zoofleet._wire.parts import cut
@@ -36,19 +31,17 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.v1.vision_pb2 import TrackingState
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.video_preview import preview
+from zoofleet.worker.api.video_task import TaskState, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.engine.items import DecodedItem, Item, PreparedItem
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.ffmpeg import forkserver
 from zoofleet.worker.runtime.model_cache import Residency
-from zoofleet.worker.runtime.runner import FrameWindow
-from zoofleet.worker.runtime.task_runners import runner_type
 from zoofleet.worker.video.camera_secrets import with_login
 from zoofleet.worker.video.frames import TakenFrame, VideoFrames
 from zoofleet.worker.video.live_frames import LiveFrames
 
-__all__ = ["TaskState", "VideoCall", "min_side_for", "task_state"]
+__all__ = ["VideoCall"]
 
 _DEFAULT_MAX_DELAY: Final = 1.0
 _LEAST_MAX_DELAY: Final = 0.05
@@ -59,51 +52,6 @@ _MAX_TRACK_ID: Final = 4_000_000_000
 """Above this, a resumed call starts at 1 again, because track ids have 32 bits."""
 
 
-@dataclass(eq=False)
-class TaskState:
-    """One task of the call, with what it keeps from frame to frame.
-
-    Attributes:
-        task: the task.
-        window: how frames make items of the task's kind.
-        stride: frames from the start of one item to that of the next.
-        tracker: follows what the task detects; None where nothing is followed.
-        kept: the frames of the item that has begun: images, or what was prepared of them if `window.prepares_each`.
-        skipped: frames that are still to be left out before the next item begins.
-    """
-
-    task: VisionTask
-    window: FrameWindow
-    stride: int
-    tracker: TrackedTask | None
-    kept: list[Any] = field(default_factory=list)
-    skipped: int = 0
-
-    async def add(self, image: Image.Image, pipeline: Pipeline, residency: Residency) -> Item | None:
-        """Take the next frame, and return the item that it completes, None where more frames must come.
-
-        Args:
-            image: the upright frame.
-            pipeline: has the threads that preprocess it.
-            residency: has the task's model.
-        """
-        if self.skipped:
-            self.skipped -= 1
-            return None
-        if self.window.prepares_each:
-            async with residency.use(self.task.model) as runner:
-                prepare = functools.partial(runner.prepare, (image,), self.task.options)
-                self.kept.append(await asyncio.get_running_loop().run_in_executor(pipeline.decoders, prepare))
-        else:
-            self.kept.append(image)
-        if len(self.kept) < self.window.size:
-            return None
-        frames = tuple(self.kept)
-        del self.kept[: self.stride]
-        self.skipped = max(self.stride - self.window.size, 0)
-        return PreparedItem(frames) if self.window.prepares_each else DecodedItem(frames)
-
-
 @dataclass(frozen=True, slots=True)
 class _FrameWork:
     """A frame whose results are being made.
@@ -111,16 +59,16 @@ class _FrameWork:
     Attributes:
         frame: the frame.
         states: the tasks that the frame has completed an item of, in their order.
-        results: the result of each.
+        results: the result of each. None where the frame skips the model.
     """
 
     frame: TakenFrame
     states: list[TaskState] = field(default_factory=list)
-    results: list[asyncio.Task[vision_pb2.Result]] = field(default_factory=list)
+    results: list[asyncio.Task[vision_pb2.Result] | None] = field(default_factory=list)
 
     def cancel(self) -> None:
         """Drop what is not there yet."""
-        for result in self.results:
+        for result in filter(None, self.results):
             result.cancel()
 
 
@@ -314,7 +262,8 @@ class VideoCall:
                 if item is not None and (frame.index > self._resume_after or state.tracker is not None):
                     run = functools.partial(state.task.run, self._pipeline, str(frame.index), item)
                     work.states.append(state)
-                    work.results.append(await self._pipeline.start(run, bulk=state.task.bulk))
+                    runs = state.needs_model(frame, place)
+                    work.results.append(await self._pipeline.start(run, bulk=state.task.bulk) if runs else None)
         except BaseException:
             work.cancel()
             raise
@@ -324,7 +273,11 @@ class VideoCall:
         """Write the results of each frame in turn, once they are there."""
         while (work := await started.get()) is not None:
             try:
-                results = await asyncio.gather(*work.results)
+                await asyncio.gather(*filter(None, work.results))
+                results = [
+                    await state.result(work.frame, each, self._pipeline)
+                    for state, each in zip(work.states, work.results, strict=True)
+                ]
             finally:
                 work.cancel()
             if self._saved_time is not None:
@@ -336,7 +289,7 @@ class VideoCall:
                     state.tracker.follow(result, int(work.frame.pts * 1e9) / 1e9 + self._time_shift)
             if work.frame.index > self._resume_after:
                 await self._write_frame(work.frame, results, await self._preview(work, results))
-            frames.finish()
+            frames.finish(is_typical=None not in work.results)
             self._count_drops(frames)
 
     def _count_drops(self, frames: VideoFrames) -> None:
@@ -411,34 +364,3 @@ def _seconds(name: str, duration: Duration, least: float, most: float) -> float:
     if not least <= seconds <= most:
         raise InvalidArgumentError(f"{name} is {seconds:g} s; accepted: {least:g} to {most:g} s")
     return seconds
-
-
-async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int | None:
-    """Return the shorter side down to which frames may be scaled for all tasks. None if any needs full size."""
-    largest = 0
-    for task in tasks:
-        if task.precision is not Precision.FAST or task.subimages is not None:
-            return None
-        async with residency.use(task.model) as runner:
-            if runner.min_side is None:
-                return None
-            largest = max(largest, runner.min_side)
-    return largest
-
-
-def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions, next_id: int = 1) -> TaskState:
-    """Return a task at the start of a video, whose first track gets `next_id`.
-
-    Raises:
-        InvalidArgumentError: an option does not fit the task, or a number is out of range.
-    """
-    window = runner_type(task.model).window(task.options)
-    kinds.check_video(options, task.model, task.kind)
-    tracker = None
-    if options.track:
-        threshold = task.options.score_threshold
-        tracker = TrackedTask(threshold, options, next_id)
-        low = dataclasses.replace(task.options, score_threshold=min(threshold, LOW_SCORE))
-        task = dataclasses.replace(task, options=low)
-    stride = options.clip_stride or window.size - window.overlap
-    return TaskState(task, window, stride, tracker)

@@ -12,7 +12,7 @@ from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.api.analyze_video import TaskState, min_side_for, task_state
+from zoofleet.worker.api.video_task import TaskState, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -97,15 +97,15 @@ class Segments:
         """Return the results of the frames from `first_index` on."""
         results = vision_pb2.SegmentResults()
         size = 0
-        running: deque[tuple[TakenFrame, asyncio.Task[vision_pb2.Result] | None]] = deque()
+        running: deque[tuple[TakenFrame, bool, asyncio.Task[vision_pb2.Result] | None]] = deque()
 
         async def write_first() -> None:
             nonlocal size
-            frame, work = running[0]
+            frame, has_result, work = running[0]
             written = results.frames.add(frame_index=frame.index, ticks=frame.ticks, key_frame=frame.is_key)
             written.pts.FromNanoseconds(int(frame.pts * 1e9))
-            if work is not None:
-                written.results.append(await work)
+            if has_result:
+                written.results.append(await state.result(frame, work, self._pipeline))
             running.popleft()
             size += written.ByteSize()
             if size > SEGMENT_RESULT_BYTES:
@@ -120,15 +120,15 @@ class Segments:
                 if frame.index < first_index:
                     continue
                 work = None
-                if item is not None:
+                if item is not None and state.needs_model(frame, 0):
                     work = asyncio.create_task(state.task.run(self._pipeline, str(frame.index), item, deadline))
-                running.append((frame, work))
+                running.append((frame, item is not None, work))
                 if len(running) >= lookahead(frame.image):
                     await write_first()
             while running:
                 await write_first()
         finally:
-            for _, work in running:
+            for _, _, work in running:
                 if work is not None:
                     work.cancel()
         return results

@@ -61,6 +61,8 @@ class Measurements:
         """Frames of live sources that were dropped. Counted in the event loop."""
         self.video_frames = 0
         """Frames of streamed videos that were analyzed. Counted in the event loop."""
+        self.gated_frames = 0
+        """Frames that skipped a model because nothing moved. Counted in the event loop."""
         self.subimages: Counter[str] = Counter(tile=0, crop=0)
         """Tiles and crops that have run. Counted in the event loop."""
         self._names = Names(_MAX_MODELS)

@@ -25,6 +25,7 @@ from zoofleet._media.video.videos import Frame, VideoReader, sampled
 from zoofleet._wire.sampling import FrameTimes, every, key, rule
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.ffmpeg.motion import MotionGates
 from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = [
@@ -91,6 +92,7 @@ class Output:
 
     Attributes:
         decoded_count: number of frames decoded so far.
+        gates: tells which frames need no pixels, because nothing has moved.
     """
 
     def __init__(
@@ -102,6 +104,7 @@ class Output:
         self._free = [*range(PLACES)]
         self._frame_seconds = frame_seconds
         self.decoded_count = 0
+        self.gates = MotionGates(())
         signal.setitimer(signal.ITIMER_PROF, frame_seconds)
 
     def go_on(self) -> None:
@@ -119,15 +122,15 @@ class Output:
 
     def write(self, frame: Frame, takers: Sequence[int], **fields: Any) -> None:
         """Send a frame, with what `TakenFrame` says of it. Waits for a free place."""
-        pixels = frame.pixels(self._min_side)
-        place, memory = self._place(pixels.size)
-        np.copyto(memory.reshape(pixels.shape), pixels)
+        scenes, needs_pixels = self.gates.check(frame, takers)
+        if needs_pixels:
+            pixels = frame.pixels(self._min_side)
+            place, memory = self._place(pixels.size)
+            np.copyto(memory.reshape(pixels.shape), pixels)
+            fields |= {"place": place, "height": len(pixels), "width": pixels.shape[1], "original_size": frame.size()}
         self.tell(
             "frame",
-            place=place,
-            height=pixels.shape[0],
-            width=pixels.shape[1],
-            original_size=frame.size(),
+            scenes=scenes,
             index=frame.index,
             pts=frame.pts,
             ticks=frame.ticks,
@@ -237,7 +240,7 @@ def decode_file(
         max_bytes: bytes that the video may have.
         cuda_device: the device to decode on; None for the CPU, which is also taken, and told, where it does not work.
     """
-    takers = Takers(options)
+    takers, output.gates = Takers(options), MotionGates(options)
     video = ArrivingVideo(Source(source).read, max_bytes)
     with nullcontext() if cuda_device is None else cuda_decoder(cuda_device) as hardware, video.opened() as file:
         if hardware is None and cuda_device is not None:
@@ -283,7 +286,7 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
     """
     with open(source, "rb") as file:
         segment = vision_pb2.VideoSegment.FromString(file.read())
-    wanted = vision_pb2.VideoTaskOptions.FromString(options)
+    wanted, output.gates = vision_pb2.VideoTaskOptions.FromString(options), MotionGates([options])
     taken = frozenset(next(taken.frames for taken in segment.taken if taken.options == wanted))
     places = {packet: place for place, packet in enumerate(segment.frame_packets)}
     codec = Codec(**{name: getattr(segment.codec, name) for name in Codec.__slots__})

@@ -13,6 +13,7 @@ from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._wire.sampling import key
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg.decode_file import Output, Source, Takers, describe
+from zoofleet.worker.ffmpeg.motion import MotionGates
 from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = ["decode_live"]
@@ -47,6 +48,7 @@ def decode_live(
         max_delay: seconds after a frame's arrival in which its results should come.
         is_remote: whether URLs come.
     """
+    output.gates = MotionGates(options)
     live = _LiveDecoding(output, options, max_delay)
     arriving = Source(source)
     if not is_remote:

@@ -77,8 +77,9 @@ class TakenFrame:
         pts: the presentation time in seconds from the start of the video.
         ticks: the presentation time as the container has it; None where it has none.
         is_key: whether the frame can be decoded without others.
-        image: the upright frame as an RGB image, which may be reduced.
+        image: the upright frame as an RGB image, which may be reduced. If nothing has moved, an earlier frame.
         takers: the positions of the tasks that take it.
+        scenes: for each of them, a number that changes whenever something moves. 0 without motion gating.
         arrived: when a live source's frame arrived, on the clock `time.monotonic`; 0 for a file.
         dropped_count: number of a live source's frames that were dropped right before this one.
         reconnection_count: how often a live source had been lost and found again before.
@@ -90,6 +91,7 @@ class TakenFrame:
     is_key: bool
     image: Image.Image
     takers: Sequence[int]
+    scenes: Sequence[int]
     arrived: float = 0.0
     dropped_count: int = 0
     reconnection_count: int = 0
@@ -126,6 +128,8 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         self.frame_count = 0
         self.time_base = Fraction(1)
         self.missing_count = 0
+        self._images: dict[int, Image.Image] = {}
+        """The last image of each task with motion gating."""
         super().__init__(DecoderProcess(work, config.resolved_frame_pixels(), data, bulk=bulk, min_side=min_side))
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
@@ -133,7 +137,10 @@ class DecodedFrames(DecoderThread[TakenFrame]):
             self.frame_rate, self.frame_count = fields["rate"], fields["count"]
             self.time_base = Fraction(*fields["base"])
         elif kind == "frame":
-            image = self._process.image(fields)
+            image = self._process.image(fields) if "place" in fields else self._images[fields["takers"][0]]
+            self._images |= {
+                place: image for place, scene in zip(fields["takers"], fields["scenes"], strict=True) if scene
+            }
             self._take(TakenFrame(image=image, **fields))
         elif kind == "end":
             self.missing_count = fields.get("missing_count", 0)
@@ -231,8 +238,8 @@ class VideoFrames(DecodedFrames):
             while self._started_count >= lookahead(frame.image):
                 await self._wait()
 
-    def finish(self) -> None:
-        """Say that the work on the oldest frame that `__aiter__` gave is done."""
+    def finish(self, *, is_typical: bool = True) -> None:
+        """Say that the work on the oldest frame that `__aiter__` gave is done, and whether all its models ran."""
         self._started_count -= 1
         self._finished.set()
 

@@ -121,10 +121,11 @@ class LiveFrames(VideoFrames):
                 raise error
             await asyncio.sleep(next(pauses))
 
-    def finish(self) -> None:
-        """Say that the work on the oldest frame that `__aiter__` gave is done."""
-        now = time.monotonic()
-        self._paces.append(now - max(self._starts.popleft(), self._last_finish))
+    def finish(self, *, is_typical: bool = True) -> None:
+        """Say that the work on the oldest frame that `__aiter__` gave is done, and whether all its models ran."""
+        now, start = time.monotonic(), self._starts.popleft()
+        if is_typical or not self._paces:  # the pace must hold when motion resumes
+            self._paces.append(now - max(start, self._last_finish))
         self._last_finish = now
         super().finish()
 

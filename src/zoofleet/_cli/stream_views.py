@@ -81,6 +81,8 @@ def _task(task: VideoTask) -> str:
     elif task.key_frames or task.frame_step > 1:
         parts.append("key frames" if task.key_frames else f"1 of {task.frame_step} frames")
     parts += [f"line {line.name}" for line in task.lines] + [f"zone {zone.name}" for zone in task.zones]
+    parts += ["motion gating"] if task.motion_gating else []
+    parts += [counted(len(task.ignored_regions), "ignored region")] if task.ignored_regions else []
     return ", ".join(parts)
 
 

@@ -108,6 +108,7 @@ def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTas
     try:
         given["lines"] = [Line.parse(text) for text in given.get("lines", ())]
         given["zones"] = [Zone.parse(text) for text in given.get("zones", ())]
+        given["ignored_regions"] = [Zone.parse(text) for text in given.get("ignored_regions", ())]
         sampled = [VideoTask(task, **_for_kind(given, _kind(task))) for task in tasks]
         for task in sampled:
             check_regions(task.to_proto())

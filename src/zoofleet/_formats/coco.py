@@ -122,7 +122,7 @@ def _data_set(
             "width": width,
             "height": height,
         }
-        images.append(image | {key: record[key] for key in ("events", "lines", "zones") if key in record})
+        images.append(image | {key: record[key] for key in ("events", "lines", "zones", "reused") if key in record})
         categories |= zip(
             (_category_id(label, category_ids) for label in record["labels"]), record["categories"], strict=True
         )

@@ -179,5 +179,6 @@ def _schema() -> Any:
             ("crop_embeddings", pa.list_(numbers)),
             ("model_name", text),
             ("by_source", pa.bool_()),
+            ("reused", pa.bool_()),
         ]
     )

@@ -26,7 +26,7 @@ RESERVED_KEYS: Final = frozenset(
     "embedding image_size boxes masks areas keypoints keypoint_scores keypoint_names crop_model crop_labels "
     "crop_categories crop_scores crop_embeddings track_ids events lines zones pixels label_map mean_speed flow video "
     "frame pts ticks key_frame results files annotated annotation_error manifest image_id "
-    "_key _job _manifest".split()
+    "reused _key _job _manifest".split()
 )
 """The keys that Zoofleet gives the records of jobs, in any format."""
 
@@ -157,6 +157,8 @@ def _(outcome: Detections) -> dict[str, Any]:
         fields["track_ids"] = outcome.track_ids.tolist()
     if outcome.counts is not None:
         fields |= asdict(outcome.counts)
+    if outcome.reused:
+        fields["reused"] = True
     return fields
 
 

@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["Counter", "Sighting"]
+__all__ = ["Counter", "Sighting", "are_inside"]
 
 _MARGIN: Final = 0.25
 """The margin as a fraction of the box's shorter side."""
@@ -171,7 +171,7 @@ class Counter:
             if track_id not in alive:
                 del self._objects[track_id]
         boxes = np.array([sighting.box for sighting in sightings]).reshape(-1, 4)
-        positions = np.stack([(boxes[:, 0] + boxes[:, 2]) / 2, boxes[:, 3]], axis=1)
+        positions = _positions(boxes)
         margins = np.maximum(_MARGIN * (boxes[:, 2:] - boxes[:, :2]).min(axis=1), _MIN_MARGIN_PIXELS).tolist()
         depths = {name: _depths(corners, positions, size) for name, corners in self._zones.items()}
         for index, (sighting, position) in enumerate(zip(sightings, positions.tolist(), strict=True)):
@@ -278,6 +278,16 @@ class Counter:
         self._events.append(
             vision_pb2.CountEvent(type=kind, name=name, category=category, track_id=track_id, **details)
         )
+
+
+def are_inside(zone: vision_pb2.Zone, boxes: npt.NDArray[np.float64], size: tuple[int, int]) -> list[bool]:
+    """Return which objects are in a polygon, given their boxes (N, 4) and the frame's (W, H) in pixels."""
+    corners = np.array([(point.x, point.y) for point in zone.points])
+    return [depth > 0 for depth in _depths(corners, _positions(boxes), size)[0]]
+
+
+def _positions(boxes: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    return np.stack([(boxes[:, 0] + boxes[:, 2]) / 2, boxes[:, 3]], axis=1)
 
 
 def _ends(line: vision_pb2.Line) -> tuple[float, float, float, float]:

@@ -48,6 +48,9 @@ _STATIONARY_SECONDS: Final = 2.0
 _MAX_GAP_SECONDS: Final = 600.0
 """An object is stationary after this long in one place. After a longer gap, another one may be in that place."""
 
+_STEADY_HITS: Final = 3
+"""A track with this many boxes lasts while nothing moves. One with fewer may be the detector's mistake."""
+
 _SPARSE_SECONDS: Final = 0.25
 """With frames this far apart, a new object gets an id at once."""
 
@@ -188,14 +191,30 @@ class Tracker:
             self.tracks.append(track)
         return ids
 
-    def _advance(self, time: float) -> tuple[float, float]:
-        """End and predict tracks. Return the seconds since the last frame, and those by which the filters advanced."""
+    def hold(self, time: float) -> None:
+        """Take a frame at `time` seconds in which nothing has moved, and on which the detector did not run.
+
+        Repeating the last boxes instead would make a single missed or mistaken detection permanent.
+        """
+        elapsed, _ = self._tick(time)
+        for track in self.tracks:
+            if track.hits >= _STEADY_HITS:
+                track.seen += elapsed
+        self.tracks = [each for each in self.tracks if each.hits >= _STEADY_HITS or time - each.seen <= _LOST_SECONDS]
+
+    def _tick(self, time: float) -> tuple[float, float]:
+        """Note a frame's time. Return the seconds since the last frame, and the usual seconds between frames."""
         elapsed = np.inf if self.time is None else max(time - self.time, 0.0)
         self.time, self.confirmed = time, {}
         if elapsed < np.inf:
             self.intervals.append(elapsed)
         interval = sorted(self.intervals)[(len(self.intervals) - 1) // 2] if self.intervals else 0.0
         self.had_gap = np.inf > elapsed > max(_LOST_SECONDS, _GAP_INTERVALS * interval)
+        return elapsed, interval
+
+    def _advance(self, time: float) -> tuple[float, float]:
+        """End and predict tracks. Return the seconds since the last frame, and those by which the filters advanced."""
+        elapsed, interval = self._tick(time)
         # Frames that are seconds apart only make sense for slow objects, so they count as one second apart.
         step = (min(elapsed, _GAP_INTERVALS * max(interval, 1)) / max(interval, 1)) or 0.04  # timestamps may repeat
         if self.had_gap:

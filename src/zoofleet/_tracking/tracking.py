@@ -6,6 +6,7 @@ import numpy as np
 
 from zoofleet._tracking.checkpoints import MAX_TRACKS, restored_track, saved_track
 from zoofleet._tracking.counting import Counter, Sighting
+from zoofleet._tracking.ignored import remove
 from zoofleet._tracking.motion import Array
 from zoofleet._tracking.tracker import Tracker
 from zoofleet.v1 import vision_pb2
@@ -29,6 +30,8 @@ class TrackedTask:
         self._counter = Counter(options) if options.lines or options.zones else None
         self._model = ""
         self._size: tuple[int, int] | None = None
+        self._ids: list[int] | None = None
+        """The tracks of the objects of the last frame that the model analyzed."""
 
     @property
     def next_id(self) -> int:
@@ -87,7 +90,13 @@ class TrackedTask:
         if self._size is not None and self._size != size:
             self._tracker.rescale(np.divide(size, self._size))
         self._model, self._size = result.model, size
-        ids = self._tracker.update(boxes, scores, np.array(found.labels, np.int64), time, _embeddings(found))
+        if found.reused and self._ids is not None and len(self._ids) == len(scores):
+            self._tracker.hold(time)
+            alive = self._tracker.alive
+            ids = [track_id if track_id in alive else 0 for track_id in self._ids]
+        else:
+            ids = self._tracker.update(boxes, scores, np.array(found.labels, np.int64), time, _embeddings(found))
+            self._ids = ids.copy()
         if self._counter:
             sightings = []
             for track_id, category, box, score in sorted(
@@ -103,7 +112,7 @@ class TrackedTask:
         # They come best first, so that most often the last ones go.
         for place in reversed(range(len(ids))):
             if scores[place] < self._threshold and not ids[place]:
-                _remove(found, place)
+                remove(found, place)
                 del ids[place]
         found.track_ids.extend(ids)
 
@@ -114,20 +123,3 @@ def _embeddings(found: vision_pb2.Detections) -> Array | None:
     if len(sizes) != 1 or 0 in sizes:
         return None
     return np.array([crop.embedding for crop in found.crops], np.float64)
-
-
-def _remove(found: vision_pb2.Detections, place: int) -> None:
-    """Take one object out of the parallel fields."""
-    points = len(found.keypoint_names)
-    for values, width in (
-        (found.boxes, 4),
-        (found.scores, 1),
-        (found.labels, 1),
-        (found.categories, 1),
-        (found.masks, 1),
-        (found.crops, 1),
-        (found.keypoints, 3 * points),
-        (found.keypoint_scores, points),
-    ):
-        if values:
-            del values[width * place : width * (place + 1)]

@@ -162,6 +162,7 @@ class Detections(_Viewable):
         counts: the events and totals of the task's lines and zones. None if it has none.
         crops: N results of the task's `crop_task`, one for each box. None without such a task.
         crop_model: the model of `crops`, with its weights resolved. Empty without such a task.
+        reused: whether the frame skipped the model under `motion_gating`, so that the objects are an earlier frame's.
     """
 
     field: ClassVar = "detections"
@@ -179,6 +180,7 @@ class Detections(_Viewable):
     counts: Counts | None = None
     crops: tuple[Classification, ...] | None = None
     crop_model: str = ""
+    reused: bool = False
 
     def __len__(self) -> int:
         return len(self.scores)
@@ -227,6 +229,7 @@ class Detections(_Viewable):
             keypoint_names=self.keypoint_names,
             crops=[crop.to_proto() for crop in self.crops or ()],
             crop_model=self.crop_model,
+            reused=self.reused,
         )
         for counts in self.rles or ():
             if mask_encoding == vision_pb2.MASK_ENCODING_PNG:
@@ -276,6 +279,7 @@ class Detections(_Viewable):
             counts=Counts.from_proto(proto.counts) if proto.HasField("counts") else None,
             crops=tuple(map(Classification.from_proto, proto.crops)) if proto.crop_model else None,
             crop_model=proto.crop_model,
+            reused=proto.reused,
         )
 
 

@@ -34,6 +34,8 @@ class VideoTask:
             the task's `score_threshold` come along if they continue a track.
         lines: for `Detect`, count the objects that cross these lines, in `Detections.counts`. Implies `track`.
         zones: for `Detect`, count the objects in these zones and time their stay. Implies `track`.
+        motion_gating: for `Detect`, skip the model while nothing moves. Such frames have `Detections.reused`.
+        ignored_regions: for `Detect`, report no objects and disregard motion in these polygons. Names may be empty.
 
     Raises:
         InvalidArgumentError: more than one of `frame_step`, `frames_per_second` and `key_frames` is given.
@@ -47,10 +49,13 @@ class VideoTask:
     track: bool = False
     lines: Sequence[Line] = ()
     zones: Sequence[Zone] = ()
+    motion_gating: bool = False
+    ignored_regions: Sequence[Zone] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "lines", tuple(self.lines))
         object.__setattr__(self, "zones", tuple(self.zones))
+        object.__setattr__(self, "ignored_regions", tuple(self.ignored_regions))
         if self.lines or self.zones:
             object.__setattr__(self, "track", True)
         if (self.frame_step != 1) + (self.frames_per_second is not None) + self.key_frames > 1:
@@ -68,6 +73,8 @@ class VideoTask:
             track=options.track,
             lines=tuple(map(Line.from_proto, options.lines)),
             zones=tuple(map(Zone.from_proto, options.zones)),
+            motion_gating=options.motion_gating,
+            ignored_regions=tuple(map(Zone.from_proto, options.ignored_regions)),
         )
 
     def to_proto(self) -> vision_pb2.VideoTaskOptions:
@@ -79,6 +86,8 @@ class VideoTask:
         options = vision_pb2.VideoTaskOptions(clip_stride=self.clip_stride, track=self.track)
         options.lines.extend(line.to_proto() for line in self.lines)
         options.zones.extend(zone.to_proto() for zone in self.zones)
+        options.motion_gating = self.motion_gating
+        options.ignored_regions.extend(region.to_proto() for region in self.ignored_regions)
         if self.frames_per_second is not None:
             options.frames_per_second = self.frames_per_second
         elif self.key_frames:

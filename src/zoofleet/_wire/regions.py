@@ -16,7 +16,7 @@ _MAX_NAME_LENGTH: Final = 64
 
 
 def check_regions(options: vision_pb2.VideoTaskOptions) -> None:
-    """Raise InvalidArgumentError if a line or zone is not valid."""
+    """Raise InvalidArgumentError if a line, zone or ignored region is not valid."""
     names = [line.name for line in options.lines] + [zone.name for zone in options.zones]
     if names and not options.track:
         raise InvalidArgumentError("lines and zones require track")
@@ -34,14 +34,27 @@ def check_regions(options: vision_pb2.VideoTaskOptions) -> None:
         if abs(line.start.x - line.end.x) + abs(line.start.y - line.end.y) < 1e-6:
             raise InvalidArgumentError(f"line {line.name!r} starts where it ends; accepted: two different points")
     for zone in options.zones:
-        if not 3 <= len(zone.points) <= _MAX_CORNERS:
+        _check_polygon(f"zone {zone.name!r}", zone.points)
+    if len(options.ignored_regions) > _MAX_REGIONS:
+        raise InvalidArgumentError(
+            f"{len(options.ignored_regions)} ignored regions; accepted: at most {_MAX_REGIONS} per task"
+        )
+    for number, region in enumerate(options.ignored_regions, 1):
+        if len(region.name) > _MAX_NAME_LENGTH or not region.name.isprintable():
             raise InvalidArgumentError(
-                f"zone {zone.name!r} has {len(zone.points)} corners; accepted: 3 to {_MAX_CORNERS}"
+                f"an ignored region is named {region.name[:80]!r}; accepted: up to {_MAX_NAME_LENGTH} printable "
+                "characters"
             )
-        _check_points(f"zone {zone.name!r}", zone.points)
-        edges = zip(zone.points, [*zone.points[1:], zone.points[0]], strict=True)
-        if abs(sum(a.x * b.y - b.x * a.y for a, b in edges)) < 1e-9:
-            raise InvalidArgumentError(f"zone {zone.name!r} has no area; accepted: corners in order around a polygon")
+        _check_polygon(f"ignored region {repr(region.name) if region.name else number}", region.points)
+
+
+def _check_polygon(what: str, points: Sequence[vision_pb2.Point]) -> None:
+    if not 3 <= len(points) <= _MAX_CORNERS:
+        raise InvalidArgumentError(f"{what} has {len(points)} corners; accepted: 3 to {_MAX_CORNERS}")
+    _check_points(what, points)
+    edges = zip(points, [*points[1:], points[0]], strict=True)
+    if abs(sum(a.x * b.y - b.x * a.y for a, b in edges)) < 1e-9:
+        raise InvalidArgumentError(f"{what} has no area; accepted: corners in order around a polygon")
 
 
 def _check_points(what: str, points: Sequence[vision_pb2.Point]) -> None:

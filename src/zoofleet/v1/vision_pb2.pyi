@@ -1080,12 +1080,15 @@ class Detections(message.Message):
     CROPS_FIELD_NUMBER: builtins.int
     CROP_MODEL_FIELD_NUMBER: builtins.int
     COUNTS_FIELD_NUMBER: builtins.int
+    REUSED_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width of the original image in pixels."""
     height: builtins.int
     """Height of the original image in pixels."""
     crop_model: builtins.str
     """The model of `crops`, with its weights resolved."""
+    reused: builtins.bool
+    """Whether the frame skipped the model under `motion_gating`, so that these are the objects of an earlier frame."""
     @builtins.property
     def boxes(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
         """x0, y0, x1, y1 of each box in absolute pixels of the original image."""
@@ -1147,10 +1150,11 @@ class Detections(message.Message):
         crops: abc.Iterable[Classification] | None = ...,
         crop_model: builtins.str = ...,
         counts: Counts | None = ...,
+        reused: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["counts", b"counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["boxes", b"boxes", "categories", b"categories", "counts", b"counts", "crop_model", b"crop_model", "crops", b"crops", "height", b"height", "keypoint_names", b"keypoint_names", "keypoint_scores", b"keypoint_scores", "keypoints", b"keypoints", "labels", b"labels", "masks", b"masks", "scores", b"scores", "track_ids", b"track_ids", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["boxes", b"boxes", "categories", b"categories", "counts", b"counts", "crop_model", b"crop_model", "crops", b"crops", "height", b"height", "keypoint_names", b"keypoint_names", "keypoint_scores", b"keypoint_scores", "keypoints", b"keypoints", "labels", b"labels", "masks", b"masks", "reused", b"reused", "scores", b"scores", "track_ids", b"track_ids", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2129,6 +2133,8 @@ class VideoTaskOptions(message.Message):
     TRACK_FIELD_NUMBER: builtins.int
     LINES_FIELD_NUMBER: builtins.int
     ZONES_FIELD_NUMBER: builtins.int
+    MOTION_GATING_FIELD_NUMBER: builtins.int
+    IGNORED_REGIONS_FIELD_NUMBER: builtins.int
     frame_step: builtins.int
     """Every `frame_step`-th frame, the first one always. 1 or more."""
     frames_per_second: builtins.float
@@ -2143,6 +2149,8 @@ class VideoTaskOptions(message.Message):
     """For detection: tracks objects across frames, and gives them `Detections.track_ids`. Detections below the
     task's `score_threshold` come along if they continue a track.
     """
+    motion_gating: builtins.bool
+    """For detection: while nothing moves, frames skip the model and repeat the last result, with `Detections.reused`."""
     @builtins.property
     def lines(self) -> containers.RepeatedCompositeFieldContainer[Line]:
         """Counts the objects that cross these lines. Requires `track`. At most 32 lines and zones in all, with distinct names."""
@@ -2150,6 +2158,10 @@ class VideoTaskOptions(message.Message):
     @builtins.property
     def zones(self) -> containers.RepeatedCompositeFieldContainer[Zone]:
         """Counts the objects in these zones. Requires `track`."""
+
+    @builtins.property
+    def ignored_regions(self) -> containers.RepeatedCompositeFieldContainer[Zone]:
+        """For detection: at most 32 regions in which objects are not reported and motion does not count. Names are optional."""
 
     def __init__(
         self,
@@ -2161,10 +2173,12 @@ class VideoTaskOptions(message.Message):
         track: builtins.bool = ...,
         lines: abc.Iterable[Line] | None = ...,
         zones: abc.Iterable[Zone] | None = ...,
+        motion_gating: builtins.bool = ...,
+        ignored_regions: abc.Iterable[Zone] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "rule", b"rule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["clip_stride", b"clip_stride", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "lines", b"lines", "rule", b"rule", "track", b"track", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["clip_stride", b"clip_stride", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "ignored_regions", b"ignored_regions", "key_frames", b"key_frames", "lines", b"lines", "motion_gating", b"motion_gating", "rule", b"rule", "track", b"track", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_rule: _TypeAlias = typing.Literal["frame_step", "frames_per_second", "key_frames"]  # noqa: Y015
     _WhichOneofArgType_rule: _TypeAlias = typing.Literal["rule", b"rule"]  # noqa: Y015

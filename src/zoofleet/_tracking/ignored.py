@@ -1,0 +1,38 @@
+"""Removes detections: those in ignored regions, and single ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from zoofleet._tracking.counting import are_inside
+from zoofleet.v1 import vision_pb2
+
+__all__ = ["remove", "remove_ignored"]
+
+
+def remove_ignored(found: vision_pb2.Detections, regions: Sequence[vision_pb2.Zone]) -> None:
+    """Remove the objects whose position, the bottom center of the box, is in one of the regions."""
+    boxes = np.nan_to_num(np.array(found.boxes, np.float64)).reshape(-1, 4)
+    size = max(found.width, 1), max(found.height, 1)
+    is_ignored = np.any([are_inside(region, boxes, size) for region in regions], axis=0)
+    for place in np.flatnonzero(is_ignored)[::-1].tolist():
+        remove(found, place)
+
+
+def remove(found: vision_pb2.Detections, place: int) -> None:
+    """Take one object out of the parallel fields."""
+    points = len(found.keypoint_names)
+    for values, width in (
+        (found.boxes, 4),
+        (found.scores, 1),
+        (found.labels, 1),
+        (found.categories, 1),
+        (found.masks, 1),
+        (found.crops, 1),
+        (found.keypoints, 3 * points),
+        (found.keypoint_scores, points),
+    ):
+        if values:
+            del values[width * place : width * (place + 1)]

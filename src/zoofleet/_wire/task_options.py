@@ -108,7 +108,7 @@ VIDEO_OPTIONS: Final = (
     Option("zones", _DETECT, list, "Track objects, count those in a polygon and time their stay: "
            "left=0,0,0.5,0,0.5,1,0,1.", flag="--zone", metavar="NAME=X,Y,..."),
     Option("motion_gating", _DETECT, bool, "Skip the model and repeat the last result while nothing moves."),
-    Option("ignored_regions", _DETECT, list, "Disregard objects and motion in a polygon: clock=0,0,0.3,0,0.3,0.1,0,0.1.",
+    Option("ignored_regions", _DETECT, list, "Ignore objects and motion in a polygon: clock=0,0,0.3,0,0.3,0.1,0,0.1.",
            flag="--ignored-region", metavar="NAME=X,Y,..."),
 )
 """The fields of `VideoTaskOptions`."""

@@ -68,6 +68,7 @@ nav:
           - GPUs: gpus.md
       - Integrations:
           - Python integrations: adapters.md
+          - HTTP and curl: http.md
           - Node.js: node.md
           - Triton and KServe clients: open-inference.md
       - Migration:

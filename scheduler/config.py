@@ -59,6 +59,14 @@ class SchedulerConfig(LimitSettings):
         unset="none: no metrics",
         variable="ZOOFLEET_SCHEDULER_METRICS_ADDRESS",
     )
+    http_address: str | None = setting(
+        None,
+        "host:port for the HTTP API (docs/http.md); port 0 picks a free port.",
+        metavar="HOST:PORT",
+        matches=is_host_port,
+        accepts="host:port",
+        unset="none: no HTTP API",
+    )
     status_address: str | None = setting(
         None,
         "host:port for the status page (docs/status-page.md); port 0 picks a free port.",
@@ -260,6 +268,13 @@ class SchedulerConfig(LimitSettings):
     max_item_bytes: int = setting(
         DEFAULT_MAX_ITEM_BYTES, "Maximum size of a serialized item.", unit="bytes", minimum=1, panel=_LIMITS
     )
+    max_http_bytes: int = setting(
+        256 * _MIB,
+        "Maximum total size of the HTTP request bodies in progress. One request or tenant may use half of it.",
+        unit="bytes",
+        minimum=2,
+        panel=_LIMITS,
+    )
     blob_item_bytes: int = setting(
         64 * 1024,
         "Serialized items above this size go to the blob store, if one is configured.",
@@ -370,6 +385,13 @@ class SchedulerConfig(LimitSettings):
     )
     upload_timeout: float = setting(
         600.0, "Idle timeout after which an upload is discarded.", unit="seconds", more_than=0, panel=_TIMES
+    )
+    http_timeout: float = setting(
+        60.0,
+        "Time for an HTTP client to send a request body, and to read the response. Inference does not count.",
+        unit="seconds",
+        more_than=0,
+        panel=_TIMES,
     )
     dead_letter_ttl: float = setting(
         7 * 24 * _HOUR,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from zoofleet._serving.auth.access import Access
 from zoofleet._serving.auth.limits import server_options
 from zoofleet._serving.handlers import SERVER_OPTIONS
 from zoofleet._serving.server.allocator import keep_returning, share_heap
@@ -56,6 +57,7 @@ from zoofleet.v1 import (
 
 if TYPE_CHECKING:
     from zoofleet._serving.telemetry.metrics import MetricsServer
+    from zoofleet.scheduler.api.web_server import WebServer
     from zoofleet.scheduler.monitoring.page import PageServer
 
 _log: Final = logging.getLogger(__name__)
@@ -112,8 +114,11 @@ class Scheduler:
         self._watchdog = Watchdog(self._store, self._fleet, queue.counts)
         self._scaler = ScalerService(self._store, self._fleet, self._streams, config)
         self._health = health.aio.HealthServicer()
+        self._router = Router(self._fleet)
+        chain = tuple(interceptors(config, config.callers))
+        self._access = next((each for each in chain if isinstance(each, Access)), None)
         self._server = grpc.aio.server(
-            interceptors=tuple(interceptors(config, config.callers)),
+            interceptors=chain,
             options=(
                 *SERVER_OPTIONS,
                 *server_options(config),
@@ -126,6 +131,7 @@ class Scheduler:
         self._address = config.address
         self._metrics: MetricsServer | None = None
         self._page: PageServer | None = None
+        self._http: WebServer | None = None
         self._unready = "Redis has not answered yet"
         self._stopping = False
         self._probes = ProbeServer(config.health_address, lambda: "stopping" if self._stopping else self._unready)
@@ -151,7 +157,11 @@ class Scheduler:
             await self._probes.start()
             self._serve_metrics()
             self._serve_page()
+            self._serve_http()
         except ZoofleetError:
+            if self._page is not None:
+                await self._page.close()
+                await self._parts.cancel()
             self._probes.close()
             await self._server.stop(None)
             if self._metrics is not None:
@@ -194,7 +204,12 @@ class Scheduler:
             # 3. No new calls and no new chunks. Those in flight may end; leases are still renewed meanwhile. What is
             #    not done in time is handed back, so that another replica has it at once, and not when its lease
             #    expires.
-            lambda: together(self._server.stop(grace), self._dispatcher.stop(grace), self._supervisor.stop()),
+            lambda: together(
+                self._server.stop(grace),
+                self._dispatcher.stop(grace),
+                self._supervisor.stop(),
+                *([self._http.close()] if self._http else []),
+            ),
             # 4. Nothing is left that events, sweeps or the fleet's view are for.
             self._parts.cancel,
             # 5. What all of them stood on.
@@ -223,9 +238,26 @@ class Scheduler:
             self._parts.start("status page", self._page.run())
             self._parts.start("result previews", views.pictures.run())
 
+    def _serve_http(self) -> None:
+        config, queue = self._config, self._queue
+        if config.http_address is not None:
+            from zoofleet.scheduler.api.http.app import HttpApi  # the same
+            from zoofleet.scheduler.api.web_server import WebServer
+
+            self._http = WebServer(
+                config,
+                config.http_address,
+                HttpApi(config, self._access, self._router, queue.weights, queue.counts.http_requests),
+                "HTTP API",
+                connections=config.max_connections,
+                grace=config.shutdown_grace,
+                header_bytes=config.max_metadata_bytes,
+            )
+            self._parts.start("HTTP API", self._http.run())
+
     def _add_services(self, queue: Queue) -> None:
         """Add all services to the server. What is new belongs into `_SERVICES` or `_REDIS_SERVICES` too."""
-        router, models = Router(self._fleet), ModelsService(self._fleet, queue.weights)
+        router, models = self._router, ModelsService(self._fleet, queue.weights)
         inference = InferenceProxy(self._fleet, router, models, queue, self._config)
         self._server.add_generic_rpc_handlers((vision_proxy.handler(router, queue.weights, self._config),))
         jobs_pb2_grpc.add_JobsServicer_to_server(self._jobs, self._server)

@@ -117,6 +117,10 @@ monitoring:
   enabled: false # needs the Prometheus operator
   labels: {} # kube-prometheus-stack selects only `release: ITS_RELEASE_NAME`
 
+# Serves the HTTP API (docs/http.md) on port 50081 of the Service zoofleet, and of the load balancer if that is enabled.
+http:
+  enabled: false
+
 # Publishes the schedulers on port 443. Add the address to tls.extraNames.
 loadBalancer:
   enabled: false

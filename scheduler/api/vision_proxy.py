@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from typing import Any, Final, TypeAlias
 
 import grpc
@@ -18,20 +18,25 @@ from zoofleet._wire import kinds
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.levels import check_known, level_of
+from zoofleet._wire.limits import MAX_RESULT_BYTES
+from zoofleet._wire.parts import Joiner, cut
 from zoofleet._wire.status import DETAILS_KEY
 from zoofleet._wire.traffic import pool_of
-from zoofleet.errors import InvalidArgumentError, UnavailableError
+from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, UnavailableError
 from zoofleet.scheduler.api.fanout import Context, SpreadStream
 from zoofleet.scheduler.api.tenancy import worker_metadata
 from zoofleet.scheduler.api.weights_service import pin_tasks
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.registry import unknown_here
+from zoofleet.scheduler.fleet.registry import WorkerRecord, unknown_here
 from zoofleet.scheduler.fleet.routing import Router, WorkerLostError, losing
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.v1 import vision_pb2
 
 _VIDEO_ITEMS: Final = 8
 """Number of items that a video counts for in its worker's load. It keeps about so many frames in flight."""
+
+_ATTEMPTS: Final = 2
+"""Workers that a single item is sent to if they disconnect. One that kills workers must not go through the fleet."""
 
 _Serve: TypeAlias = Callable[[bytes, AsyncIterator[bytes], Context], Awaitable[None]]
 
@@ -76,7 +81,7 @@ def _parse(message: Any, data: bytes, field: str) -> Any:
     return request
 
 
-async def _complete(
+async def complete(
     tasks: Sequence[vision_pb2.Task], weights: WeightsRegistry, precision: vision_pb2.Precision.ValueType
 ) -> list[ModelName]:
     """Pin the tasks' custom weights, set their precision (workers may have another default), and return the models."""
@@ -96,12 +101,70 @@ async def _serve_items(
     context: Context,
 ) -> None:
     request = _parse(kind.request, first, "task")
-    (model,) = await _complete([request.task], weights, precision)
+    (model,) = await complete([request.task], weights, precision)
     if (found := kinds.kind_of(model)) is not kind:
         raise InvalidArgumentError(f"{model} is served by {found.method}, not {kind.method}")
     first = request.SerializeToString()
     with weights.keeping([request.task]):
         await SpreadStream(router, kind, model, first, context, level=level_of(request.task)).run(requests)
+
+
+async def run_item(
+    router: Router,
+    model: ModelName,
+    task: vision_pb2.Task,
+    item: vision_pb2.Item,
+    pool: str,
+    metadata: Collection[tuple[str, str]],
+) -> vision_pb2.Result:
+    """Run a task that `complete` has completed on one item, and return the result, which may carry an error.
+
+    Raises:
+        ZoofleetError: no worker can run the model, or the worker has rejected the task.
+    """
+    lost: list[str] = []
+    while True:
+        worker = router.choose([model], lost, level=level_of(task), pool=pool)
+        try:
+            return await _ask(router, worker, kinds.kind_of(model), task, item, metadata)
+        except WorkerLostError as loss:
+            error = loss.for_client()
+            lost.append(worker.worker_id)
+            if type(error) is not UnavailableError or len(lost) == _ATTEMPTS:
+                raise error from None
+
+
+async def _ask(
+    router: Router,
+    worker: WorkerRecord,
+    kind: TaskKind,
+    task: vision_pb2.Task,
+    item: vision_pb2.Item,
+    metadata: Collection[tuple[str, str]],
+) -> vision_pb2.Result:
+    async def parts() -> AsyncIterator[bytes]:
+        for message in cut(kind.request, item):
+            yield message.SerializeToString()
+
+    call: grpc.aio.StreamStreamCall[bytes, bytes]
+    call = router.channel(worker).stream_stream(kind.path)(metadata=tuple(metadata))
+    ending, joiner, result = Ending(call), Joiner(vision_pb2.Result, MAX_RESULT_BYTES), None
+    sender = asyncio.create_task(_send(call, kind.request(task=task).SerializeToString(), parts()))
+    try:
+        with router.share(worker) as share, losing(worker, ending):
+            share.add(1)
+            async for response in call:
+                for _, joined in joiner.take(kind.response.FromString(response)):
+                    if isinstance(joined, ItemTooLargeError):
+                        raise joined
+                    result = joined
+    finally:
+        sender.cancel()
+        call.cancel()
+        await asyncio.gather(sender, return_exceptions=True)
+    if result is None:
+        raise WorkerLostError(worker, None)
+    return result
 
 
 async def _analyze_video(
@@ -114,7 +177,7 @@ async def _analyze_video(
 ) -> None:
     request = _parse(vision_pb2.AnalyzeVideoRequest, first, "header")
     check_known(request.header)
-    models = await _complete(request.header.tasks, weights, precision)
+    models = await complete(request.header.tasks, weights, precision)
     worker = router.choose(models, level=level_of(request.header), pool=pool_of(context.invocation_metadata()))
     first = request.SerializeToString()
     with router.share(worker) as share, weights.keeping(request.header.tasks):

@@ -114,6 +114,12 @@ class SchedulerMetrics:
             "cause",
         )
         yield counter(
+            "zoofleet_scheduler_http_requests_total",
+            "Requests to this scheduler's HTTP API, by status code; 499 if the client disconnected first.",
+            {"200": 0} | counts.http_requests,
+            "code",
+        )
+        yield counter(
             "zoofleet_scheduler_expired_leases_total",
             "Expired leases of unresponsive schedulers that this scheduler reclaimed.",
             counts.expired_leases,

@@ -47,6 +47,7 @@ class Counts:
         shards: shards that have given items.
         shard_members: their members, by whether they were `queued` or an `error`.
         shard_bytes: the bytes of the queued members.
+        http_requests: requests to the HTTP API, by status.
     """
 
     claims: Counter[str] = field(default_factory=Counter)
@@ -63,6 +64,7 @@ class Counts:
     shards: int = 0
     shard_members: Counter[str] = field(default_factory=Counter)
     shard_bytes: int = 0
+    http_requests: Counter[str] = field(default_factory=Counter)
     _tenants: Names = field(default_factory=lambda: Names(MAX_TENANTS))
 
     def leased(self, tenant: str, items: int) -> None:

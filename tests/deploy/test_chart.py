@@ -46,6 +46,7 @@ EQUIVALENTS = {
     "worker.settings.ZOOFLEET_DEVICE_SHARERS=4,worker.settings.ZOOFLEET_WEIGHTS_MIRROR=https://weights.example.com",
     "mig": f"{INSECURE},{gpu('mig-1g.10gb', 2, '8Gi')},worker.replicas=2",
     "load-balancer": f"{SECURE},worker.replicas=2,deletionCost.enabled=true,loadBalancer.enabled=true,"
+    "http.enabled=true,"
     "networkPolicy.cloudIdentity=true",
 }
 """The values that give the same installation as a kustomize rendering."""

@@ -54,6 +54,8 @@ TABLE = """
     keda           scheduler                  50051                       keda,load-balancer
     outside        scheduler                  50051                       load-balancer
     stranger       scheduler                  50051                       load-balancer
+    client         scheduler                  50081                       http
+    outside        scheduler                  50081                       http
     prometheus     scheduler                  9090                        monitoring
     prometheus     worker                     9090                        monitoring
     scheduler      gke-identity               988                         cloud-identity
@@ -81,7 +83,7 @@ FEATURES = {
     "production": "keda external-redis monitoring",
     "gateway": "monitoring",
     "shared-gpus": "keda",
-    "load-balancer": "external-redis load-balancer cloud-identity",
+    "load-balancer": "external-redis load-balancer cloud-identity http",
     "guide": "keda external-redis monitoring cloud-identity cameras",
     "chart-cpu-and-gpu": "keda",
     "chart-spot": "keda",

@@ -34,6 +34,7 @@ RUN: Final = {
     "docs/from-celery.md": GUIDES,
     "docs/from-torchvision.md": GUIDES,
     "docs/gpus.md": GUIDES,
+    "docs/http.md": "tests/cluster/test_http.py",
     "docs/index.md": GUIDES,
     "docs/node.md": "tests/cluster/test_ecosystem.py",
     "docs/open-inference.md": "tests/cluster/test_open_inference.py",

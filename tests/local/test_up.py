@@ -42,7 +42,8 @@ def refused(*options: str, data_dir: Path, port: str = "0") -> subprocess.Comple
 @pytest.fixture
 def up(redis_installed: None, tmp_path: Path) -> Iterator[Up]:
     """A cluster that has its first process of each kind."""
-    up = Up(tmp_path, "--allow-output", str(tmp_path / "outputs, all"), "--metrics-address", "127.0.0.1:0")
+    options = "--metrics-address", "127.0.0.1:0", "--http-port", "0"
+    up = Up(tmp_path, "--allow-output", str(tmp_path / "outputs, all"), *options)
     yield up
     if up.process.poll() is None:
         up.stop(signal.SIGTERM)
@@ -61,6 +62,10 @@ def test_jobs_outlive_it_and_nothing_else_does(up: Up, media: Path, tmp_path: Pa
     (page,) = re.findall(r"Status page: (http://\S+)", re.sub(r"\x1b\[[0-9;]*m", "", up.log.read_text()))
     with urllib.request.urlopen(page, timeout=WAIT) as answer:
         assert job.name.removeprefix("jobs/").encode() in answer.read()
+    (example,) = re.findall(r"curl -F image=@cat.jpg (\S+)/resnet50:predict", up.log.read_text())
+    url = f"http://{example}/mobilenet_v3_small@random:predict"
+    with urllib.request.urlopen(url, (media / "rocket.jpg").read_bytes(), timeout=WAIT) as answer:
+        assert b'"task": "classify"' in answer.read()
     children = up.children()
     assert len(children) == 3
     assert up.stop(signal.SIGINT) == 0

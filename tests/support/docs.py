@@ -15,6 +15,7 @@ NOT_RUN: Final = {
     "helm install": "a cluster: make test-kubernetes installs the chart",
     "kubectl -n zoofleet": "a cluster",
     "zoofleet up --metrics-address": "nothing more: tests/local/test_up.py starts it so",
+    "zoofleet up --http-port": "nothing more: tests/local/test_up.py starts it so",
     "zoofleet scheduler --status-address": "nothing more: tests/scheduler/monitoring/test_page.py starts it so",
     "export OTEL_EXPORTER_OTLP_ENDPOINT": "a collector; tests/cluster/test_ecosystem.py has one of its own",
     "$ zoofleet video rtsp:": "a camera; tests/worker has an RTSP server of its own",

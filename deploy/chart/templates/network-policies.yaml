@@ -59,14 +59,14 @@ spec:
     - from:
         - podSelector: {}
         - namespaceSelector: {matchLabels: {zoofleet-clients: allowed}}
-      ports: [{protocol: TCP, port: 50051}, {protocol: TCP, port: 50080}]
+      ports: [{protocol: TCP, port: 50051}, {protocol: TCP, port: 50080}{{ if (.Values.http).enabled }}, {protocol: TCP, port: 50081}{{ end }}]
     {{- if .Values.keda.enabled }}
     - from:
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote .Values.keda.namespace }}}}
       ports: [{protocol: TCP, port: 50051}]
     {{- end }}
     {{- if .Values.loadBalancer.enabled }}
-    - ports: [{protocol: TCP, port: 50051}]
+    - ports: [{protocol: TCP, port: 50051}{{ if (.Values.http).enabled }}, {protocol: TCP, port: 50081}{{ end }}]
     {{- end }}
   egress:
     - to: [{{ include "zoofleet.peer" "worker" }}]

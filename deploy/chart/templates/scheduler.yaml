@@ -26,6 +26,9 @@
 {{- if .Values.monitoring.enabled }}
 {{- $_ := set $settings "ZOOFLEET_SCHEDULER_METRICS_ADDRESS" "0.0.0.0:9090" }}
 {{- end }}
+{{- if (.Values.http).enabled }}
+{{- $_ := set $settings "ZOOFLEET_HTTP_ADDRESS" "0.0.0.0:50081" }}
+{{- end }}
 {{- $data := include "zoofleet.data" (mergeOverwrite $settings $scheduler.settings) }}
 
 {{- if and $blobs (eq .Values.blobStore.volume.accessMode "ReadWriteOnce") }}
@@ -100,6 +103,9 @@ spec:
           ports:
             - {name: grpc, containerPort: 50051}
             - {name: status, containerPort: 50080}
+            {{- if (.Values.http).enabled }}
+            - {name: http, containerPort: 50081}
+            {{- end }}
             - {name: health, containerPort: 8081}
             {{- if .Values.monitoring.enabled }}
             - {name: metrics, containerPort: 9090}

@@ -16,6 +16,9 @@ spec:
       appProtocol: kubernetes.io/h2c
       {{- end }}
     - {name: status, port: 50080, targetPort: status}
+    {{- if (.Values.http).enabled }}
+    - {name: {{ ternary "https" "http" .Values.tls.enabled }}, port: 50081, targetPort: http}
+    {{- end }}
 ---
 # The addresses of all schedulers, for workers and for client-side load balancing.
 apiVersion: v1
@@ -44,4 +47,7 @@ spec:
     {{- nindent 4 $selector }}
   ports:
     - {name: grpc, port: 443, targetPort: grpc}
+    {{- if (.Values.http).enabled }}
+    - {name: {{ ternary "https" "http" .Values.tls.enabled }}, port: 50081, targetPort: http}
+    {{- end }}
 {{- end }}

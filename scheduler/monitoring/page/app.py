@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import parse_qs, quote, unquote, urlsplit
 
 from starlette.applications import Starlette
@@ -23,12 +23,9 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zoofleet._serving.auth.identities import Caller, Identities
-from zoofleet._serving.auth.local_peer import check_own_user
-from zoofleet._serving.auth.revocations import Revocations
 from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.faults import fault
 from zoofleet._serving.handlers import Refusals
-from zoofleet._wire.credentials import is_loopback
 from zoofleet._wire.names import job_name, parse_job_name
 from zoofleet.errors import (
     InvalidArgumentError,
@@ -39,6 +36,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.api.tenancy import seen_by
+from zoofleet.scheduler.api.web_server import PeerCheck, certificate_names
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.monitoring.page.views import Views, render
 
@@ -112,11 +110,7 @@ class _Guard:
 
     def __init__(self, app: ASGIApp, config: SchedulerConfig) -> None:
         self._app = app
-        self._for_own_user = config.callers == "own-user"
-        self._revocations = None if config.tls_client_crl is None else Revocations(config.tls_client_crl)
-        # A site whose name is made to point to this machine could read in the name of whoever visits it. Where callers
-        # say who they are, it would have no cookie.
-        self._for_local_names = not config.authenticates and is_loopback(config.status_address or "")
+        self._peers = PeerCheck(config, config.status_address or "")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def strictly(message: Message) -> None:
@@ -131,14 +125,8 @@ class _Guard:
         await (refusal or self._app)(scope, receive, strictly)
 
     async def _refusal(self, request: Request) -> Response | None:
-        host = request.headers.get("host", "")
-        if self._for_local_names and not is_loopback(host if ":" in host.rpartition("]")[2] else f"{host}:80"):
-            return Response("this page is served to this machine only, at localhost\n", 403, media_type="text/plain")
         try:
-            if self._for_own_user:
-                await check_own_user(request.client, [request.scope["server"]])
-            if self._revocations is not None:
-                self._revocations.check(request.state.certificate_pem)
+            await self._peers.check(request)
         except (PermissionDeniedError, UnauthenticatedError) as error:
             return Response(f"{error}\n", 403, media_type="text/plain")
         return None
@@ -231,7 +219,7 @@ class _Page:
             return ""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         token = token if scheme.lower() == "bearer" else unquote(request.cookies.get(self._cookie, ""))
-        names = _names_in(request.state.certificate)
+        names = certificate_names(request)
         if not token and not names:
             raise UnauthenticatedError("no token was provided")
         caller = await self._identities.of_token(token) if token else self._identities.of_certificate(names)
@@ -306,10 +294,3 @@ async def _form(request: Request) -> dict[str, str]:
     except (TimeoutError, ClientDisconnect):
         raise InvalidArgumentError("the form is incomplete") from None
     return {name: values[0] for name, values in parse_qs(body.decode("utf-8", "replace")).items()}
-
-
-def _names_in(certificate: Mapping[str, Any]) -> Sequence[str]:
-    """Return the names in a client's certificate as gRPC tells them: alternative names, or else the common name."""
-    names = [str(value) for _, value in certificate.get("subjectAltName", ())]
-    subject = (pair for part in certificate.get("subject", ()) for pair in part)
-    return names or [str(value) for key, value in subject if key == "commonName"]

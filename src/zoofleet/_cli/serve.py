@@ -132,6 +132,12 @@ def up(
             help="Status page port on 127.0.0.1. Default: 50080, or a free port if that is in use.",
         ),
     ] = None,
+    http_port: Annotated[
+        int | None,
+        typer.Option(
+            min=0, max=65535, help="Serve the HTTP API, for curl, at this port on 127.0.0.1. Use 0 for a free port."
+        ),
+    ] = None,
     metrics_address: Annotated[
         str | None,
         typer.Option(
@@ -186,6 +192,7 @@ def up(
     config = UpConfig(
         port=port,
         status_port=status_port,
+        http_port=http_port,
         data_dir=data_dir or default_data_dir(),
         redis_url=redis_url,
         workers=workers,

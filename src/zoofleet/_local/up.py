@@ -54,6 +54,7 @@ _COLORS: Final = ("cyan", "green", "magenta", "blue", "yellow")
 
 _REDIS_URL: Final = SchedulerConfig.describe("redis_url").variable
 _BLOB_URI: Final = SchedulerConfig.describe("blob_uri").variable
+_HTTP_ADDRESS: Final = SchedulerConfig.describe("http_address").variable
 _CALLERS: Final = SchedulerConfig.describe("callers").variable
 _URI_PREFIXES: Final = tuple(config.describe("uri_prefixes").variable for config in (SchedulerConfig, WorkerConfig))
 _OUTPUT_PREFIXES: Final = SchedulerConfig.describe("output_prefixes").variable
@@ -84,6 +85,7 @@ class UpConfig:
     Attributes:
         port: the scheduler's port on 127.0.0.1, 0 to 65535; 0 takes a free one.
         status_port: the same for the status page; None takes 50080, or a free one where somebody has that.
+        http_port: the same for the HTTP API; None serves none.
         data_dir: the directory in which Redis and the blob store keep their data, used by one `up` at a time.
         redis_url: the URL of an existing Redis; None to start one.
         workers: the number of workers, 1 or more; None for one worker for each device.
@@ -99,6 +101,7 @@ class UpConfig:
     port: int
     data_dir: Path
     status_port: int | None = None
+    http_port: int | None = None
     redis_url: str | None = None
     workers: int | None = None
     device: str | None = None
@@ -129,6 +132,9 @@ async def up(config: UpConfig) -> int:
         stack.enter_context(_locked(config.data_dir))
         address = f"127.0.0.1:{_free_port(config.port)}"
         status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}"
+        http = {}
+        if config.http_port is not None:
+            http[_HTTP_ADDRESS] = f"127.0.0.1:{_free_port(config.http_port, '--http-port')}"
         devices = await _devices(console, config)
         redis: RedisServer | None = None
         scheduler = {_REDIS_URL: config.redis_url or ""}
@@ -140,7 +146,7 @@ async def up(config: UpConfig) -> int:
             # Schedulers elsewhere that share another Redis would not see this directory.
             blobs = str(config.data_dir.absolute() / "blobs")
             scheduler = {_REDIS_URL: redis.url, _BLOB_URI: os.environ.get(_BLOB_URI, blobs)}
-        cluster = _Cluster(console, address, status_address, scheduler, devices, config)
+        cluster = _Cluster(console, address, status_address, scheduler | http, devices, config)
         return await cluster.run(redis, config)
 
 
@@ -240,6 +246,7 @@ class _Cluster:
         self._console = console
         self._address = address
         self._status_address = status_address
+        self._http_address = scheduler.get(_HTTP_ADDRESS)
         self._devices = devices
         self._ready = asyncio.Event()
         self._stop = asyncio.Event()
@@ -350,6 +357,8 @@ class _Cluster:
         examples.append("  zoofleet submit PHOTOS/ --model maskrcnn_resnet50_fpn\n", "bold")
         examples.append("  zoofleet video CLIP.mp4 --model raft_small\n", "bold")
         examples.append("  zoofleet workers list", "bold")
+        if self._http_address is not None:
+            examples.append(f"\n  curl -F image=@cat.jpg {self._http_address}/v1/models/resnet50:predict", "bold")
         where = f"jobs in {config.data_dir if config.redis_url is None else _public(config.redis_url)}"
         self._console.print()
         self._console.print(

@@ -33,6 +33,7 @@ from tests.support.webhook_receiver import SECRET
 
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler import SchedulerConfig
+from zoofleet.scheduler.api import web_server
 from zoofleet.scheduler.monitoring.page import PageServer, Views, app, job_errors, server, views
 from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -296,7 +297,7 @@ class _Endless(Views):
 
 @pytest.mark.slow
 async def test_idle_and_many_visitors_are_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "_IDLE_SECONDS", 0.3)
+    monkeypatch.setattr(web_server, "_IDLE_SECONDS", 0.3)
     monkeypatch.setattr(server, "_CONNECTIONS", 10)
     monkeypatch.setattr(app, "_SEND_SECONDS", 0.3)
     monkeypatch.setattr(app, "_PAUSE", 0.0)

@@ -21,6 +21,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final
 
+import aiohttp
 import grpc
 import grpc.aio
 import jwt
@@ -33,6 +34,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf import descriptor_pool, message_factory
 from google.rpc import status_pb2
+from tests.support.ports import free_port
+from tests.support.waiting import until
 from tests.system.fuzz import sockets
 from typer.testing import CliRunner
 
@@ -338,6 +341,88 @@ async def test_each_method_lets_in_whom_it_should(cluster: Cluster, caplog: pyte
     assert "calls without valid credentials" in caplog.text
     assert "the-secret-token" not in caplog.text and "PRIVATE KEY" not in caplog.text
     assert not any(line.split()[0] in caplog.text for line in lines().splitlines())
+
+
+@asynccontextmanager
+async def with_http(cluster: Cluster, **changes: Any) -> AsyncIterator[tuple[Scheduler, str]]:
+    """Yield a second scheduler that serves the HTTP API, and the URL of that."""
+    address = f"127.0.0.1:{free_port()}"
+    scheduler = Scheduler(dataclasses.replace(cluster.config, http_address=address, **changes))
+    await scheduler.start()
+    try:
+        await until(lambda: scheduler._fleet.view)
+        yield scheduler, f"https://{address}"
+    finally:
+        await scheduler.stop()
+
+
+async def fetch(
+    cluster: Cluster, url: str, caller: str = "", data: Any = None, certificate: Any = None, **headers: str
+) -> aiohttp.ClientResponse:
+    context = ssl.create_default_context(cafile=cluster._authority.path)
+    if certificate:
+        context.load_cert_chain(certificate["tls_certificate"], certificate["tls_key"])
+    headers |= {"authorization": f"Bearer {token_of(caller)}"} if caller else {}
+    async with aiohttp.ClientSession() as http:
+        answer = await http.request("GET" if data is None else "POST", url, data=data, headers=headers, ssl=context)
+        await answer.read()
+        return answer
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_each_http_route_lets_in_whom_it_should(cluster: Cluster, media: Path) -> None:
+    picture = (media / "rocket.jpg").read_bytes()
+    async with with_http(cluster) as (_, url):
+        predict = f"{url}/v1/models/{MODEL}:predict"
+        for caller in ("", "stranger", *CALLERS):
+            for route, data, role in ((predict, picture, "submit"), (f"{url}/openapi.json", None, "read")):
+                expected = 401 if caller not in MAY else 200 if role in MAY[caller] else 403
+                assert (await fetch(cluster, route, caller, data)).status == expected, (caller, route)
+                for origin in ("https://elsewhere.example", "null", url):
+                    assert (await fetch(cluster, route, caller, data, origin=origin)).status == 403, (caller, origin)
+        answer = await fetch(cluster, predict, data=picture, cookie=f"__Host-zoofleet={token_of('acme')}")
+        assert (answer.status, answer.headers["www-authenticate"]) == (401, "Bearer")
+        with pytest.raises(aiohttp.ClientError):
+            await fetch(cluster, predict.replace("https", "http"), "acme", picture)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_http_and_grpc_share_a_tenants_limits(cluster: Cluster, media: Path) -> None:
+    picture = (media / "rocket.jpg").read_bytes()
+    async with with_http(cluster, max_tenant_calls=1, max_http_bytes=2 * len(picture)) as (scheduler, url):
+        predict, rest = f"{url}/v1/models/{MODEL}:predict", asyncio.Event()
+
+        async def slowly() -> AsyncIterator[bytes]:
+            yield picture[:100]
+            await rest.wait()
+            yield picture[100:]
+
+        assert (await fetch(cluster, predict, "other", picture + b"x")).status == 413
+        slow = asyncio.create_task(fetch(cluster, predict, "acme", slowly()))
+        await until(lambda: "acme" in scheduler._access._calls and "other" not in scheduler._access._calls)
+        answer = await fetch(cluster, predict, "acme", b"x")
+        assert (answer.status, answer.headers["retry-after"]) == (429, "1")
+        async with cluster.credentials(token_of("acme")).channel(scheduler.address) as channel:
+            assert await outcome(channel, METHOD, b"") is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert (await fetch(cluster, predict, "other", picture)).status == 200
+        rest.set()
+        assert (await slow).status == 200
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_http_takes_client_certificates(cluster: Cluster) -> None:
+    authority, tokens = cluster._authority, cluster.folder / "certified"
+    known, revoked, unknown = (authority.issue(name, f"{name}.acme") for name in ("known", "revoked", "unknown"))
+    tokens.write_text("certificate:known.acme acme submit\ncertificate:revoked.acme acme submit\n")
+    revocations = authority.revoke(revoked["tls_certificate"])
+    settings = {"tls_client_ca": authority.path, "tls_client_crl": revocations, "tokens_file": str(tokens)}
+    async with with_http(cluster, **settings) as (_, url):
+        predict = f"{url}/v1/models/{MODEL}:predict"
+        answers = [await fetch(cluster, predict, "", b"x", each) for each in (known, revoked, unknown)]
+        assert [answer.status for answer in answers] == [400, 401, 401]
+        assert (await fetch(cluster, f"{url}/openapi.json", certificate=known)).status == 403
+        with pytest.raises(aiohttp.ClientError):
+            await fetch(cluster, predict, "", b"x")
 
 
 @pytest.mark.asyncio(loop_scope="module")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -68,14 +68,42 @@ class Access(grpc.aio.ServerInterceptor):
             return handler
         return guarded(handler, functools.partial(self._admit, method))
 
+    def _admit(self, method: str, context: _Context) -> AbstractAsyncContextManager[None]:
+        def names() -> list[str]:
+            return [name.decode("utf-8", "replace") for name in context.peer_identities() or ()]
+
+        given = [str(value) for key, value in context.invocation_metadata() or () if key == AUTHORIZATION]
+        return self.admit(method, role_for(method), context.peer(), given, names)
+
     @asynccontextmanager
-    async def _admit(self, method: str, context: _Context) -> AsyncIterator[None]:
+    async def admit(
+        self,
+        method: str,
+        role: Role | None,
+        peer: str,
+        authorizations: Sequence[str],
+        names: Callable[[], Sequence[str]],
+        *,
+        is_http: bool = False,
+    ) -> AsyncIterator[None]:
+        """Authenticate a call, set `current_caller`, and count the call against its tenant's limits during the block.
+
+        Args:
+            method: what is called.
+            role: the role that it needs; None if nobody may call it.
+            peer: identifies the connection.
+            authorizations: the values of the call's `authorization` headers.
+            names: returns the names in the client's certificate.
+            is_http: whether it is an HTTP request, for the advice in errors.
+
+        Raises:
+            UnauthenticatedError, PermissionDeniedError, ResourceExhaustedError: the call is rejected.
+        """
         try:
-            caller = await self._identify(context)
+            caller = await self._identify(authorizations, names, is_http=is_http)
         except UnauthenticatedError as error:
-            self._refusals.add(f"of {method} from {context.peer()}: {error}")
+            self._refusals.add(f"of {method} from {peer}: {error}")
             raise
-        role = role_for(method)
         if role is None:
             raise PermissionDeniedError(f"no role may call {method}")
         if not caller.may(role) and not (self._obeys_cluster and Role.WORKER in caller.roles):
@@ -87,7 +115,7 @@ class Access(grpc.aio.ServerInterceptor):
             yield
             return
         self._check_rate(tenant)
-        with self._counted(tenant, context.peer()):
+        with self._counted(tenant, peer):
             yield
 
     @contextmanager
@@ -129,16 +157,14 @@ class Access(grpc.aio.ServerInterceptor):
         if len(self._due) > _MAX_TENANTS:  # a JWT may name any
             self._due = {name: each for name, each in self._due.items() if each > now}
 
-    async def _identify(self, context: _Context) -> Caller:
-        given = [str(value) for key, value in context.invocation_metadata() or () if key == AUTHORIZATION]
+    async def _identify(self, given: Sequence[str], names: Callable[[], Sequence[str]], *, is_http: bool) -> Caller:
         if given:
             scheme, _, token = given[0].partition(" ")
             if len(given) > 1 or scheme.lower() != "bearer" or not token:
-                raise UnauthenticatedError(f"the call's '{AUTHORIZATION}' metadata must be a single 'Bearer TOKEN'")
+                where = "header" if is_http else "metadata"
+                raise UnauthenticatedError(f"the call's '{AUTHORIZATION}' {where} must be a single 'Bearer TOKEN'")
             return await self._identities.of_token(token)
-        names = [name.decode("utf-8", "replace") for name in context.peer_identities() or ()]
-        if not names:
-            raise UnauthenticatedError(
-                "the call has no credentials; provide a token with ZOOFLEET_TOKEN or --token-file"
-            )
-        return self._identities.of_certificate(names)
+        if not (certified := names()):
+            how = "the header 'Authorization: Bearer TOKEN'" if is_http else "ZOOFLEET_TOKEN or --token-file"
+            raise UnauthenticatedError(f"the call has no credentials; provide a token with {how}")
+        return self._identities.of_certificate(certified)

@@ -1,0 +1,124 @@
+"""The OpenAPI description of the HTTP API. Its parameters derive from the task option table."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from zoofleet._wire.task_options import MODEL_NOUNS, OPTIONS, TILED_DETECTIONS, Option
+from zoofleet.scheduler.api.http.query import PARAMETERS, parameter_name
+
+__all__ = ["description"]
+
+_Json = dict[str, Any]
+
+_TYPES: Final = {bool: "boolean", int: "integer", float: "number", str: "string", list: "array"}
+_TEXT: Final = {"type": "string"}
+_INTEGER: Final = {"type": "integer"}
+_NUMBER: Final = {"type": "number"}
+_FILE: Final = {"type": "string", "format": "binary"}
+
+_ERRORS: Final = {
+    "400": "A parameter or the body is invalid, or the file cannot be decoded.",
+    "401": "The credentials are missing or invalid.",
+    "403": "The caller lacks the role submit, or the request comes from a web page.",
+    "404": "The model or its weights do not exist.",
+    "408": "The body did not arrive in time.",
+    "413": "The body or the image is too large.",
+    "429": "A limit is reached. See Retry-After.",
+    "503": "No worker can run the model now.",
+    "default": "Another error.",
+}
+
+
+def description(*, authenticates: bool) -> _Json:
+    """Return the OpenAPI 3.0 document of a server that requires credentials or not."""
+    model = "A model such as resnet50 or resnet50@IMAGENET1K_V1, or custom weights such as resnet18@parts."
+    images = _list(_FILE) | {"maxItems": 2, "description": "One image, or two for optical flow."}
+    form = {"type": "object", "properties": {"image": images, "video": _FILE}, "additionalProperties": False}
+    operation = {
+        "operationId": "predict",
+        "summary": "Run a model on an image, a pair of images or a clip.",
+        "parameters": [
+            {"name": "model", "in": "path", "required": True, "description": model, "schema": _TEXT},
+            *map(_parameter, PARAMETERS.values()),
+        ],
+        "requestBody": {
+            "required": True,
+            "content": {"application/octet-stream": {"schema": _FILE}, "multipart/form-data": {"schema": form}},
+        },
+        "responses": {
+            "200": _response("The result.", "Record"),
+            **{status: _response(text, "Failure") for status, text in _ERRORS.items()},
+        },
+    }
+    error = {"type": "object", "required": ["type", "message"], "properties": {"type": _TEXT, "message": _TEXT}}
+    failure = {"type": "object", "required": ["error"], "properties": {"item": _TEXT, "model": _TEXT, "error": error}}
+    return {
+        "openapi": "3.0.3",
+        "info": {"title": "Zoofleet", "version": "v1"},
+        "paths": {"/v1/models/{model}:predict": {"post": operation}},
+        "security": [{"token": []}] if authenticates else [],
+        "components": {
+            "schemas": {"Record": _record(), "Failure": failure},
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+def _parameter(option: Option) -> _Json:
+    schema: _Json = {"type": _TYPES[option.type]}
+    if option.type is list:
+        schema["items"] = _TEXT
+    if option.choices:
+        schema["enum"] = option.choices
+    if option.limits is not None:
+        schema["minimum"], high = option.limits
+        if high is not None:
+            schema["maximum"] = high * (TILED_DETECTIONS if option.name == "max_detections" else 1)
+    # Defaults stay out of the schema: generated clients would send them to models of other kinds.
+    notes = [option.help]
+    notes += [f"For {' or '.join(MODEL_NOUNS[kind] for kind in option.kinds)}."] if option.kinds else []
+    notes += [f"Default: {option.default}."] if option.default is not None else []
+    notes += [f"Requires {parameter_name(OPTIONS[option.requires])}."] if option.requires else []
+    return {"name": parameter_name(option), "in": "query", "description": " ".join(notes), "schema": schema}
+
+
+def _record() -> _Json:
+    mask = {"type": "object", "properties": {"size": _list(_INTEGER), "counts": _TEXT}}
+    properties = {
+        "item": _TEXT | {"description": "The name of the uploaded file, or 0."},
+        "model": _TEXT,
+        "model_name": _TEXT,
+        "task": _TEXT | {"enum": ["classify", "detect", "segment", "estimate_flow"]},
+        "duration": _NUMBER | {"description": "Seconds on the worker."},
+        "labels": _list(_INTEGER),
+        "categories": _list(_TEXT),
+        "scores": _list(_NUMBER),
+        "embedding": _list(_NUMBER),
+        "image_size": _list(_INTEGER) | {"description": "Height and width."},
+        "boxes": _list(_list(_NUMBER)) | {"description": "x0, y0, x1, y1 in pixels."},
+        "masks": _list(mask) | {"description": "COCO run-length encodings."},
+        "areas": _list(_INTEGER),
+        "keypoints": _list(_list(_list(_NUMBER))),
+        "keypoint_scores": _list(_list(_NUMBER)),
+        "keypoint_names": _list(_TEXT),
+        "crop_model": _TEXT,
+        "crop_labels": _list(_list(_INTEGER)),
+        "crop_categories": _list(_list(_TEXT)),
+        "crop_scores": _list(_list(_NUMBER)),
+        "crop_embeddings": _list(_list(_NUMBER)),
+        "pixels": {"type": "object", "additionalProperties": _INTEGER},
+        "label_map": _TEXT | {"description": "A palette PNG as a data URL."},
+        "mean_speed": _NUMBER,
+        "flow": _TEXT | {"description": "A .flo file as a data URL."},
+    }
+    return {"type": "object", "required": ["item", "model", "task", "duration"], "properties": properties}
+
+
+def _list(items: _Json) -> _Json:
+    return {"type": "array", "items": items}
+
+
+def _response(text: str, schema: str) -> _Json:
+    content = {"application/json": {"schema": {"$ref": f"#/components/schemas/{schema}"}}}
+    return {"description": text, "content": content}

@@ -336,6 +336,13 @@ class SchedulerConfig(LimitSettings):
     max_tenant_streams: int = setting(
         64, "Maximum cameras per tenant, including paused ones.", unit="cameras", minimum=0, panel=_LIMITS
     )
+    max_stream_picture_bytes: int = setting(
+        32 * _MIB,
+        "Maximum bytes of a camera's event pictures in Redis. The oldest are evicted first.",
+        unit="bytes",
+        minimum=1,
+        panel=_LIMITS,
+    )
     max_stream_bytes: int = setting(
         32 * _MIB,
         "Maximum bytes of a camera's records in Redis, plus a quarter of this for its webhook events. The "

@@ -44,6 +44,7 @@ from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.store.acl import check_rights
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.pictures import EventPictures
 from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.scheduler.streams.supervisor import Supervisor
 from zoofleet.v1 import (
@@ -110,7 +111,7 @@ class Scheduler:
         self._letters = DeadLetters(queue, self._store, config)
         self._streams = StreamStore(self._store, config)
         self._supervisor = Supervisor(self._streams, self._fleet, self._store, config)
-        self._streams_service = StreamsService(self._streams, queue.weights, config)
+        self._streams_service = StreamsService(self._streams, EventPictures(self._store), queue.weights, config)
         self._watchdog = Watchdog(self._store, self._fleet, queue.counts)
         self._scaler = ScalerService(self._store, self._fleet, self._streams, config)
         self._health = health.aio.HealthServicer()

@@ -25,6 +25,7 @@ from zoofleet.scheduler.jobs.validation import check_tenant
 from zoofleet.scheduler.outputs.checks import check_output
 from zoofleet.scheduler.queue.weights import WeightsRegistry
 from zoofleet.scheduler.streams.log import START, Position
+from zoofleet.scheduler.streams.pictures import EventPictures
 from zoofleet.scheduler.streams.settings import checked_settings, hide_secrets
 from zoofleet.scheduler.streams.store import StoredStream, StreamStore
 from zoofleet.v1 import jobs_pb2, streams_pb2_grpc
@@ -50,12 +51,16 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
 
     Args:
         streams: the streams in Redis.
+        pictures: their event pictures.
         weights: resolves the names of custom weights.
         config: the scheduler's limits and defaults.
     """
 
-    def __init__(self, streams: StreamStore, weights: WeightsRegistry, config: SchedulerConfig) -> None:
+    def __init__(
+        self, streams: StreamStore, pictures: EventPictures, weights: WeightsRegistry, config: SchedulerConfig
+    ) -> None:
         self._streams = streams
+        self._pictures = pictures
         self._weights = weights
         self._config = config
         self._is_closing = False
@@ -153,6 +158,20 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
                     if not request.follow:
                         return
                     await asyncio.sleep(_POLL_SECONDS)
+
+    async def ListEventPictures(  # noqa: D102, N802
+        self, request: pb.ListEventPicturesRequest, context: _Context
+    ) -> pb.ListEventPicturesResponse:
+        async with aborting(context):
+            stream = await self._streams.get(_tenant(request.tenant), parse_stream_name(request.name))
+            return await self._pictures.list(stream, request)
+
+    async def GetEventPicture(  # noqa: D102, N802
+        self, request: pb.GetEventPictureRequest, context: _Context
+    ) -> pb.EventPicture:
+        async with aborting(context):
+            stream = await self._streams.get(_tenant(request.tenant), parse_stream_name(request.name))
+            return await self._pictures.get(stream, request.picture_id)
 
     async def _checked(self, asked: pb.Stream) -> pb.Stream:
         tenant, name = _tenant(asked.tenant), parse_stream_name(asked.name)

@@ -45,6 +45,9 @@ def stream_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
     yield each(gauge, "webhook_pending", "Events that wait for delivery.", lambda s: s.webhook.pending_count)
     yield each(counter, "webhook_delivered_total", "Events delivered.", lambda s: s.webhook.delivered_count)
     yield each(counter, "webhook_expired_total", "Events that expired undelivered.", lambda s: s.webhook.expired_count)
+    yield each(gauge, "pictures", "Events that have a picture.", lambda s: s.pictures.count)
+    yield each(gauge, "picture_bytes", "Size of the event pictures.", lambda s: s.pictures.size_bytes)
+    yield each(counter, "pictures_evicted_total", "Pictures evicted for space.", lambda s: s.pictures.evicted_count)
 
 
 def _is_running(stream: Stream) -> bool:

@@ -156,11 +156,18 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 records:id and records:bytes (the log's last id and
                                 all its bytes ever), output:cursor, output:status,
                                 events:id, events:bytes, webhook:cursor,
-                                webhook:status (serialized Webhook)
+                                webhook:status (serialized Webhook),
+                                pictures:retention, pictures:count, pictures:bytes,
+                                pictures:evicted, demand (JSON of `Demand`)
     stream:{s}:records  stream  offset (bytes before it), data (serialized              entries by retention and size
                                 StreamRecord); ids are milliseconds-sequence
     stream:{s}:events   stream  like records; data is a webhook event as JSON           entries by retention and size
     stream:{s}:preview  string  the latest annotated frame as a JPEG                    PX retention
+    stream:{s}:pictures:{uid}
+                        stream  stored (ms), events, bytes, marks (serialized           entries by retention and size
+                                StoredPictures); ids are the record's microseconds-0
+    stream:{s}:pictures:{uid}:jpegs
+                        hash    id -> serialized StoredPictures with only the JPEGs     field with its entry
     streams:leases      zset    all streams by lease expiry; 0 if released              member with its stream
     streams:levels      hash    s -> feature level, if above 3; see `level_offset`      member with its stream
     streams:placed      hash    s -> worker, load and pool, joined by spaces            member when paused, deleted
@@ -373,6 +380,12 @@ def picture_data(whose: str) -> str:
 def stream(key: str) -> str:
     """Return the key of the hash of the camera stream `TENANT:NAME`."""
     return f"{ROOT}:stream:{key}"
+
+
+def stream_pictures(key: str, uid: str) -> tuple[str, str]:
+    """Return the keys of the index and the JPEGs of a camera stream's event pictures."""
+    index = f"{stream(key)}:pictures:{uid}"
+    return index, f"{index}:jpegs"
 
 
 def streams_of(tenant: str) -> tuple[str, str]:

@@ -27,6 +27,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.fleet.routing import WorkerLostError, losing
+from zoofleet.scheduler.streams.demand import Demand, Meter
 from zoofleet.scheduler.streams.placement import Costs, frame_rate, models_of, reachable_workers
 from zoofleet.scheduler.streams.recorder import Recorder
 from zoofleet.scheduler.streams.store import Lease, StreamStore
@@ -76,6 +77,8 @@ class Analysis:
         self._costs = costs
         self._config = config
         self._recorder = Recorder(store, lease)
+        saved = lease.stream.fields.get(b"demand")
+        self._demand = Demand.parse(saved) if saved and lease.stream.cause != Outage.CAUSE_UPDATED else None
         self._call: grpc.aio.StreamStreamCall[Any, Any] | None = None
         self._first_frame_at: float | None = None
         self._refused: set[str] = set()
@@ -143,7 +146,7 @@ class Analysis:
             self._call.cancel()
 
     def _load(self, worker: WorkerRecord | None = None) -> float:
-        return self._costs.load(self._settings, self._recorder.source_rate, worker)
+        return self._costs.load(self._settings, self._recorder.source_rate, worker, self._demand)
 
     async def _place(self) -> WorkerRecord:
         """Wait until a worker can run the stream, and place it on the least loaded one."""
@@ -196,6 +199,7 @@ class Analysis:
         While a commit waits, flow control holds the worker back, which then drops frames and reports their number.
         """
         joiner = Joiner(vision_pb2.FrameResults, MAX_RESULT_BYTES)
+        meter = Meter()
         patience = self._config.load_timeout + _SILENCE_SECONDS
         while True:
             try:
@@ -211,6 +215,9 @@ class Analysis:
             if isinstance(frame := joined[1], ZoofleetError):
                 return frame
             self._first_frame_at = self._first_frame_at or time.monotonic()
+            if (demand := meter.add(frame)) is not None:
+                self._demand = demand
+                await self._store.save(self._lease, {"demand": str(demand)})
             await self._recorder.add(frame, worker.worker_id, self._load(worker))
             rate = max(frame_rate(task.video, self._recorder.source_rate) for task in self._settings.tasks)
             patience = _SILENCE_SECONDS + 2 / rate
@@ -222,6 +229,7 @@ class Analysis:
             resume_from=self._recorder.checkpoint,
             end_on_loss=True,
             secret=settings.secret,
+            snapshots=settings.HasField("pictures"),
         )
         live.preview_interval.seconds = _PREVIEW_SECONDS
         options = [task.video for task in settings.tasks]

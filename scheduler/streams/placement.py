@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import grpc
@@ -14,6 +14,7 @@ from zoofleet.scheduler.fleet.backlog import device_of, item_costs
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.store.store import Store
+from zoofleet.scheduler.streams.demand import Demand
 from zoofleet.scheduler.streams.recorder import IDLE_LOAD
 from zoofleet.scheduler.streams.store import Placement
 from zoofleet.v1 import vision_pb2
@@ -60,18 +61,39 @@ class Costs:
         costs = await item_costs(self._store, self._fleet.view.values())
         self._by_device = {device: expected_item_seconds(seconds) for device, seconds in costs.items()}
 
-    def load(self, settings: Stream, source_rate: float, worker: WorkerRecord | None = None) -> float:
-        """Return the share of a worker's device time that a stream needs; without a worker, on the fastest device."""
+    def load(self, settings: Stream, source_rate: float, worker: WorkerRecord | None, demand: Demand | None) -> float:
+        """Return the share of a worker that a stream needs.
+
+        Args:
+            settings: the stream.
+            source_rate: the camera's frames per second.
+            worker: the worker; None for the fastest device.
+            demand: what workers have measured. Without it, each frame counts as one item, and decoding as free.
+        """
         if worker is not None:
             devices = [self._by_device.get(device_of(worker), self._unmeasured)]
         else:
             devices = list(self._by_device.values()) or [self._unmeasured]
-        total = IDLE_LOAD
-        for task in settings.tasks:
-            seconds = min(each.get(task.model) or each[task.model.partition("@")[0]] for each in devices)
-            frames_per_item = task.video.clip_stride or task.classify_clip.num_frames or 1
-            total += seconds * frame_rate(task.video, source_rate) / frames_per_item
-        return total
+        inference = sum(
+            rate * min(each.get(model) or each[model.partition("@")[0]] for each in devices)
+            for model, rate in _item_rates(settings, source_rate, demand)
+        )
+        decoding = 0.0 if demand is None else demand.decoding
+        has_gpu = "cuda" in self._by_device if worker is None else device_of(worker) == "cuda"
+        # A GPU computes while the CPUs decode.
+        return IDLE_LOAD + (max(inference, decoding) if has_gpu else inference + decoding)
+
+
+def _item_rates(settings: Stream, source_rate: float, demand: Demand | None) -> Iterator[tuple[str, float]]:
+    """Yield the models of a stream with the items per second that each has to run."""
+    rates = [frame_rate(task.video, source_rate) for task in settings.tasks]
+    if demand is None:
+        for task, rate in zip(settings.tasks, rates, strict=True):
+            yield task.model, rate / (task.video.clip_stride or task.classify_clip.num_frames or 1)
+    else:
+        # An overloaded worker drops frames, so it analyzes fewer than the stream needs.
+        needed = max(demand.frame_rate, *rates)
+        yield from ((model, count * needed) for model, count in demand.items_per_frame.items())
 
 
 def reachable_workers(fleet: Fleet, settings: Stream) -> list[WorkerRecord]:

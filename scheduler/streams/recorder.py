@@ -14,6 +14,7 @@ from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.names import worker_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures, detach_pictures
 from zoofleet.scheduler.streams.store import Lease, Placement, StreamStore
 from zoofleet.scheduler.streams.webhook import events_of
 from zoofleet.v1 import vision_pb2
@@ -125,8 +126,10 @@ class Recorder:
         preview = frame.preview
         frame.ClearField("checkpoint")
         frame.ClearField("preview")
+        frame.ClearField("usage")
+        pictures = detach_pictures(frame, self._lease.stream.uid)
         record.frame.CopyFrom(frame)
-        await self._commit(records, load, preview)
+        await self._commit(records, load, preview, pictures)
 
     def _continue(self, first: vision_pb2.FrameResults, microseconds: int) -> None:
         """Set the shifts that make a call's frames, which count from 0, follow the latest committed one."""
@@ -172,7 +175,9 @@ class Recorder:
             status.outage_count += 1
         return record
 
-    async def _commit(self, records: Sequence[StreamRecord], load: float, preview: bytes = b"") -> None:
+    async def _commit(
+        self, records: Sequence[StreamRecord], load: float, preview: bytes = b"", pictures: FramePictures = NO_PICTURES
+    ) -> None:
         status = self._status
         status.load = load
         placement = None
@@ -188,5 +193,6 @@ class Recorder:
             latest=self._latest,
             placement=placement,
             preview=preview,
+            pictures=pictures,
             events=[event for record in records for event in events_of(self._lease.stream, record)],
         )

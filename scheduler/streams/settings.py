@@ -18,7 +18,7 @@ from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.checks import checked_output
 from zoofleet.v1 import jobs_pb2
-from zoofleet.v1.streams_pb2 import Stream, StreamOutput, Webhook
+from zoofleet.v1.streams_pb2 import Stream, StreamOutput, StreamPictures, Webhook
 
 _SCHEMES: Final = ("rtsp", "rtsps", "http", "https")
 _MAX_SOURCE: Final = 2048
@@ -59,6 +59,14 @@ def checked_settings(asked: Stream, tenant: str, stored: Stream | None, config: 
     if asked.HasField("webhook"):
         kept = Webhook() if stored is None else stored.webhook
         settings.webhook.CopyFrom(_checked_webhook(asked.webhook, kept, settings, config))
+    if asked.HasField("pictures"):
+        if not any(task.video.lines or task.video.zones for task in settings.tasks):
+            raise InvalidArgumentError("pictures show line and zone events, but no task has a line or zone", "pictures")
+        try:
+            retention = _duration(asked.pictures, "retention", seconds_of(settings.retention), 1.0, config.max_ttl)
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(f"the pictures' {error}", "pictures.retention") from None
+        settings.pictures.retention.CopyFrom(retention)
     return settings
 
 
@@ -161,7 +169,9 @@ def _checked_output(asked: StreamOutput, settings: Stream, config: SchedulerConf
     return StreamOutput(uri=output.uri, format=output.format, roll_interval=interval)
 
 
-def _duration(message: Stream | StreamOutput, field: str, default: float, least: float, most: float) -> Duration:
+def _duration(
+    message: Stream | StreamOutput | StreamPictures, field: str, default: float, least: float, most: float
+) -> Duration:
     seconds = default
     if message.HasField(field):  # type: ignore[arg-type]
         seconds = seconds_of(getattr(message, field))

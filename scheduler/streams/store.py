@@ -24,6 +24,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.log import Page, Position
+from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures
 from zoofleet.scheduler.streams.settings import hide_secrets
 from zoofleet.v1.streams_pb2 import Outage, Stream, StreamRecord, StreamStatus
 
@@ -113,6 +114,10 @@ class StoredStream:
         if stream.HasField("webhook"):
             stream.webhook.MergeFromString(self.fields.get(b"webhook:status", b""))
             stream.webhook.pending_count = self.pending_events
+        if stream.HasField("pictures"):
+            stream.pictures.count = int(self.fields.get(b"pictures:count", 0))
+            stream.pictures.size_bytes = int(self.fields.get(b"pictures:bytes", 0))
+            stream.pictures.evicted_count = int(self.fields.get(b"pictures:evicted", 0))
         status = stream.status
         status.CopyFrom(self.status)
         # A user's change shows at once, before the next lease holder has committed it.
@@ -289,6 +294,7 @@ class StreamStore:
         placement: Placement | None,
         preview: bytes = b"",
         events: Sequence[bytes] = (),
+        pictures: FramePictures = NO_PICTURES,
     ) -> None:
         """Append records, and store what follows from them in the same step.
 
@@ -301,6 +307,7 @@ class StreamStore:
             placement: the stream's placement; None while it is paused.
             preview: a new annotated frame, if any.
             events: the webhook events of the records.
+            pictures: the pictures of the frame's events.
         """
         await self._while_leased(
             "commit_records",
@@ -315,6 +322,12 @@ class StreamStore:
             latest=latest.SerializeToString(),
             placement=str(placement or ""),
             preview=preview,
+            picture_retention=lease.stream.settings.pictures.retention.ToMilliseconds() or "",
+            picture_time=pictures.microseconds,
+            picture_count=pictures.count,
+            picture_marks=pictures.marks,
+            picture_jpegs=pictures.jpegs,
+            picture_max_bytes=self._config.max_stream_picture_bytes,
             record_count=len(records),
         )
 

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
     from zoofleet._client.video_segments import Videos
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
+    from zoofleet._values.event_pictures import EventPicture, StreamPictures
     from zoofleet._values.resources import (
         DeadLetter,
         Job,
@@ -75,6 +76,7 @@ __all__ = [
     "Detect",
     "Detections",
     "EstimateFlow",
+    "EventPicture",
     "Flow",
     "FlowEncoding",
     "FrameResults",
@@ -104,6 +106,7 @@ __all__ = [
     "Segmentation",
     "Stream",
     "StreamOutput",
+    "StreamPictures",
     "StreamRecord",
     "StreamState",
     "Task",
@@ -149,6 +152,7 @@ _HOMES: Final = {
         "WorkerState",
     ),
     "_values.results": ("Classification", "Detections", "Flow", "Outcome", "Result", "Segmentation"),
+    "_values.event_pictures": ("StreamPictures", "EventPicture"),
     "_values.stream_records": ("StreamRecord", "Outage", "OutageCause"),
     "_values.streams": ("Stream", "StreamState", "StreamOutput", "Webhook"),
     "_values.tasks": (

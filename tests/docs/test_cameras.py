@@ -46,11 +46,15 @@ def shell(code):
     return done.stdout + done.stderr
 
 
-def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
-    text = PAGE.read_text("utf-8").replace("192.168.1.20", camera).replace("PASSWORD", PASSWORD)
+def snippets(page, camera):
+    text = page.read_text("utf-8").replace("192.168.1.20", camera).replace("PASSWORD", PASSWORD)
     text = text.replace("ssdlite320_mobilenet_v3_large", DETECTOR)
+    return re.findall(r'```(\w+)(?: title="(.+)")?\n((?:.|\n)*?)```', text)
+
+
+def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     printed = ""
-    for language, title, code in re.findall(r'```(\w+)(?: title="(.+)")?\n((?:.|\n)*?)```', text):
+    for language, title, code in snippets(PAGE, camera):
         if title:
             (tmp_path / title).write_text(code)
         elif language == "python":
@@ -69,3 +73,18 @@ def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     assert {row["stream"] for row in rows} == {"yard"} and rows[-1]["outage"]["cause"] == "paused"
     assert ["square"] in [row["categories"] for row in rows]
     assert PASSWORD not in printed + up.log.read_text() + str(rows)
+
+
+def test_event_pictures_are_saved(camera, up, tmp_path):
+    add, save, script = (code for *_, code in snippets(PAGE.with_name("event-pictures.md"), camera))
+    shell(add)
+    with Client() as client:
+        block_until(lambda: client.get_stream("gate").pictures.count, "there is no picture")
+        client.pause_stream("gate")
+        results = [record.frame.results[0] for record in client.read_records("gate") if record.frame]
+    ids = {event.picture for result in results for event in result.outcome.counts.events}
+    printed = shell(save)
+    exec(script, {})
+    assert {path.stem for path in tmp_path.glob("audit/*.jpg")} == ids and all(each in printed for each in ids)
+    for name in (f"{each}.jpg" for each in ids):
+        assert (tmp_path / name).read_bytes() == (tmp_path / "audit" / name).read_bytes()

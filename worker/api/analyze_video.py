@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,10 +32,11 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.v1.vision_pb2 import TrackingState
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.video_preview import preview
+from zoofleet.worker.api.video_snapshots import Snapshots
 from zoofleet.worker.api.video_task import TaskState, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.engine.pipeline import ITEM_COUNTS, Pipeline
 from zoofleet.worker.ffmpeg import forkserver
 from zoofleet.worker.runtime.model_cache import Residency
 from zoofleet.worker.video.camera_secrets import with_login
@@ -133,6 +135,8 @@ class VideoCall:
         if live.HasField("preview_interval"):
             self._preview_interval = _seconds("preview_interval", live.preview_interval, 1, 3600)
         self._options = options
+        self._snapshots = Snapshots() if live.snapshots else None
+        self._item_counts: Counter[str] = Counter()
         self._uri = header.uri
         self._reconnects = not live.end_on_loss
         self._max_frames = header.max_frames or None
@@ -159,6 +163,7 @@ class VideoCall:
             ResourceExhaustedError: a model does not fit, or there is no space for the video.
             UnavailableError: the worker began to drain before the video was complete.
         """
+        ITEM_COUNTS.set(self._item_counts)
         forkserver.start()
         for state in self._tasks:
             # What keeps a model from loading concerns the whole call.
@@ -288,7 +293,7 @@ class VideoCall:
                     # In whole nanoseconds, as jobs have it, so that both count alike at exact thresholds.
                     state.tracker.follow(result, int(work.frame.pts * 1e9) / 1e9 + self._time_shift)
             if work.frame.index > self._resume_after:
-                await self._write_frame(work.frame, results, await self._preview(work, results))
+                await self._write_frame(work, results, await self._preview(work, results))
             frames.finish(is_typical=None not in work.results)
             self._count_drops(frames)
 
@@ -319,7 +324,8 @@ class VideoCall:
         checkpoint.time.FromNanoseconds(int(_arrival(frame) * 1e9))
         return checkpoint
 
-    async def _write_frame(self, frame: TakenFrame, results: Sequence[vision_pb2.Result], picture: bytes) -> None:
+    async def _write_frame(self, work: _FrameWork, results: Sequence[vision_pb2.Result], picture: bytes) -> None:
+        frame = work.frame
         response = vision_pb2.FrameResults(
             frame_index=frame.index,
             results=results,
@@ -329,12 +335,17 @@ class VideoCall:
             preview=picture,
         )
         response.pts.FromNanoseconds(int(frame.pts * 1e9))
+        if self._snapshots is not None:
+            trackers = [state.tracker for state in work.states]
+            response.snapshots.extend(await self._snapshots.take(frame.image, frame.pts, results, trackers))
         if self._max_delay is not None:
             latency = int((time.monotonic() - frame.arrived) * 1e9)
             response.latency.FromNanoseconds(latency)
             response.time.FromNanoseconds(time.time_ns() - latency)
             response.dropped_frame_count = frame.dropped_count
             response.reconnection_count = frame.reconnection_count
+            response.usage.item_counts.update(self._item_counts)
+            response.usage.decoder_seconds = frame.decoder_seconds / self._config.resolved_threads()
         self._pipeline.batcher.measurements.video_frames += 1
         for message in cut(vision_pb2.AnalyzeVideoResponse, response):
             await self._context.write(message)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar
 
@@ -34,7 +35,7 @@ from zoofleet.worker.runtime.model_cache import ModelUse, Residency
 from zoofleet.worker.runtime.runner import Raw, Runner
 from zoofleet.worker.runtime.transfer import transfer_for
 
-__all__ = ["Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
+__all__ = ["ITEM_COUNTS", "Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
 
 _T = TypeVar("_T")
 _Answer = TypeVar("_Answer")
@@ -42,6 +43,9 @@ _Answer = TypeVar("_Answer")
 
 _RESERVED_SHARE: Final = 8
 """One in so many slots, and at least one of several, is never taken by bulk items: interactive ones need not wait."""
+
+ITEM_COUNTS: Final[ContextVar[Counter[str] | None]] = ContextVar("item_counts", default=None)
+"""Where `Pipeline.run` counts the current call's items by model, tiles and crops included."""
 
 Encode: TypeAlias = Callable[[Outcome | ZoofleetError, Precision], _Answer]
 """Makes the caller's answer of an item's outcome, or of the error in its place, and of the precision that it ran at."""
@@ -300,6 +304,8 @@ class Pipeline:
             use = await self._residency.acquire(spec.model)
         except ZoofleetError as error:
             return encode(error, spec.precision)
+        if (counts := ITEM_COUNTS.get()) is not None:
+            counts[str(spec.model)] += 1
         answered: asyncio.Future[Any] = self._loop.create_future()
 
         def end(answer: _Answer | None) -> None:

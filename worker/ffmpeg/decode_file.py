@@ -10,6 +10,7 @@ import json
 import mmap
 import signal
 import socket
+import time
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
@@ -136,6 +137,7 @@ class Output:
             ticks=frame.ticks,
             is_key=frame.is_key,
             takers=takers,
+            decoder_seconds=time.process_time(),
             **fields,
         )
 

@@ -83,6 +83,7 @@ class TakenFrame:
         arrived: when a live source's frame arrived, on the clock `time.monotonic`; 0 for a file.
         dropped_count: number of a live source's frames that were dropped right before this one.
         reconnection_count: how often a live source had been lost and found again before.
+        decoder_seconds: the CPU time that the decoder has used up to this frame.
     """
 
     index: int
@@ -95,6 +96,7 @@ class TakenFrame:
     arrived: float = 0.0
     dropped_count: int = 0
     reconnection_count: int = 0
+    decoder_seconds: float = 0.0
 
 
 class DecodedFrames(DecoderThread[TakenFrame]):

@@ -96,6 +96,8 @@ def make_app(config: SchedulerConfig, views: Views, ending: asyncio.Event, *, is
             Route("/errors", page.errors),
             Route("/pictures/{name}.jpg", page.picture),
             Route("/camera.jpg", page.camera),
+            Route("/camera-events", page.camera_events),
+            Route("/event.jpg", page.event_picture),
             Route("/login", page.log_in, methods=["GET", "POST"]),
             Route("/logout", page.log_out, methods=["POST"]),
             Mount("/static", StaticFiles(directory=_STATIC)),
@@ -172,6 +174,17 @@ class _Page:
         """Answer with a stream's latest annotated frame."""
         owner, name = (request.query_params.get(key, "") for key in ("tenant", "name"))
         return Response(await self._views.camera(await self._tenant_of(request), owner, name), media_type="image/jpeg")
+
+    async def camera_events(self, request: Request) -> Response:
+        """Answer with a page of a stream's event pictures."""
+        owner, name, after = (request.query_params.get(key, "") for key in ("tenant", "name", "after"))
+        return HTMLResponse(await self._views.camera_events(await self._tenant_of(request), owner, name, after))
+
+    async def event_picture(self, request: Request) -> Response:
+        """Answer with the picture of an event."""
+        owner, name, picture = (request.query_params.get(key, "") for key in ("tenant", "name", "picture"))
+        jpeg = await self._views.event_picture(await self._tenant_of(request), owner, name, picture)
+        return Response(jpeg, media_type="image/jpeg")
 
     async def log_in(self, request: Request) -> Response:
         """Keep the token of the form in a cookie, if it is somebody's. Who reloads the answer gets the page."""

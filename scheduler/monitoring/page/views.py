@@ -16,6 +16,8 @@ import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from zoofleet._catalog import shown_name
+from zoofleet._values.event_pictures import EventPicture
+from zoofleet._wire.names import is_stream_id
 from zoofleet.errors import JobNotFoundError, NotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
@@ -30,8 +32,9 @@ from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Censuses
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
-from zoofleet.scheduler.streams.store import StreamStore
-from zoofleet.v1 import jobs_pb2, models_pb2, vision_pb2
+from zoofleet.scheduler.streams.pictures import EventPictures
+from zoofleet.scheduler.streams.store import StoredStream, StreamStore
+from zoofleet.v1 import jobs_pb2, models_pb2, streams_pb2, vision_pb2
 
 __all__ = ["Views", "render"]
 
@@ -50,6 +53,8 @@ _LEASES: Final = 100
 
 _PACE_SECONDS: Final = 60.0
 """The time over which a job's rate is measured."""
+
+_EVENT_PICTURES: Final = 24
 
 _SECTIONS: Final = ("summary", "problems", "cameras", "jobs", "results", "queue", "workers", "dead_letters")
 
@@ -121,6 +126,7 @@ class Views:
         self._rates = _Rates()
         self._censuses = Censuses(store)
         self._streams = StreamStore(store, config)
+        self._event_pictures = EventPictures(store)
         self.pictures = Pictures(store, queue.newest)
 
     async def of(self, tenant: str) -> Mapping[str, str]:
@@ -149,6 +155,23 @@ class Views:
         if jpeg is None:
             raise NotFoundError("there is no such camera, or it has no frame")
         return jpeg
+
+    async def camera_events(self, tenant: str, owner: str, name: str, after: str) -> str:
+        """Return the page of a stream's event pictures after a page token, as HTML."""
+        stream = await self._stream(tenant, owner, name)
+        request = streams_pb2.ListEventPicturesRequest(page_size=_EVENT_PICTURES, page_token=after)
+        page = await self._event_pictures.list(stream, request)
+        pictures = list(map(EventPicture.from_proto, page.pictures))
+        return render("event_pictures.html", stream=stream, pictures=pictures, after=page.next_page_token)
+
+    async def event_picture(self, tenant: str, owner: str, name: str, picture_id: str) -> bytes:
+        """Return the picture of an event as a JPEG, if the tenant may see it. Raises NotFoundError."""
+        return (await self._event_pictures.get(await self._stream(tenant, owner, name), picture_id)).jpeg
+
+    async def _stream(self, tenant: str, owner: str, name: str) -> StoredStream:
+        if tenant not in ("", owner) or ":" in owner or not is_stream_id(name):
+            raise NotFoundError("there is no such camera")
+        return await self._streams.get(owner, name)
 
     async def _make(self, tenant: str, paces: _Paces) -> dict[str, str]:
         workers = list(self._fleet.view.values())

@@ -17,7 +17,7 @@ PANELS: Final = {
     "Options": "--model --out --json --plots --like --precision",
     "Input": "--manifest --skip-done --secret --annotations --limit --size",
     "Output": "--annotate --output-uri --output-format --prune --roll-interval --retention --webhook --webhook-secret "
-    "--baseline",
+    "--pictures --picture-retention --baseline",
     "Load": "--mode --concurrency --rate --arrivals --streams --job-items --duration --count --warmup --timeout",
     **dict.fromkeys(("Classification", "Detection", "Clips and flow"), ""),  # from the table of task options
     "Video": "--max-frames --live --max-delay",
@@ -46,6 +46,7 @@ EXAMPLES: Final = {
     "cameras add": "cameras add door rtsp://camera/live -m fcos_resnet50_fpn \\\n"
     "    --line entry=0,0.5,1,0.5 --retention 2h",
     "cameras apply": "cameras apply cameras.toml",
+    "cameras pictures": "cameras pictures door --since 1h --out audit",
     "cameras list": "cameras list --json",
     **{f"cameras {verb}": f"cameras {verb} door" for verb in ("show", "watch", "pause", "resume", "delete")},
     "models list": "models list --task detect\nmodels list 'resnet*' --json",

@@ -110,6 +110,14 @@ def deadline_at(text: str) -> datetime:
     )
 
 
+def past_time(text: str) -> datetime:
+    """Return a time given as for `deadline_at`, where a duration counts back from now."""
+    with suppress(ValueError, OverflowError):
+        if text[-1:].isalpha():
+            return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
+    return deadline_at(text)
+
+
 _SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 

@@ -66,6 +66,10 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
         expired = f", [red]{webhook.expired_count:,} expired[/]" if webhook.expired_count else ""
         error = f", [red]{escape(str(webhook.error))}[/]" if webhook.error else ""
         yield "webhook", f"{escape(webhook.url)}, {events}{expired}{error}"
+    if (pictures := stream.pictures) is not None:
+        evicted = f", [yellow]{pictures.evicted_count:,} evicted for space[/]" if pictures.evicted_count else ""
+        size = f"{pictures.size_bytes / 2**20:.1f} MiB"
+        yield "pictures", f"{pictures.count:,} in {size}, kept for {pictures.retention}{evicted}"
     for counts in stream.counts:
         for line in count_lines(counts):
             yield "count", escape(line)
@@ -101,7 +105,8 @@ def record_lines(record: StreamRecord) -> Iterator[str]:
         yield f"{time}  frame {frame.frame_index}{dropped}: {'; '.join(map(_summary, frame.results))}"
         for result in frame.results:
             for event in counts.events if (counts := getattr(result.outcome, "counts", None)) else ():
-                yield f"{time}  {event.name}: {event.category} #{event.track_id} {event.type}"
+                picture = f", picture {event.picture}" if event.picture else ""
+                yield f"{time}  {event.name}: {event.category} #{event.track_id} {event.type}{picture}"
 
 
 def _summary(result: Result) -> str:

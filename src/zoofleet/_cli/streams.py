@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from datetime import timedelta
 from enum import Enum
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -12,8 +13,9 @@ import typer
 
 from zoofleet._cli import options as shared
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import escape, printable, stderr, stdout
+from zoofleet._cli.console import counted, escape, printable, stderr, stdout
 from zoofleet._cli.durations import duration_option
+from zoofleet._cli.event_pictures import Pictures, picture_table
 from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
 from zoofleet._cli.stream_views import describe, record_lines, stream_table
 from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
@@ -76,6 +78,11 @@ def add(
             metavar="KEY", envvar="ZOOFLEET_WEBHOOK_SECRET", help="Sign the webhook's requests with this key."
         ),
     ] = "",
+    pictures: Annotated[bool, typer.Option("--pictures", help="Keep a picture of each line and zone event.")] = False,
+    picture_retention: Annotated[
+        float | None,
+        duration_option(maximum=_MAX_SECONDS, help="How long pictures are kept. --retention by default."),
+    ] = None,
     pool: shared.Pool = "",
     tenant: Tenant = "",
     replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the camera exists.")] = False,
@@ -83,11 +90,13 @@ def add(
     **options: Any,
 ) -> None:
     """Add a camera. It runs until it is paused or deleted."""
-    from zoofleet import OutputFormat, StreamOutput, Webhook
+    from zoofleet import OutputFormat, StreamOutput, StreamPictures, Webhook
 
     tasks = in_videos(tasks_of(model, options), options)
     if not webhook and context.obj is None:  # a file may have a default secret for its cameras with a webhook
         shared.warn_unused(context, "without --webhook", "webhook_secret")
+    if not pictures and context.obj is None:
+        shared.warn_unused(context, "without --pictures", "picture_retention")
     output = None
     if output_uri:
         output_as = OutputFormat[(output_format or _Format.JSONL).name]
@@ -103,6 +112,7 @@ def add(
         "retention": _timedelta(retention),
         "output": output,
         "webhook": Webhook(webhook, webhook_secret) if webhook else None,
+        "pictures": StreamPictures(_timedelta(picture_retention)) if pictures else None,
         "pool": pool,
         "tenant": tenant,
     }
@@ -189,6 +199,39 @@ def watch(
             else:
                 sys.stdout.writelines(f"{printable(line)}\n" for line in record_lines(record))
             sys.stdout.flush()
+
+
+@app.command()
+def pictures(
+    name: Name,
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="The 'picture' of events. All by default.")
+    ] = None,
+    since: Annotated[str, typer.Option(metavar="TIME", help="Such as 2027-01-31T18:00, or 2h for 2 hours ago.")] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help="List only events before this time.")] = "",
+    limit: Annotated[int, typer.Option(min=1, help="Maximum pictures to list.")] = 100,
+    out: Annotated[Path | None, typer.Option(file_okay=False, help="Save the pictures here, as ID.jpg.")] = None,
+    tenant: Tenant = "",
+    as_json: AsJson = False,
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    """List or save the pictures of a camera's events, newest first."""
+    if ids and (since or until):
+        raise typer.BadParameter("--since and --until cannot be used with ids")
+    start, end = (shared.past_time(text) if text else None for text in (since, until))
+    with connect(address) as client:
+        if client.get_stream(name, tenant=tenant).pictures is None:
+            stderr().print(f"{escape(name)} keeps no new pictures; add it with --pictures --replace.")
+        fetcher = Pictures(client, name, tenant, out)
+        listed = iter(()) if ids else client.list_event_pictures(name, since=start, until=end, tenant=tenant)
+        rows = list(fetcher.rows(ids or islice(listed, limit)))
+        print_list(rows, "pictures", picture_table, as_json)
+        if next(listed, None) is not None:
+            stderr().print(f"There are more than {limit} pictures; raise --limit to list them.")
+    if out is not None and rows:
+        stderr().print(f"Saved {counted(len(rows), 'picture')} in {escape(str(out))}.")
+    if fetcher.missing_count:
+        raise typer.Exit(1)
 
 
 @app.command()

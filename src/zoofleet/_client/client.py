@@ -250,6 +250,8 @@ class Client:
     resume_stream = _blocking(AsyncClient.resume_stream)
     remove_stream = _blocking(AsyncClient.remove_stream)
     read_records = _blocking(AsyncClient.read_records)
+    list_event_pictures = _blocking(AsyncClient.list_event_pictures)
+    get_event_picture = _blocking(AsyncClient.get_event_picture)
 
     list_dead_letters = _blocking(AsyncClient.list_dead_letters)
     get_dead_letter = _blocking(AsyncClient.get_dead_letter)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from zoofleet._client.connection import Connection, responses
 from zoofleet._client.items import Uri
 from zoofleet._client.retry import Backoff
+from zoofleet._values.event_pictures import EventPicture, StreamPictures
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.streams import Stream, StreamOutput, Webhook
 from zoofleet._values.tasks import Task
@@ -38,6 +39,7 @@ class StreamsCalls(Connection):
         retention: timedelta | None = None,
         output: StreamOutput | None = None,
         webhook: Webhook | None = None,
+        pictures: StreamPictures | None = None,
         pool: str = "",
         tenant: str = "",
         replace: bool = False,
@@ -57,6 +59,7 @@ class StreamsCalls(Connection):
             retention: how long records are kept. None for the server's default, 24 hours.
             output: where records are written as files.
             webhook: where line and zone events are sent.
+            pictures: keep a picture of each line and zone event.
             pool: the pool of workers that run it. Empty for the client's pool, or else any.
             tenant: the owner. Empty for the caller's own.
             replace: if the stream exists with other settings, change them. It keeps its records and counts.
@@ -84,6 +87,8 @@ class StreamsCalls(Connection):
                 stream.output.CopyFrom(output.to_proto())
             if webhook is not None:
                 stream.webhook.CopyFrom(webhook.to_proto())
+            if pictures is not None:
+                stream.pictures.CopyFrom(pictures.to_proto())
         except (AttributeError, OverflowError, TypeError, ValueError) as error:
             raise InvalidArgumentError(f"invalid settings for stream {name!r}: {error}") from None
         field = field_for("stream", stream)
@@ -141,6 +146,43 @@ class StreamsCalls(Connection):
         """
         request = streams_pb2.DeleteStreamRequest(name=_full(name), tenant=tenant, force=force)
         await self._call(self._cameras.DeleteStream, request)
+
+    async def list_event_pictures(
+        self, name: str, *, since: datetime | None = None, until: datetime | None = None, tenant: str = ""
+    ) -> AsyncGenerator[EventPicture]:
+        """Yield a stream's retained event pictures without their JPEGs, newest first.
+
+        Args:
+            name: the stream's name.
+            since: only events at or after this time. A time without a zone is local.
+            until: only events before this time.
+            tenant: the owner. Empty for the caller's own.
+
+        Raises:
+            NotFoundError: there is no such stream.
+        """
+        request = streams_pb2.ListEventPicturesRequest(name=_full(name), tenant=tenant)
+        for field, time in ((request.start_time, since), (request.end_time, until)):
+            if time is not None:
+                field.FromDatetime(time.astimezone())
+        async for page in self._pages(self._cameras.ListEventPictures, request):
+            for picture in page.pictures:
+                yield EventPicture.from_proto(picture)
+
+    async def get_event_picture(self, name: str, picture_id: str, *, tenant: str = "") -> EventPicture:
+        """Return the picture of an event.
+
+        Args:
+            name: the stream's name.
+            picture_id: the event's `picture`.
+            tenant: the owner. Empty for the caller's own.
+
+        Raises:
+            NotFoundError: there is no such stream, or the picture has expired or is another stream's.
+            InvalidArgumentError: the id is malformed.
+        """
+        request = streams_pb2.GetEventPictureRequest(name=_full(name), tenant=tenant, picture_id=picture_id)
+        return EventPicture.from_proto(await self._call(self._cameras.GetEventPicture, request))
 
     async def read_records(
         self, name: str, *, cursor: str = "", follow: bool = False, only_new: bool = False, tenant: str = ""

@@ -108,7 +108,10 @@ def _stream_schema() -> Any:
     text, time = pa.string(), pa.timestamp("us", "UTC")
     outage = pa.struct([("cause", text), ("start", time), ("end", time), ("error", text)])
     own = [("latency", pa.float64()), ("dropped", pa.int64()), ("outage", outage), ("expired", pa.int64())]
-    return pa.schema([("stream", text), ("time", time), *own, *_schema()])
+    job = _schema()
+    events = pa.list_(pa.struct([*job.field("events").type.value_type, ("picture", text)]))
+    job = job.set(job.get_field_index("events"), pa.field("events", events))
+    return pa.schema([("stream", text), ("time", time), *own, *job])
 
 
 @cache

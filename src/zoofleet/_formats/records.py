@@ -157,6 +157,9 @@ def _(outcome: Detections) -> dict[str, Any]:
         fields["track_ids"] = outcome.track_ids.tolist()
     if outcome.counts is not None:
         fields |= asdict(outcome.counts)
+        for event in fields["events"]:
+            if event["picture"] is None:  # only cameras have pictures
+                del event["picture"]
     if outcome.reused:
         fields["reused"] = True
     return fields

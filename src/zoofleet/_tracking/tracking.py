@@ -38,6 +38,16 @@ class TrackedTask:
         """The next track id to assign."""
         return self._tracker.next_id
 
+    @property
+    def options(self) -> vision_pb2.VideoTaskOptions:
+        """Has the lines and zones."""
+        return self._options
+
+    @property
+    def alive(self) -> set[int]:
+        """The ids of the tracks that have not ended."""
+        return self._tracker.alive
+
     def totals(self) -> vision_pb2.Counts:
         """Return the totals after the last frame, without events."""
         return self._counter.totals() if self._counter else vision_pb2.Counts()

@@ -124,6 +124,7 @@ class CountEvent:
         dwell_seconds: for "exit", how long the object was in the zone. None for other types.
         after_gap: for "enter", the object appeared right after a gap in the video. For "exit", its stay began or ended
             at a gap, or includes one, so `dwell_seconds` is uncertain.
+        picture: the id for `get_event_picture`, in a stream that keeps pictures. Otherwise None.
     """
 
     type: _EventType
@@ -132,6 +133,7 @@ class CountEvent:
     track_id: int
     dwell_seconds: float | None = None
     after_gap: bool = False
+    picture: str | None = None
 
     def to_proto(self) -> vision_pb2.CountEvent:
         """Return the message of the same name."""
@@ -142,7 +144,7 @@ class CountEvent:
         """Make one from the message of the same name."""
         kind = cast("_EventType", vision_pb2.CountEventType.Name(proto.type).removeprefix(_EVENT_PREFIX).lower())
         dwell = proto.dwell_seconds if kind == "exit" else None
-        return cls(kind, proto.name, proto.category, proto.track_id, dwell, proto.after_gap)
+        return cls(kind, proto.name, proto.category, proto.track_id, dwell, proto.after_gap, proto.picture or None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from enum import Enum
 
 from zoofleet._values.counts import Counts
 from zoofleet._values.enums import member
+from zoofleet._values.event_pictures import StreamPictures
 from zoofleet._values.resources import OutputFormat
 from zoofleet._values.stream_records import Outage
 from zoofleet._values.tasks import Task
@@ -137,7 +138,8 @@ class Stream:
         frame_rate: frames analyzed per second, recently. 0 unless it is running.
         delay: seconds from the latest frame's arrival at the worker to its results.
         counts: the totals of lines and zones, one for each task. Empty if no task tracks.
-        load: the estimated share of one worker's device time that it needs.
+        load: the share of one worker that its models and its decoder need.
+        pictures: the pictures of its events, if it keeps any.
     """
 
     name: str
@@ -166,6 +168,7 @@ class Stream:
     delay: float
     counts: tuple[Counts, ...]
     load: float
+    pictures: StreamPictures | None = None
 
     @classmethod
     def from_proto(cls, proto: streams_pb2.Stream) -> Stream:
@@ -202,4 +205,5 @@ class Stream:
             delay=status.delay.ToMicroseconds() / 1e6,
             counts=tuple(map(Counts.from_proto, status.counts)),
             load=status.load,
+            pictures=StreamPictures.from_proto(proto.pictures) if proto.HasField("pictures") else None,
         )

@@ -44,6 +44,7 @@ class Stream(message.Message):
     CREATE_TIME_FIELD_NUMBER: builtins.int
     UPDATE_TIME_FIELD_NUMBER: builtins.int
     STATUS_FIELD_NUMBER: builtins.int
+    PICTURES_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`streams/{stream}`: 1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit."""
     tenant: builtins.str
@@ -90,6 +91,10 @@ class Stream(message.Message):
     def status(self) -> StreamStatus:
         """Output only."""
 
+    @builtins.property
+    def pictures(self) -> StreamPictures:
+        """Keeps a picture of each line and zone event. None if unset."""
+
     def __init__(
         self,
         *,
@@ -107,10 +112,11 @@ class Stream(message.Message):
         create_time: timestamp_pb2.Timestamp | None = ...,
         update_time: timestamp_pb2.Timestamp | None = ...,
         status: StreamStatus | None = ...,
+        pictures: StreamPictures | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "output", b"output", "retention", b"retention", "status", b"status", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "output", b"output", "pictures", b"pictures", "retention", b"retention", "status", b"status", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "name", b"name", "output", b"output", "pool", b"pool", "retention", b"retention", "secret", b"secret", "source", b"source", "status", b"status", "tasks", b"tasks", "tenant", b"tenant", "uid", b"uid", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "name", b"name", "output", b"output", "pictures", b"pictures", "pool", b"pool", "retention", b"retention", "secret", b"secret", "source", b"source", "status", b"status", "tasks", b"tasks", "tenant", b"tenant", "uid", b"uid", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -181,7 +187,7 @@ class StreamStatus(message.Message):
     frame_rate: builtins.float
     """Frames analyzed per second, recently. 0 unless it is running."""
     load: builtins.float
-    """The estimated share of one worker's device time that it needs. Above 1, frames are dropped on any worker."""
+    """The share of one worker that its models and its decoder need. Above 1, frames are dropped on any worker."""
     @builtins.property
     def last_error(self) -> status_pb2.Status:
         """The latest error of the camera, a worker or a task. It stays set after recovery."""
@@ -312,6 +318,110 @@ class Webhook(message.Message):
     _HasFieldArgType: _TypeAlias = typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = typing.Literal["delivered_count", b"delivered_count", "error", b"error", "expired_count", b"expired_count", "pending_count", b"pending_count", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class StreamPictures(message.Message):
+    """The pictures of a stream's events. Beyond the scheduler's `max_stream_picture_bytes`, the oldest are evicted."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    RETENTION_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    SIZE_BYTES_FIELD_NUMBER: builtins.int
+    EVICTED_COUNT_FIELD_NUMBER: builtins.int
+    count: builtins.int
+    """Output only. Events that have a picture now."""
+    size_bytes: builtins.int
+    """Output only. Their size in storage."""
+    evicted_count: builtins.int
+    """Output only. Pictures that were evicted before the end of their retention, in total."""
+    @builtins.property
+    def retention(self) -> duration_pb2.Duration:
+        """How long they are kept. `Stream.retention` if unset."""
+
+    def __init__(
+        self,
+        *,
+        retention: duration_pb2.Duration | None = ...,
+        count: builtins.int = ...,
+        size_bytes: builtins.int = ...,
+        evicted_count: builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["retention", b"retention"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["count", b"count", "evicted_count", b"evicted_count", "retention", b"retention", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class EventPicture(message.Message):
+    """The picture of a line or zone event."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    EVENT_FIELD_NUMBER: builtins.int
+    TIME_FIELD_NUMBER: builtins.int
+    FRAME_TIME_FIELD_NUMBER: builtins.int
+    BOX_FIELD_NUMBER: builtins.int
+    JPEG_FIELD_NUMBER: builtins.int
+    jpeg: builtins.bytes
+    """The frame with the object's box and path and the line or zone, above a caption. Empty in listings."""
+    @builtins.property
+    def event(self) -> vision_pb2.CountEvent:
+        """The event, whose `picture` is this picture's id."""
+
+    @builtins.property
+    def time(self) -> timestamp_pb2.Timestamp:
+        """The time of the event's record."""
+
+    @builtins.property
+    def frame_time(self) -> timestamp_pb2.Timestamp:
+        """The time of the frame that is shown. It is earlier if the object was no longer visible."""
+
+    @builtins.property
+    def box(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The object's x0, y0, x1, y1 in fractions of the frame. Empty if it has not been seen since a gap."""
+
+    def __init__(
+        self,
+        *,
+        event: vision_pb2.CountEvent | None = ...,
+        time: timestamp_pb2.Timestamp | None = ...,
+        frame_time: timestamp_pb2.Timestamp | None = ...,
+        box: abc.Iterable[builtins.float] | None = ...,
+        jpeg: builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["event", b"event", "frame_time", b"frame_time", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["box", b"box", "event", b"event", "frame_time", b"frame_time", "jpeg", b"jpeg", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class StoredPictures(message.Message):
+    """The pictures of one record as schedulers store them. No RPC returns it."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: builtins.int
+    SNAPSHOTS_FIELD_NUMBER: builtins.int
+    format: builtins.int
+    """The version of this message: 1."""
+    @builtins.property
+    def snapshots(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Snapshot]:
+        """The record's snapshots. One copy has their marks, and another their JPEGs."""
+
+    def __init__(
+        self,
+        *,
+        format: builtins.int = ...,
+        snapshots: abc.Iterable[vision_pb2.Snapshot] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["format", b"format", "snapshots", b"snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -655,6 +765,104 @@ class DeleteStreamRequest(message.Message):
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = typing.Literal["force", b"force", "name", b"name", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ListEventPicturesRequest(message.Message):
+    """Asks for a page of a stream's event pictures."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    START_TIME_FIELD_NUMBER: builtins.int
+    END_TIME_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """`streams/{stream}`."""
+    tenant: builtins.str
+    """The owner."""
+    page_size: builtins.int
+    """Maximum pictures to return. At most 1000; 100 if 0."""
+    page_token: builtins.str
+    """From the previous response; empty for the first page."""
+    @builtins.property
+    def start_time(self) -> timestamp_pb2.Timestamp:
+        """Only events at or after this time, if set."""
+
+    @builtins.property
+    def end_time(self) -> timestamp_pb2.Timestamp:
+        """Only events before this time, if set."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        tenant: builtins.str = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+        start_time: timestamp_pb2.Timestamp | None = ...,
+        end_time: timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "start_time", b"start_time", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ListEventPicturesResponse(message.Message):
+    """A page of event pictures."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    PICTURES_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """For the next page; empty on the last one."""
+    @builtins.property
+    def pictures(self) -> containers.RepeatedCompositeFieldContainer[EventPicture]:
+        """Newest first."""
+
+    def __init__(
+        self,
+        *,
+        pictures: abc.Iterable[EventPicture] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["next_page_token", b"next_page_token", "pictures", b"pictures"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class GetEventPictureRequest(message.Message):
+    """Names the picture of an event."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    PICTURE_ID_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """`streams/{stream}`."""
+    tenant: builtins.str
+    """The owner."""
+    picture_id: builtins.str
+    """The event's `picture`."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        tenant: builtins.str = ...,
+        picture_id: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["name", b"name", "picture_id", b"picture_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -87,6 +87,16 @@ class StreamsStub(object):
                 request_serializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsResponse.FromString,
                 _registered_method=True)
+        self.ListEventPictures = channel.unary_unary(
+                '/zoofleet.v1.Streams/ListEventPictures',
+                request_serializer=zoofleet_dot_v1_dot_streams__pb2.ListEventPicturesRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_streams__pb2.ListEventPicturesResponse.FromString,
+                _registered_method=True)
+        self.GetEventPicture = channel.unary_unary(
+                '/zoofleet.v1.Streams/GetEventPicture',
+                request_serializer=zoofleet_dot_v1_dot_streams__pb2.GetEventPictureRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_streams__pb2.EventPicture.FromString,
+                _registered_method=True)
 
 
 class StreamsServicer(object):
@@ -194,6 +204,29 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListEventPictures(self, request, context):
+        """Lists the retained pictures of a stream's events without their JPEGs, newest first.
+
+        Status codes:
+        INVALID_ARGUMENT     a negative page_size or a page_token of another list
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetEventPicture(self, request, context):
+        """Returns the picture of an event.
+
+        Status codes:
+        INVALID_ARGUMENT     a malformed picture_id
+        NOT_FOUND            the picture has expired or is not this stream's; the message says which
+        FAILED_PRECONDITION  a newer scheduler has stored it in a format that this one cannot read
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StreamsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -236,6 +269,16 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.ReadRecords,
                     request_deserializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsResponse.SerializeToString,
+            ),
+            'ListEventPictures': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListEventPictures,
+                    request_deserializer=zoofleet_dot_v1_dot_streams__pb2.ListEventPicturesRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_streams__pb2.ListEventPicturesResponse.SerializeToString,
+            ),
+            'GetEventPicture': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetEventPicture,
+                    request_deserializer=zoofleet_dot_v1_dot_streams__pb2.GetEventPictureRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_streams__pb2.EventPicture.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -466,6 +509,60 @@ class Streams(object):
             '/zoofleet.v1.Streams/ReadRecords',
             zoofleet_dot_v1_dot_streams__pb2.ReadRecordsRequest.SerializeToString,
             zoofleet_dot_v1_dot_streams__pb2.ReadRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListEventPictures(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Streams/ListEventPictures',
+            zoofleet_dot_v1_dot_streams__pb2.ListEventPicturesRequest.SerializeToString,
+            zoofleet_dot_v1_dot_streams__pb2.ListEventPicturesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetEventPicture(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Streams/GetEventPicture',
+            zoofleet_dot_v1_dot_streams__pb2.GetEventPictureRequest.SerializeToString,
+            zoofleet_dot_v1_dot_streams__pb2.EventPicture.FromString,
             options,
             channel_credentials,
             insecure,

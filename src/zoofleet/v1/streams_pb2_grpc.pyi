@@ -104,6 +104,21 @@ class StreamsStub:
       INVALID_ARGUMENT     a cursor of another stream
       NOT_FOUND            the stream was deleted during the call
     """
+    ListEventPictures: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ListEventPicturesRequest, _streams_pb2.ListEventPicturesResponse]
+    """Lists the retained pictures of a stream's events without their JPEGs, newest first.
+
+    Status codes:
+      INVALID_ARGUMENT     a negative page_size or a page_token of another list
+    """
+    GetEventPicture: _grpc.UnaryUnaryMultiCallable[_streams_pb2.GetEventPictureRequest, _streams_pb2.EventPicture]
+    """Returns the picture of an event.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed picture_id
+      NOT_FOUND            the picture has expired or is not this stream's; the message says which
+      FAILED_PRECONDITION  a newer scheduler has stored it in a format that this one cannot read
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
 
 @_typing.type_check_only
 class StreamsAsyncStub(StreamsStub):
@@ -179,6 +194,21 @@ class StreamsAsyncStub(StreamsStub):
     Status codes:
       INVALID_ARGUMENT     a cursor of another stream
       NOT_FOUND            the stream was deleted during the call
+    """
+    ListEventPictures: _aio.UnaryUnaryMultiCallable[_streams_pb2.ListEventPicturesRequest, _streams_pb2.ListEventPicturesResponse]  # type: ignore[assignment]
+    """Lists the retained pictures of a stream's events without their JPEGs, newest first.
+
+    Status codes:
+      INVALID_ARGUMENT     a negative page_size or a page_token of another list
+    """
+    GetEventPicture: _aio.UnaryUnaryMultiCallable[_streams_pb2.GetEventPictureRequest, _streams_pb2.EventPicture]  # type: ignore[assignment]
+    """Returns the picture of an event.
+
+    Status codes:
+      INVALID_ARGUMENT     a malformed picture_id
+      NOT_FOUND            the picture has expired or is not this stream's; the message says which
+      FAILED_PRECONDITION  a newer scheduler has stored it in a format that this one cannot read
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
 
 class StreamsServicer(metaclass=_abc_1.ABCMeta):
@@ -300,6 +330,33 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           INVALID_ARGUMENT     a cursor of another stream
           NOT_FOUND            the stream was deleted during the call
+        """
+
+    @_abc_1.abstractmethod
+    def ListEventPictures(
+        self,
+        request: _streams_pb2.ListEventPicturesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.ListEventPicturesResponse, _abc.Awaitable[_streams_pb2.ListEventPicturesResponse]]:
+        """Lists the retained pictures of a stream's events without their JPEGs, newest first.
+
+        Status codes:
+          INVALID_ARGUMENT     a negative page_size or a page_token of another list
+        """
+
+    @_abc_1.abstractmethod
+    def GetEventPicture(
+        self,
+        request: _streams_pb2.GetEventPictureRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.EventPicture, _abc.Awaitable[_streams_pb2.EventPicture]]:
+        """Returns the picture of an event.
+
+        Status codes:
+          INVALID_ARGUMENT     a malformed picture_id
+          NOT_FOUND            the picture has expired or is not this stream's; the message says which
+          FAILED_PRECONDITION  a newer scheduler has stored it in a format that this one cannot read
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
 
 def add_StreamsServicer_to_server(servicer: StreamsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

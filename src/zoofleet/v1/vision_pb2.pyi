@@ -1801,10 +1801,13 @@ class LiveOptions(message.Message):
     PREVIEW_INTERVAL_FIELD_NUMBER: builtins.int
     END_ON_LOSS_FIELD_NUMBER: builtins.int
     SECRET_FIELD_NUMBER: builtins.int
+    SNAPSHOTS_FIELD_NUMBER: builtins.int
     end_on_loss: builtins.bool
     """Ends the call with the reason when the source at `VideoHeader.uri` is lost, instead of reconnecting."""
     secret: builtins.str
     """The name of a login in the worker's `camera_secrets_file`, in place of a login in `VideoHeader.uri`."""
+    snapshots: builtins.bool
+    """Requests `FrameResults.snapshots`."""
     @builtins.property
     def max_delay(self) -> duration_pb2.Duration:
         """How long after a frame's arrival its results may come. If the models cannot keep up, the oldest frames are dropped;
@@ -1829,10 +1832,11 @@ class LiveOptions(message.Message):
         preview_interval: duration_pb2.Duration | None = ...,
         end_on_loss: builtins.bool = ...,
         secret: builtins.str = ...,
+        snapshots: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["end_on_loss", b"end_on_loss", "max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end_on_loss", b"end_on_loss", "max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from", "secret", b"secret", "snapshots", b"snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2315,6 +2319,7 @@ class CountEvent(message.Message):
     TRACK_ID_FIELD_NUMBER: builtins.int
     DWELL_SECONDS_FIELD_NUMBER: builtins.int
     AFTER_GAP_FIELD_NUMBER: builtins.int
+    PICTURE_FIELD_NUMBER: builtins.int
     type: CountEventType.ValueType
     """What it did."""
     name: builtins.str
@@ -2329,6 +2334,8 @@ class CountEvent(message.Message):
     """For ENTER: the object appeared right after a gap in the video, so it may have entered earlier. For EXIT: its stay
     began or ended at a gap, or includes one, so `dwell_seconds` is uncertain.
     """
+    picture: builtins.str
+    """In a stream with `pictures`: the id for `GetEventPicture`."""
     def __init__(
         self,
         *,
@@ -2338,10 +2345,11 @@ class CountEvent(message.Message):
         track_id: builtins.int = ...,
         dwell_seconds: builtins.float = ...,
         after_gap: builtins.bool = ...,
+        picture: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["after_gap", b"after_gap", "category", b"category", "dwell_seconds", b"dwell_seconds", "name", b"name", "track_id", b"track_id", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["after_gap", b"after_gap", "category", b"category", "dwell_seconds", b"dwell_seconds", "name", b"name", "picture", b"picture", "track_id", b"track_id", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2556,6 +2564,8 @@ class FrameResults(message.Message):
     CHECKPOINT_FIELD_NUMBER: builtins.int
     PREVIEW_FIELD_NUMBER: builtins.int
     TIME_FIELD_NUMBER: builtins.int
+    SNAPSHOTS_FIELD_NUMBER: builtins.int
+    USAGE_FIELD_NUMBER: builtins.int
     frame_index: builtins.int
     """Position in the video, from 0, in display order; counts frames that were not analysed too."""
     ticks: builtins.int
@@ -2588,6 +2598,14 @@ class FrameResults(message.Message):
     def time(self) -> timestamp_pb2.Timestamp:
         """Of a live source: when the frame arrived, by the worker's clock."""
 
+    @builtins.property
+    def snapshots(self) -> containers.RepeatedCompositeFieldContainer[Snapshot]:
+        """Of a live source, as `LiveOptions.snapshots` requests: the frames that show this frame's events."""
+
+    @builtins.property
+    def usage(self) -> Usage:
+        """Of a live source: the cost of the call so far."""
+
     def __init__(
         self,
         *,
@@ -2602,14 +2620,136 @@ class FrameResults(message.Message):
         checkpoint: Checkpoint | None = ...,
         preview: builtins.bytes = ...,
         time: timestamp_pb2.Timestamp | None = ...,
+        snapshots: abc.Iterable[Snapshot] | None = ...,
+        usage: Usage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "latency", b"latency", "pts", b"pts", "ticks", b"ticks", "time", b"time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "latency", b"latency", "pts", b"pts", "ticks", b"ticks", "time", b"time", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "dropped_frame_count", b"dropped_frame_count", "frame_index", b"frame_index", "key_frame", b"key_frame", "latency", b"latency", "preview", b"preview", "pts", b"pts", "reconnection_count", b"reconnection_count", "results", b"results", "ticks", b"ticks", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_ticks", b"_ticks", "checkpoint", b"checkpoint", "dropped_frame_count", b"dropped_frame_count", "frame_index", b"frame_index", "key_frame", b"key_frame", "latency", b"latency", "preview", b"preview", "pts", b"pts", "reconnection_count", b"reconnection_count", "results", b"results", "snapshots", b"snapshots", "ticks", b"ticks", "time", b"time", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ticks: _TypeAlias = typing.Literal["ticks"]  # noqa: Y015
     _WhichOneofArgType__ticks: _TypeAlias = typing.Literal["_ticks", b"_ticks"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ticks) -> _WhichOneofReturnType__ticks | None: ...
+
+@typing.final
+class Snapshot(message.Message):
+    """A frame that shows line and zone events. Coordinates are x, y, x, y, ... in fractions of the frame."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    @typing.final
+    class Mark(message.Message):
+        """Where one event happened."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        EVENT_INDEX_FIELD_NUMBER: builtins.int
+        EVENT_FIELD_NUMBER: builtins.int
+        BOX_FIELD_NUMBER: builtins.int
+        PATH_FIELD_NUMBER: builtins.int
+        REGION_FIELD_NUMBER: builtins.int
+        event_index: builtins.int
+        """The event's position among those of all results of its frame."""
+        @builtins.property
+        def event(self) -> CountEvent:
+            """The event."""
+
+        @builtins.property
+        def box(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """Two corners of the object's box. Empty if the object was last seen by an earlier call."""
+
+        @builtins.property
+        def path(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The object's earlier positions, oldest first."""
+
+        @builtins.property
+        def region(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
+            """The ends of the line, or the corners of the zone. Empty for a zone that was removed."""
+
+        def __init__(
+            self,
+            *,
+            event_index: builtins.int = ...,
+            event: CountEvent | None = ...,
+            box: abc.Iterable[builtins.float] | None = ...,
+            path: abc.Iterable[builtins.float] | None = ...,
+            region: abc.Iterable[builtins.float] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = typing.Literal["event", b"event"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["box", b"box", "event", b"event", "event_index", b"event_index", "path", b"path", "region", b"region"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    JPEG_FIELD_NUMBER: builtins.int
+    AGE_SECONDS_FIELD_NUMBER: builtins.int
+    MARKS_FIELD_NUMBER: builtins.int
+    jpeg: builtins.bytes
+    """The frame without drawings, up to 640 x 640 pixels."""
+    age_seconds: builtins.float
+    """Seconds from this frame to that of the events. Above 0 for objects that are no longer visible."""
+    @builtins.property
+    def marks(self) -> containers.RepeatedCompositeFieldContainer[Snapshot.Mark]:
+        """The events that it shows."""
+
+    def __init__(
+        self,
+        *,
+        jpeg: builtins.bytes = ...,
+        age_seconds: builtins.float = ...,
+        marks: abc.Iterable[Snapshot.Mark] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["age_seconds", b"age_seconds", "jpeg", b"jpeg", "marks", b"marks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Usage(message.Message):
+    """What a call has cost its worker since it began."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    @typing.final
+    class ItemCountsEntry(message.Message):
+        DESCRIPTOR: descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ITEM_COUNTS_FIELD_NUMBER: builtins.int
+    DECODER_SECONDS_FIELD_NUMBER: builtins.int
+    decoder_seconds: builtins.float
+    """The decoder's CPU time in seconds, divided by the worker's number of CPUs."""
+    @builtins.property
+    def item_counts(self) -> containers.ScalarMap[builtins.str, builtins.int]:
+        """Frames, tiles and crops that ran, by model."""
+
+    def __init__(
+        self,
+        *,
+        item_counts: abc.Mapping[builtins.str, builtins.int] | None = ...,
+        decoder_seconds: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["decoder_seconds", b"decoder_seconds", "item_counts", b"item_counts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class VideoSummary(message.Message):

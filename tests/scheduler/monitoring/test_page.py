@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from PIL import Image
 from tests.support.ports import free_port
 from tests.support.scheduler.cluster import Cluster
-from tests.support.scheduler.recorded_streams import SOURCE, add, cross
+from tests.support.scheduler.recorded_streams import SOURCE, Scene, add, cross
 from tests.support.waiting import until
 from tests.support.webhook_receiver import SECRET
 
@@ -138,6 +138,30 @@ async def test_tenants_see_their_own_cameras_without_secrets(cluster, http, toke
             assert (answer.content_type, await answer.read()) == ("image/jpeg", jpeg())
     await read(http, url + picture, 404, headers=bearer("other"))
     await read(http, url + picture, 401)
+
+
+async def test_tenants_see_their_own_event_pictures(cluster, http, tokens_file):
+    config = replace(cluster.config, lease=600.0)
+    _, recorder = await add(StreamStore(cluster.store, config), config, "lobby", pictures={})
+    await Scene(recorder).cross(25)
+    url = await start(cluster, tokens_file=tokens_file)
+
+    async def follow(page, label):
+        link = re.search(f'href="([^"]+)">{label}<', page)[1].replace("&amp;", "&")
+        await read(http, url + link, 404, headers=bearer("other"))
+        return await read(http, url + link, headers=bearer("acme"))
+
+    first = await follow(await read(http, url, headers=bearer("acme")), "25 event pictures")
+    second = await follow(first, "Older events")
+    assert "&lt;door&gt;" in first and "<door>" not in first and "Older events" not in second
+    pictures = re.findall(r'src="(event[^"]+)"', (first + second).replace("&amp;", "&"))
+    assert len(set(pictures)) == len(pictures) == 25
+    for name in ("acme", "operator"):
+        async with http.get(url + pictures[0], headers=bearer(name)) as answer:
+            assert Image.open(io.BytesIO(await answer.read())).width == 320
+    await read(http, url + pictures[0], 404, headers=bearer("other"))
+    await read(http, url + pictures[0], 401)
+    await read(http, f"{url}camera-events?tenant=acme&name=lobby:records", 404, headers=bearer("acme"))
 
 
 async def test_a_partly_failed_job_links_to_its_errors(cluster, http, monkeypatch):

@@ -16,7 +16,7 @@ from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
 from tests.support.webhook_receiver import SECRET, Receiver
 
-from zoofleet import AsyncClient, Classify, Detect, Item, Segment, VideoTask, Webhook, Zone
+from zoofleet import AsyncClient, Classify, Detect, Item, Segment, StreamPictures, VideoTask, Webhook, Zone
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import vision_pb2
@@ -67,10 +67,13 @@ async def _look_at_cameras(cluster: Cluster, camera: MjpegCamera, receiver: Rece
     async with AsyncClient(cluster.address) as client:
         for name, secret in cameras.items():
             source = f"http://me:wrong@{camera.host}/basic" if name == "yard" else f"http://{camera.host}/open"
-            await client.add_stream(name, source, task, webhook=Webhook(receiver.url, secret), tenant="acme")
+            await client.add_stream(
+                name, source, task, webhook=Webhook(receiver.url, secret), pictures=StreamPictures(), tenant="acme"
+            )
         await until(lambda: sum(event["type"] == "in" for event in receiver.events) >= 2)
         await client.pause_stream("lobby", tenant="acme")
         is_good = await _look(page, "cameras", folder)
+        is_good &= await _look(page, "events", folder, "camera-events?tenant=acme&name=entrance")
         for name in cameras:
             await client.remove_stream(name, tenant="acme", force=True)
     return is_good

@@ -8,6 +8,12 @@
 -- @latest        serialized StreamRecord of the latest frame, with its checkpoint and without results
 -- @placement     '' for none
 -- @preview       '' to keep the previous one
+-- @picture_retention  milliseconds; '' to keep the previous value
+-- @picture_time       the frame's, in microseconds
+-- @picture_count      events with a picture
+-- @picture_marks
+-- @picture_jpegs
+-- @picture_max_bytes
 -- @record_count
 -- ARGV[REST..]   serialized StreamRecords, then their webhook events
 --
@@ -28,6 +34,12 @@ if placement ~= '' then
 end
 if preview ~= '' then
   redis.call('SET', name .. ':preview', preview, 'PX', redis.call('HGET', name, 'retention'))
+end
+if picture_retention ~= '' then
+  redis.call('HSET', name, 'pictures:retention', picture_retention)
+  if picture_count ~= '0' then
+    add_pictures(stream, picture_time, picture_count, picture_marks, picture_jpegs, tonumber(picture_max_bytes))
+  end
 end
 for place = REST, REST + record_count - 1 do
   append_log(stream, 'records', ARGV[place], tonumber(max_bytes))

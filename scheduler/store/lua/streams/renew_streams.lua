@@ -16,6 +16,7 @@ for place = 2, #ARGV, 2 do
     set_stream_lease(stream, now_ms() + ARGV[1])
     trim_log(stream, 'records')
     trim_log(stream, 'events')
+    trim_pictures(stream)
   end
   held[#held + 1] = holds and 1 or 0
 end

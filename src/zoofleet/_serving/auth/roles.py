@@ -67,6 +67,8 @@ _ROLES: Final = {
         "ResumeStream": _SUBMIT,
         "DeleteStream": _SUBMIT,
         "ReadRecords": _READ,
+        "ListEventPictures": _READ,
+        "GetEventPicture": _READ,
     },
     "zoofleet.v1.Models": {
         "ListModels": _READ,

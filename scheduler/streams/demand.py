@@ -1,0 +1,64 @@
+"""What a stream needs of a worker, from the usage that its workers report."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from zoofleet.v1 import vision_pb2
+
+_SAMPLE_SECONDS: Final = 5.0
+_SAMPLES: Final = 60
+"""Demand is a mean over five minutes, so that a passing crowd does not move a stream."""
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """The recent cost of a stream, in terms that hold for any worker's device.
+
+    Attributes:
+        items_per_frame: the frames, tiles and crops that ran per analyzed frame, by model.
+        frame_rate: frames analyzed per second.
+        decoding: the decoder's share of its worker's CPUs.
+    """
+
+    items_per_frame: Mapping[str, float]
+    frame_rate: float
+    decoding: float
+
+    def __str__(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def parse(cls, text: bytes) -> Demand:
+        """Parse what `str` returned."""
+        fields = json.loads(text)
+        return cls(fields["items_per_frame"], fields["frame_rate"], fields["decoding"])
+
+
+class Meter:
+    """Measures the demand of one call."""
+
+    def __init__(self) -> None:
+        self._frame_count = 0
+        self._samples: deque[tuple[float, int, dict[str, int], float]] = deque(maxlen=_SAMPLES + 1)
+
+    def add(self, frame: vision_pb2.FrameResults) -> Demand | None:
+        """Take the call's next frame, and return the demand every few seconds. Workers of 0.3 report none."""
+        self._frame_count += 1
+        time = frame.time.ToMicroseconds() / 1e6
+        if not frame.HasField("usage") or (self._samples and time - self._samples[-1][0] < _SAMPLE_SECONDS):
+            return None
+        counts = dict(frame.usage.item_counts)
+        self._samples.append((time, self._frame_count, counts, frame.usage.decoder_seconds))
+        start, frames_before, counts_before, decoder_seconds = self._samples[0]
+        if not (frames := self._frame_count - frames_before):
+            return None
+        return Demand(
+            {model: (count - counts_before.get(model, 0)) / frames for model, count in counts.items()},
+            frames / (time - start),
+            (frame.usage.decoder_seconds - decoder_seconds) / (time - start),
+        )

@@ -1,0 +1,71 @@
+"""Lists and saves the event pictures of a camera."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoofleet._cli.console import escape, fail, table
+from zoofleet.errors import InvalidArgumentError, NotFoundError
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+    from zoofleet import Client, EventPicture
+
+
+class Pictures:
+    """Fetches the pictures of one camera, and saves them in a folder if there is one.
+
+    Attributes:
+        missing_count: number of pictures that were not found. Each is reported, and the others are still fetched.
+    """
+
+    def __init__(self, client: Client, name: str, tenant: str, folder: Path | None) -> None:
+        self._client = client
+        self._name = name
+        self._tenant = tenant
+        self._folder = folder
+        self.missing_count = 0
+
+    def rows(self, wanted: Iterable[EventPicture | str]) -> Iterator[dict[str, Any]]:
+        """Yield the fields of pictures that were listed, or are given by id."""
+        for picture in wanted:
+            if not isinstance(picture, str) and self._folder is None:
+                yield _row(picture)
+                continue
+            picture_id = picture if isinstance(picture, str) else picture.event.picture or ""
+            try:
+                found = self._client.get_event_picture(self._name, picture_id, tenant=self._tenant)
+            except NotFoundError as error:
+                fail(str(error))
+                self.missing_count += 1
+            else:
+                yield _row(found) | self._save(found.jpeg, picture_id)
+
+    def _save(self, jpeg: bytes, picture_id: str) -> dict[str, str]:
+        if self._folder is None:
+            return {}
+        file = self._folder / Path(f"{picture_id}.jpg").name
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(jpeg)
+        except OSError as error:
+            raise InvalidArgumentError(f"cannot write {file}: {error.strerror}") from None
+        return {"file": str(file)}
+
+
+def _row(picture: EventPicture) -> dict[str, Any]:
+    return {"time": picture.time, **asdict(picture.event), "frame_time": picture.frame_time, "box": picture.box}
+
+
+def picture_table(rows: Sequence[dict[str, Any]]) -> Table:
+    """Return a table of what `Pictures.rows` yielded."""
+    result = table("time (UTC)", "event", "picture")
+    result.columns[0].no_wrap = result.columns[2].no_wrap = True
+    for row in rows:
+        event = f"{row['name']}: {row['category']} #{row['track_id']} {row['type']}"
+        result.add_row(f"{row['time']:%Y-%m-%d %H:%M:%S}", escape(event), escape(row["picture"]))
+    return result

@@ -1,0 +1,135 @@
+"""Snapshots of the frames that show a live source's line and zone events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from PIL import Image
+
+from zoofleet._tracking.tracking import TrackedTask
+from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.video_preview import as_jpeg, shrunk
+
+__all__ = ["Snapshots"]
+
+_PATH_POINTS: Final = 48
+_PATH_STEP: Final = 0.2
+"""A path gains a point when its object has moved by this fraction of its box's shorter side."""
+
+
+@dataclass(eq=False, slots=True)
+class _Frame:
+    """A frame, which is encoded only if an event may need it. `pts` is in seconds."""
+
+    pts: float
+    image: Image.Image | None
+    jpeg: bytes = b""
+
+    def encode(self) -> None:
+        if self.image is not None:
+            self.jpeg, self.image = as_jpeg(shrunk(self.image)), None
+
+
+@dataclass(slots=True)
+class _Sighting:
+    """Where a track was last seen, in fractions of the frame. `frame` is None once no event can need it."""
+
+    frame: _Frame | None = None
+    box: Sequence[float] = ()
+    path: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=_PATH_POINTS))
+
+
+class Snapshots:
+    """Follows the tracks of one call, and returns the frames that show their events.
+
+    An event is confirmed some frames after the crossing, so its mark has the object's path. An object that disappears
+    in a zone exits seconds later, so the frame in which it was last seen is kept until its track ends.
+    """
+
+    def __init__(self) -> None:
+        self._tracks: dict[TrackedTask, dict[int, _Sighting]] = {}
+
+    async def take(
+        self,
+        image: Image.Image,
+        pts: float,
+        results: Sequence[vision_pb2.Result],
+        trackers: Sequence[TrackedTask | None],
+    ) -> list[vision_pb2.Snapshot]:
+        """Take the next frame, and return a snapshot for each frame that shows some of its events.
+
+        Args:
+            image: the frame, which may be reduced.
+            pts: its presentation time in seconds.
+            results: its results, with tracks and counts.
+            trackers: the tracker of each result, if any.
+        """
+        current = _Frame(pts, image)
+        snapshots: dict[_Frame, vision_pb2.Snapshot] = {}
+        kept: set[_Frame] = set()
+        number = 0
+        for result, tracker in zip(results, trackers, strict=True):
+            found = result.detections
+            if tracker is None or not found.HasField("counts"):
+                continue
+            tracks = self._tracks.setdefault(tracker, {})
+            _follow(tracks, found, current)
+            for event in found.counts.events:
+                # A track of an earlier call may end unseen. The current frame then shows that its object is gone.
+                seen = tracks.get(event.track_id, _Sighting())
+                frame = seen.frame or current
+                snapshot = snapshots.setdefault(frame, vision_pb2.Snapshot(age_seconds=pts - frame.pts))
+                _mark(snapshot, number, event, seen if seen.frame else _Sighting(), tracker.options)
+                number += 1
+            for track_id in tracks.keys() - tracker.alive:
+                del tracks[track_id]
+            is_occupied = any(zone.occupancy for zone in found.counts.zones)
+            for seen in tracks.values():
+                if seen.frame is not None and seen.frame is not current:
+                    if is_occupied:
+                        kept.add(seen.frame)
+                    else:
+                        seen.frame = None
+        if due := [frame for frame in kept.union(snapshots) if not frame.jpeg]:
+            await asyncio.to_thread(_encode, due)
+        for frame, snapshot in snapshots.items():
+            snapshot.jpeg = frame.jpeg
+        return list(snapshots.values())
+
+
+def _encode(frames: Sequence[_Frame]) -> None:
+    for frame in frames:
+        frame.encode()
+
+
+def _follow(tracks: dict[int, _Sighting], found: vision_pb2.Detections, frame: _Frame) -> None:
+    width, height = max(found.width, 1), max(found.height, 1)
+    for place, track_id in enumerate(found.track_ids):
+        if not track_id:
+            continue
+        x0, y0, x1, y1 = found.boxes[4 * place : 4 * place + 4]
+        seen = tracks.setdefault(track_id, _Sighting())
+        seen.frame, seen.box = frame, (x0 / width, y0 / height, x1 / width, y1 / height)
+        x, y, step = (x0 + x1) / 2, y1, _PATH_STEP * min(x1 - x0, y1 - y0)
+        if not seen.path or max(abs(x - seen.path[-1][0] * width), abs(y - seen.path[-1][1] * height)) > step:
+            seen.path.append((x / width, y / height))
+
+
+def _mark(
+    snapshot: vision_pb2.Snapshot,
+    number: int,
+    event: vision_pb2.CountEvent,
+    seen: _Sighting,
+    options: vision_pb2.VideoTaskOptions,
+) -> None:
+    mark = snapshot.marks.add(event_index=number, event=event, box=seen.box)
+    mark.path.extend(value for point in seen.path for value in point)
+    # The zone is missing if the event is an exit from one that was removed.
+    regions: list[Sequence[vision_pb2.Point]]
+    regions = [(line.start, line.end) for line in options.lines if line.name == event.name]
+    for points in regions or [tuple(zone.points) for zone in options.zones if zone.name == event.name]:
+        mark.region.extend(value for point in points for value in (point.x, point.y))

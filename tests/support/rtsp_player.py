@@ -30,7 +30,7 @@ def transmissions(clips, faults, start):
     """Yield the (send time, timestamp in seconds, is key, data) of each packet from `start` on. Omitted data is None.
 
     Args:
-        clips: by size, the (picture, is key, data) of one loop's packets in decoding order. The first size is the usual.
+        clips: by size, the (picture, is key, data) of one loop's packets in decoding order. It starts with the first.
         faults: (kind, time, amount), as `UnrulyCamera.misbehave` describes. More may be added meanwhile.
         start: the time of the first packet.
     """
@@ -120,7 +120,7 @@ class _Session(socketserver.StreamRequestHandler):
         user, password = self.server.options["login"]
         is_right = fields.get("response") == digest(digest(user, "cam", password), "n1", digest(method, fields["uri"]))
         if not is_right:
-            with open(self.server.options["refusals"], "a") as log:
+            with self.server.options["refusals"].open("a") as log:
                 log.write("refused\n")
         return is_right
 

@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import math
 import time
-from collections.abc import Sequence
+from bisect import insort
+from collections.abc import Iterator, Sequence
 from contextlib import closing
+from operator import attrgetter
 from typing import Any, BinaryIO, Final
+
+from av.packet import Packet
 
 from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.videos import Frame, VideoReader
-from zoofleet._wire.sampling import key
+from zoofleet._wire.sampling import Times, key
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg.decode_file import Output, Source, Takers, describe
+from zoofleet.worker.ffmpeg.live_clock import LiveClock, Timing
 from zoofleet.worker.ffmpeg.motion import MotionGates
 from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = ["decode_live"]
-
-_JUMP_SECONDS: Final = 10.0
-"""By how much a frame may come later than its place says; beyond, the source has set its clock."""
-
-_DRIFT: Final = 1e-3
-"""How much slower than ours a source's clock may run; those of cameras are off by less than a tenth of that."""
 
 _URL_BYTES: Final = 64 * 1024
 
@@ -36,6 +37,7 @@ def decode_live(
     max_bytes: int,
     max_delay: float,
     is_remote: bool,
+    is_camera: bool,
 ) -> dict[str, Any]:
     """Decode a live source, and send the frames that tasks take.
 
@@ -47,9 +49,10 @@ def decode_live(
         max_bytes: bytes that the source may have where its container has to be written to disk.
         max_delay: seconds after a frame's arrival in which its results should come.
         is_remote: whether URLs come.
+        is_camera: whether the source is a camera, and not a client.
     """
     output.gates = MotionGates(options)
-    live = _LiveDecoding(output, options, max_delay)
+    live = _LiveDecoding(output, options, max_delay, is_camera=is_camera)
     arriving = Source(source)
     if not is_remote:
         video = ArrivingVideo(arriving.read, max_bytes, is_endless=True)
@@ -69,20 +72,22 @@ def decode_live(
 class _LiveDecoding:
     """Decodes a live source as it comes, over all of its connections.
 
-    Where it cannot follow, it goes on at the next frame that needs no others.
+    When decoding falls behind, it skips to a key frame.
     """
 
-    def __init__(self, output: Output, options: Sequence[bytes], max_delay: float) -> None:
-        self._skipped_count = 0
-        """Frames that were not decoded."""
+    def __init__(self, output: Output, options: Sequence[bytes], max_delay: float, *, is_camera: bool) -> None:
         self._output = output
         self._takers = Takers(options)
         self._max_delay = max_delay
-        self._clock = _Clock()
+        self._is_camera = is_camera
+        self._dropped_count = 0
+        """Frames that a task would have taken, but that were skipped or could not be dated."""
         self._reconnection_count = 0
-        self._first_index = 0
-        """The index of the present connection's first frame."""
         self._next_index = 0
+        self._origin: float | None = None
+        self._pts = -math.inf
+        self._pending: list[Timing] = []
+        """The packets whose frames have not come, in display order."""
 
     def decode(self, file: BinaryIO | ArrivingVideo | str, max_pixels: int) -> None:
         """Decode one connection to its end.
@@ -94,73 +99,82 @@ class _LiveDecoding:
         Raises:
             ZoofleetError: whatever `VideoReader` raises.
         """
+        opened = time.monotonic()
         # By what else tasks take frames depends on the line of time, on which a frame stands once it is decoded.
         reader = SparseReader(file, max_pixels, None, key) if self._takers.take_keys else VideoReader(file, max_pixels)
-        self._first_index = self._next_index
-        skipped_before = self._skipped_count
+        clock = LiveClock(float(reader.time_base) if reader.has_timestamps else None, opened, is_camera=self._is_camera)
+        reader.pace(functools.partial(self._paced, reader, clock))
+        first_index = self._next_index
         with closing(reader):
             try:
                 for frame in self._output.frames(reader):
-                    self._skipped_count = skipped_before + reader.skipped_count
-                    self._take(reader, frame)
+                    self._reconnection_count += 0 < first_index == self._next_index
+                    self._take(dataclasses.replace(frame, index=first_index + frame.index))
             finally:
-                self._skipped_count = skipped_before + reader.skipped_count
-                self._next_index = self._first_index + reader.decoded_count + reader.skipped_count
-                self._output.tell("skipped", count=self._skipped_count)
+                self._pass(self._pending, first_index + reader.decoded_count + reader.skipped_count)
+                self._pending = []
+                self._output.tell("skipped", count=self._dropped_count)
 
-    def _take(self, reader: VideoReader, frame: Frame) -> None:
-        is_first = frame.index == 0
-        self._reconnection_count += is_first and self._next_index > 0
-        seconds = None if frame.ticks is None or not reader.has_timestamps else frame.ticks * float(reader.time_base)
-        now = time.monotonic()
-        index = self._first_index + frame.index
-        step = (index + 1 - self._next_index) / (reader.frame_rate or 25)
-        pts, arrived = self._clock.place(seconds, now, step=step, is_first=is_first)
-        if now > arrived + self._max_delay / 2:
-            reader.skip()
-        self._next_index = index + 1
-        frame = dataclasses.replace(frame, index=index, pts=pts)
-        if taken := self._takers.of(frame):
-            self._output.write(
-                frame,
-                taken,
-                arrived=arrived,
-                dropped_count=self._skipped_count,
-                reconnection_count=self._reconnection_count,
-            )
+    def _paced(self, reader: VideoReader, clock: LiveClock, packets: Iterator[Packet[Any]]) -> Iterator[Packet[Any]]:
+        """Yield all packets, and have the reader skip the late ones.
 
-
-class _Clock:
-    """Puts the frames of a live source on one line of time, however often the source sets its clock."""
-
-    def __init__(self) -> None:
-        self._pts = 0.0
-        """Of the last frame."""
-        self._shift: float | None = None
-        """What to add to the source's time. None before a frame has had one."""
-        self._least_lag: float | None = None
-        """What our clock has more than `_pts` where a frame comes without delay."""
-
-    def place(self, seconds: float | None, now: float, *, step: float, is_first: bool) -> tuple[float, float]:
-        """Return a frame's presentation time from the first frame on, and when it came, or would have without delay.
-
-        Args:
-            seconds: the frame's time by the source's clock. None where it has none.
-            now: the time by ours.
-            step: seconds from the frame before to this one, by the frame rate.
-            is_first: whether the frame is the first one of a connection.
+        Lateness is judged by packets, because a decoder releases a frame only after later ones if there are B-frames.
         """
-        if self._least_lag is None:
-            self._least_lag = now
-        pts = max(now - self._least_lag, self._pts)
-        if seconds is not None:
-            if self._shift is None and not is_first:
-                self._shift = self._pts + step - seconds  # the first frame of RTSP has no time
-            elif self._shift is None or is_first or not 0 <= seconds + self._shift - self._pts < _JUMP_SECONDS + step:
-                self._shift = pts - seconds
-            pts = seconds + self._shift
-        elif is_first:
-            self._shift = None
-        self._least_lag = min(self._least_lag + _DRIFT * (pts - self._pts), now - pts)
-        self._pts = pts
-        return pts, pts + self._least_lag
+        behind_since = math.inf
+        for batch in clock.batches(packets):
+            last_key = max((place for place, (_, timing) in enumerate(batch) if timing.is_key), default=0)
+            for place, (packet, timing) in enumerate(batch):
+                now = time.monotonic()
+                is_late = now > timing.received + self._max_delay / 2
+                behind_since = min(behind_since, now) if is_late else math.inf
+                # Waiting for a key frame that has not arrived may cost a whole GOP, so decoding may catch up first.
+                is_stuck = now > behind_since + self._max_delay and not timing.is_key
+                if is_stuck or (is_late and place < last_key) or not (timing.is_certain or reader.has_timestamps):
+                    reader.skip()
+                    behind_since = math.inf
+                if packet.size:
+                    insort(self._pending, timing, key=attrgetter("order"))
+                yield packet
+
+    def _take(self, frame: Frame) -> None:
+        """Send a frame if a task takes it."""
+        pending = self._pending
+        if frame.ticks is None:
+            place = min(frame.index - self._next_index, len(pending) - 1)
+        else:  # timestamps repeat after a camera has set its clock back
+            places = [place for place, timing in enumerate(pending) if timing.ticks == frame.ticks]
+            place = min(places, key=lambda place: abs(place - frame.index + self._next_index), default=0)
+        self._pass(pending[:place], frame.index)
+        now = time.monotonic()
+        timing = pending[place] if pending else Timing(frame.ticks, frame.is_key, now, now, now, now)
+        del pending[: place + 1]
+        frame = dataclasses.replace(frame, pts=self._place(timing))
+        self._next_index = frame.index + 1
+        if not (taken := self._takers.of(frame)):
+            return
+        if not timing.is_certain:
+            self._dropped_count += 1
+            return
+        self._output.write(
+            frame,
+            taken,
+            arrived=timing.arrived,
+            received=timing.received,
+            dropped_count=self._dropped_count,
+            reconnection_count=self._reconnection_count,
+        )
+
+    def _pass(self, timings: Sequence[Timing], end: int) -> None:
+        """Count the undecoded frames before the index `end` that a task would have taken."""
+        count = min(end - self._next_index, len(timings))
+        for back in range(count, 0, -1):
+            timing = timings[-back]
+            self._dropped_count += bool(self._takers.of(Times(end - back, self._place(timing), timing.is_key)))
+        self._next_index = end
+
+    def _place(self, timing: Timing) -> float:
+        """Return the next frame's presentation time, which counts from the first frame and strictly increases."""
+        if self._origin is None:
+            self._origin = timing.pts
+        self._pts = max(timing.pts - self._origin, self._pts + 1e-6)
+        return self._pts

@@ -76,7 +76,7 @@ class SparseReader(VideoReader):
         """The same of the packet that the decoder has begun anew with, until its frame comes out."""
 
     def skip(self) -> None:
-        """Leave out all frames up to the next one that can be decoded without others, unless wanted ones alone come."""
+        """Skip as `VideoReader` does, unless only wanted frames are decoded anyway."""
         if self._next_index is None:
             super().skip()
 

@@ -44,12 +44,12 @@ class LiveFrames(VideoFrames):
         options: what each task does in the video.
         max_delay: seconds after a frame's arrival in which its results should come.
         is_remote: whether FFmpeg connects to the source (RTSP), instead of being given its bytes.
+        is_camera: whether the source is a camera, and not a client.
         reconnects: whether to connect again when an RTSP source is lost.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Attributes:
-        dropped_count: number of frames dropped so far: those that a task would have taken, and all that were not
-            decoded.
+        dropped_count: number of frames dropped so far that a task would have taken.
     """
 
     def __init__(
@@ -59,6 +59,7 @@ class LiveFrames(VideoFrames):
         max_delay: float,
         *,
         is_remote: bool,
+        is_camera: bool,
         reconnects: bool = True,
         min_side: int | None = None,
     ) -> None:
@@ -66,9 +67,9 @@ class LiveFrames(VideoFrames):
         self._reconnects = reconnects
         self._lost: asyncio.Future[ZoofleetError]
         self._skipped_count = 0
-        """Frames that were not decoded."""
+        """Frames that the decoder dropped."""
         self._unwanted_count = 0
-        """Frames that were, and then dropped."""
+        """Frames that were dropped while they waited for the models."""
         self._told_count = 0
         """Frames dropped up to the last one that was given."""
         self._starts: deque[float] = deque()
@@ -76,11 +77,19 @@ class LiveFrames(VideoFrames):
         self._last_finish = 0.0
         self._paces: deque[float] = deque(maxlen=STARTED_FRAMES)
         """Seconds that each of the last frames took beyond the one before it."""
-        super().__init__(config, options, decode_live, min_side=min_side, max_delay=max_delay, is_remote=is_remote)
+        super().__init__(
+            config,
+            options,
+            decode_live,
+            min_side=min_side,
+            max_delay=max_delay,
+            is_remote=is_remote,
+            is_camera=is_camera,
+        )
 
     @property
     def dropped_count(self) -> int:
-        """Number of frames dropped: those that a task would have taken, and all that were not decoded."""
+        """Number of frames dropped that a task would have taken."""
         return self._skipped_count + self._unwanted_count
 
     async def fetch(self, storage: Storage, uri: str) -> None:
@@ -141,7 +150,7 @@ class LiveFrames(VideoFrames):
                 raise frame
             now = time.monotonic()
             pace = sum(self._paces) / len(self._paces) if self._paces else 0.0
-            is_in_time = now + pace * (len(self._starts) + 1) <= frame.arrived + _AIM * self._max_delay
+            is_in_time = now + pace * (len(self._starts) + 1) <= frame.received + _AIM * self._max_delay
             if is_in_time or not (self._starts or self._decoded.qsize()):
                 self._starts.append(now)
                 dropped = frame.dropped_count + self._unwanted_count

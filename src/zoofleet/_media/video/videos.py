@@ -5,8 +5,8 @@ from __future__ import annotations
 import io
 import struct
 import threading
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any, BinaryIO, Final, cast
@@ -202,6 +202,7 @@ class VideoReader:
         self._lock = threading.Lock()  # to close a container while it decodes crashes the process
         self._closed = False
         self._skips = False
+        self._pace: Callable[[Iterator[Packet[Any]]], Iterator[Packet[Any]]] = iter
         self._packet_count = 0
         self.decoded_count = 0
         self.skipped_count = 0
@@ -280,8 +281,12 @@ class VideoReader:
         packets = self._packets(self._container)
         return sum(1 for packet in packets if not isinstance(packet, str) and packet.size and not packet.is_discard)
 
+    def pace(self, pace: Callable[[Iterator[Packet[Any]]], Iterator[Packet[Any]]]) -> None:
+        """Pass all packets through a function, which may read ahead and call `skip`. Call it before `next`."""
+        self._pace = pace
+
     def skip(self) -> None:
-        """Leave out all frames up to the next one that can be decoded without others."""
+        """Leave out the next packet, and all after it that cannot be decoded without it."""
         self._skips = True
 
     def close(self) -> None:
@@ -311,13 +316,9 @@ class VideoReader:
         # A broadcast may begin and end anywhere, and its packets are marked for gaps that do not concern them.
         is_broadcast = container.format.name in ("mpegts", "mpeg", "rtsp")
         faults = 0
-        for packet in self._packets(container):
-            if isinstance(packet, str):
+        for packet in self._unskipped(container):
+            if not isinstance(packet, Packet):
                 yield packet
-                continue
-            self._skips = self._skips and not packet.is_keyframe and packet.size > 0
-            if self._skips:
-                self.skipped_count += 1
                 continue
             if packet.is_corrupt and not is_broadcast:
                 yield "a frame is incomplete"
@@ -334,6 +335,32 @@ class VideoReader:
         if self._is_truncated():
             yield "the end of the file is missing"
 
+    def _unskipped(self, container: InputContainer) -> Iterator[Packet[Any] | VideoFrame | str]:
+        """Yield the packets to decode. Where skipping begins, yield the frames that the decoder still holds."""
+        is_skipping, resumed = False, None
+        for packet in self._packets(container):
+            if isinstance(packet, str) or not packet.size:
+                yield packet
+                continue
+            if self._skips and not is_skipping:
+                context = self._stream.codec_context
+                depth = context.reorder_depth  # some decoders only learn it from the frames
+                with suppress(*FFMPEG_ERRORS):
+                    yield from context.decode(None)
+                context.flush_buffers()
+                context.reorder_depth = depth
+            if self._skips:
+                is_skipping, self._skips = True, False
+            elif is_skipping and packet.is_keyframe:
+                is_skipping, resumed = False, packet.pts
+            elif resumed is not None and (packet.is_keyframe or packet.pts is None or packet.pts > resumed):
+                resumed = None
+            # In an open GOP, frames that are shown before the key frame refer to skipped ones.
+            if is_skipping or (resumed is not None and not packet.is_keyframe):
+                self.skipped_count += 1
+            else:
+                yield packet
+
     def _is_truncated(self) -> bool:
         """Return whether data is missing, once all packets are read.
 
@@ -349,7 +376,7 @@ class VideoReader:
         """Yield the packets of the stream, the last one without data, which has the decoder give what it holds back."""
         try:
             is_told = False
-            for packet in container.demux(self._stream):
+            for packet in self._pace(container.demux(self._stream)):
                 if not is_told and isinstance(self._file, FollowedFile) and self._file.has_hole:
                     is_told = True
                     yield "a part in its middle is missing"

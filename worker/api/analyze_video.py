@@ -177,6 +177,7 @@ class VideoCall:
                 self._options,
                 self._max_delay,
                 is_remote=self._storage.is_live(self._uri),
+                is_camera=bool(self._uri),
                 reconnects=self._reconnects,
                 min_side=min_side,
             )

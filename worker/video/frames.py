@@ -81,6 +81,7 @@ class TakenFrame:
         takers: the positions of the tasks that take it.
         scenes: for each of them, a number that changes whenever something moves. 0 without motion gating.
         arrived: when a live source's frame arrived, on the clock `time.monotonic`; 0 for a file.
+        received: later than `arrived` if the source delayed the frame. The latency target counts from here.
         dropped_count: number of a live source's frames that were dropped right before this one.
         reconnection_count: how often a live source had been lost and found again before.
         decoder_seconds: the CPU time that the decoder has used up to this frame.
@@ -94,6 +95,7 @@ class TakenFrame:
     takers: Sequence[int]
     scenes: Sequence[int]
     arrived: float = 0.0
+    received: float = 0.0
     dropped_count: int = 0
     reconnection_count: int = 0
     decoder_seconds: float = 0.0

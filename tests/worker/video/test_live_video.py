@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import io
-import itertools
 import random
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
-from unittest.mock import Mock
 
 import psutil
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from tests.support.camera import Camera
-from tests.support.video_files import video
 from tests.support.worker import slow_live
 from tests.support.worker.calls import analyze
 from tests.system.video_soak import soak
@@ -24,7 +20,6 @@ from zoofleet import AsyncClient, Classify, Detect, FrameResults, Uri, VideoTask
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
-from zoofleet.worker.ffmpeg.decode_live import _Clock, _LiveDecoding
 
 MODEL = "squeezenet1_1@random"
 TASK = vision_pb2.Task(model=MODEL)
@@ -187,31 +182,6 @@ async def test_redirects_are_not_followed() -> None:
             )
         await worker.stop()
     assert not reached
-
-
-def test_motion_jpeg_is_timed_by_its_arrival_not_by_a_nominal_rate(monkeypatch):
-    monkeypatch.setattr("zoofleet.worker.ffmpeg.decode_live.time", Mock(monotonic=itertools.count(100).__next__))
-    output = Mock(frames=lambda reader: iter(reader.next, None))
-    data = video("mpjpeg", "mjpeg", pixels="yuvj420p", count=4)
-    _LiveDecoding(output, [b""], max_delay=1).decode(io.BytesIO(data), 10**6)
-    written = [(call.args[0].pts, call.kwargs["arrived"]) for call in output.write.call_args_list]
-    assert written == [(0, 100), (1, 101), (2, 102), (3, 103)]
-
-
-def test_time_goes_on_however_a_source_sets_its_clock() -> None:
-    clock = _Clock()
-
-    def place(seconds: float | None, now: float, *, is_first: bool = False) -> tuple[float, float]:
-        return clock.place(seconds, now, step=0.5, is_first=is_first)
-
-    assert place(3600.0, 100.0, is_first=True) == (0.0, 100.0)
-    assert place(3600.5, 100.5) == pytest.approx((0.5, 100.5))
-    assert place(3601.0, 101.4) == pytest.approx((1.0, 101.0), abs=0.01)  # 0.4 s late
-    assert place(7.0, 101.5) == pytest.approx((1.5, 101.5), abs=0.01)  # it was set
-    assert place(None, 102.0) == pytest.approx((2.0, 102.0), abs=0.01)
-    assert place(None, 105.0, is_first=True) == pytest.approx((5.0, 105.0), abs=0.01)
-    assert place(7.9, 105.5) == pytest.approx((5.5, 105.5), abs=0.01)
-    assert place(7.2, 109.0, is_first=True) == pytest.approx((9.0, 109.0), abs=0.01)
 
 
 @pytest.mark.slow

@@ -5,22 +5,26 @@ The client downloads with its user's own credentials, so the cluster needs no ac
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import posixpath
 import re
 import tarfile
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from zoofleet._catalog import download
 from zoofleet._client.timm_config import Checkpoint, described
 from zoofleet._serving.storage.schemes import bucket_options
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, WeightsUnavailableError
+from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, WeightsUnavailableError, ZoofleetError
 
-__all__ = ["fetch_checkpoint"]
+__all__ = ["Source", "fetch_checkpoint", "open_source"]
 
 _HUB: Final = re.compile(r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>[^/]+))?(?:/(?P<file>.*))?")
 _USUAL_FILES: Final = ("model.safetensors", "pytorch_model.bin")
@@ -30,6 +34,23 @@ _SUFFIXES: Final = (".safetensors", ".pth", ".pt", ".ckpt", ".bin")
 _BUCKET_EXTRAS: Final = {"s3": "s3", "gs": "gcs", "az": "azure"}
 
 _Fetch: TypeAlias = Callable[[str], Path | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A folder or repository.
+
+    Attributes:
+        origin: its path, URI or name on the Hub.
+        name: the path within it that the user named. Empty if they named the whole.
+        fetch: returns a local copy of a file by its path within it, or None if there is none.
+        files: lists those paths. Empty for a URL or a bucket.
+    """
+
+    origin: str
+    name: str
+    fetch: _Fetch
+    files: Callable[[], list[str]]
 
 
 def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: download.Report) -> Checkpoint:
@@ -47,24 +68,87 @@ def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: downl
         FailedPreconditionError: the package for its scheme is not installed.
     """
     text = os.fspath(source)
-    scheme = text.partition("://")[0] if "://" in text else ""
+    scheme = _scheme(text)
     if scheme == "hf":
-        return _from_hub(text, folder)
-    if scheme not in ("", "file") and (_SHARD.search(name := urlsplit(text).path) or name.endswith(_INDEX)):
+        with _hub(text) as repo:
+            path, config = _locate(repo.name, repo.fetch, repo.files, folder)
+        return described(path, repo.origin, config)
+    if scheme in ("", "file"):
+        return _from_disk(_local_path(text), folder)
+    if _SHARD.search(name := urlsplit(text).path) or name.endswith(_INDEX):
         raise InvalidArgumentError(
             f"{name[-200:]!r} is one of several parts of a checkpoint; download them all into a folder", "source"
         )
-    if scheme in ("http", "https"):
-        if download.file_name(text) in ("", ".", ".."):
-            raise InvalidArgumentError(f"{text[:200]!r} is not a file path", "source")
-        return Checkpoint(download.fetch(text, folder, check_hash=False, report=report, use_mirror=False))
-    if scheme in _BUCKET_EXTRAS:
-        return Checkpoint(_from_bucket(text, scheme, folder / "checkpoint"))
-    if scheme not in ("", "file"):
+    return Checkpoint(_download(text, folder, report))
+
+
+@contextmanager
+def open_source(source: str | os.PathLike[str], folder: Path, report: download.Report) -> Iterator[Source]:
+    """Give access to a file and its neighbors, or to a folder. Takes the arguments of `fetch_checkpoint`.
+
+    A LookupError in the block becomes one of that function's errors.
+    """
+    text = os.fspath(source)
+    scheme = _scheme(text)
+    if scheme == "hf":
+        with _hub(text) as repo:
+            yield repo
+        return
+    try:
+        yield _folder_of(_local_path(text)) if scheme in ("", "file") else _remote_folder(text, folder, report)
+    except LookupError as error:
+        raise NotFoundError(f"cannot read {text.partition('?')[0][:200]}: {error}") from None
+
+
+def _scheme(text: str) -> str:
+    scheme = text.partition("://")[0] if "://" in text else ""
+    if scheme not in ("", "file", "hf", "http", "https", *_BUCKET_EXTRAS):
         raise InvalidArgumentError(
             f"source has the scheme {scheme[:20]!r}; accepted: a path, file, http, https, s3, gs, az or hf", "source"
         )
-    return _from_disk(Path(unquote(urlsplit(text).path) if scheme else text).expanduser(), folder)
+    return scheme
+
+
+def _local_path(text: str) -> Path:
+    return Path(unquote(urlsplit(text).path) if "://" in text else text).expanduser()
+
+
+def _download(uri: str, folder: Path, report: download.Report) -> Path:
+    if (scheme := _scheme(uri)) in _BUCKET_EXTRAS:
+        return _from_bucket(uri, scheme, folder / "checkpoint")
+    if download.file_name(uri) in ("", ".", ".."):
+        raise InvalidArgumentError(f"{uri[:200]!r} is not a file path", "source")
+    return download.fetch(uri, folder, check_hash=False, report=report, use_mirror=False)
+
+
+def _remote_folder(uri: str, folder: Path, report: download.Report) -> Source:
+    is_bucket = _scheme(uri) in _BUCKET_EXTRAS
+    parent, _, name = (uri if is_bucket else uri.partition("?")[0]).rpartition("/")
+    name = name if is_bucket else unquote(name)
+
+    @functools.cache
+    def fetch(each: str) -> Path | None:
+        address = uri if each == name else f"{parent}/{each if is_bucket else quote(each)}"
+        try:
+            return _download(address, Path(tempfile.mkdtemp(dir=folder)), report)
+        except (NotFoundError, WeightsUnavailableError):  # servers also answer 403 for a file that does not exist
+            if each == name:
+                raise
+            return None
+
+    return Source(parent, name, fetch, list)
+
+
+def _folder_of(path: Path) -> Source:
+    if not path.is_file() and not path.is_dir():
+        raise NotFoundError(f"there is no checkpoint file at {path}")
+    root, name = (path, "") if path.is_dir() else (path.parent, path.name)
+    return Source(
+        str(root),
+        name,
+        lambda each: root / each if (root / each).is_file() else None,
+        lambda: sorted(each.name for each in root.iterdir()),
+    )
 
 
 def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
@@ -81,7 +165,8 @@ def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
     return path
 
 
-def _from_hub(uri: str, folder: Path) -> Checkpoint:
+@contextmanager
+def _hub(uri: str) -> Iterator[Source]:
     match = _HUB.fullmatch(uri)
     if match is None:
         raise InvalidArgumentError(f"source is {uri[:200]!r}; accepted: hf://OWNER/REPO[@REVISION][/FILE]", "source")
@@ -107,23 +192,18 @@ def _from_hub(uri: str, folder: Path) -> Checkpoint:
         return huggingface_hub.list_repo_files(repo, revision=revision)
 
     try:
-        path, config = _locate(match["file"] or "", fetch, files, folder)
+        yield Source(repo, match["file"] or "", fetch, files)
+    except ZoofleetError:
+        raise
     except Exception as error:  # noqa: BLE001 - the errors of the hub and of its HTTP client share no class
         raise WeightsUnavailableError(f"cannot download {uri[:200]}: {' '.join(str(error).split()):.400}") from None
-    return described(path, repo, config)
 
 
 def _from_disk(path: Path, folder: Path) -> Checkpoint:
-    if not path.is_file() and not path.is_dir():
-        raise NotFoundError(f"there is no checkpoint file at {path}")
-    root, name = (path, "") if path.is_dir() else (path.parent, path.name)
+    source = _folder_of(path)
+    name = source.name
     try:
-        found, config = _locate(
-            name,
-            lambda each: root / each if (root / each).is_file() else None,
-            lambda: sorted(each.name for each in root.iterdir()),
-            folder,
-        )
+        found, config = _locate(name, source.fetch, source.files, folder)
     except LookupError as error:
         raise NotFoundError(f"cannot read {path}: {error}") from None
     except (OSError, ValueError) as error:
@@ -131,7 +211,7 @@ def _from_disk(path: Path, folder: Path) -> Checkpoint:
     if config and name and not name.startswith(("model.safetensors", "model-", "pytorch_model")):
         note = f"{config} was not read, because it may describe another file than {name}"
         return Checkpoint(found, notes=(note,))
-    return described(found, str(root), config)
+    return described(found, source.origin, config)
 
 
 def _locate(name: str, fetch: _Fetch, files: Callable[[], list[str]], folder: Path) -> tuple[Path, Path | None]:

@@ -11,19 +11,22 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeAlias
 
-from zoofleet._catalog import ModelName
+from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._client.checkpoints import fetch_checkpoint
 from zoofleet._client.connection import Connection
 from zoofleet._client.items import MediaSource, item_to_proto
-from zoofleet._client.label_files import Categories, read_labels
+from zoofleet._client.label_files import Categories, Labels, read_labels
+from zoofleet._client.onnx_models import Description, fetch_onnx
 from zoofleet._client.retry import Backoff
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._values.weights import (
     CustomWeights,
+    OnnxRecipe,
     Preprocessing,
     checked_spec,
     max_calibration_images,
     preprocessing_to_proto,
+    recipe_to_proto,
 )
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.levels import field_for, needs_level, unsupported
@@ -69,19 +72,21 @@ class WeightsCalls(Connection):
         activation: str = "",
         select: str = "",
         drop_unused: bool = False,
+        onnx: OnnxRecipe | None = None,
         tenant: str = "",
         on_progress: _Progress | None = None,
     ) -> CustomWeights:
-        """Add your own checkpoint under a name that works wherever a model is named. An existing name is replaced.
+        """Add your own checkpoint or ONNX file under a name that works wherever a model is named.
 
-        A worker converts the checkpoint and runs it once; the call waits for a worker if there is none. Jobs that were
-        created before keep the weights that they began with.
+        A worker converts the file and runs it once; the call waits for a worker if there is none. An existing name is
+        replaced, and jobs that were created before keep the weights that they began with.
 
         Args:
-            model: a float builder and a lowercase name, such as `resnet18@parts`.
-            source: a safetensors or `torch.save` file: a path, a `file`, `http`, `https`, `s3`, `gs` or `az` URI, or
-                `hf://OWNER/REPO[@REVISION][/FILE]`. This client downloads it. A path may also be a timm folder, or
-                the index of a sharded checkpoint.
+            model: a float builder and a lowercase name, such as `resnet18@parts`. The builders of ONNX files are
+                `onnx_classifier`, `onnx_detector` and `onnx_segmenter`.
+            source: a safetensors, `torch.save` or ONNX file: a path, a `file`, `http`, `https`, `s3`, `gs` or `az` URI,
+                or `hf://OWNER/REPO[@REVISION][/FILE]`. This client downloads it. A path may also be a folder with the
+                file and its JSON files, or the index of a sharded checkpoint.
             categories: the class names, with or without the background: a list, a mapping between labels and names, a
                 text, CSV, JSON, YAML or COCO file, or a built-in list such as `imagenet`. None for the checkpoint's own
                 names, or else numbers.
@@ -92,14 +97,16 @@ class WeightsCalls(Connection):
             activation: `softmax`, or `sigmoid` for a multi-label classifier. Empty to infer it from the checkpoint.
             select: the key or prefix of one of several models in the file, such as `model_ema` or `student`.
             drop_unused: whether to ignore trained layers that the builder does not have, instead of refusing them.
+            onnx: overrides for what an ONNX model's outputs mean. Ultralytics' metadata and the JSON files of
+                transformers and timm give this, the preprocessing and the class names.
             tenant: the owner. Empty for the caller's own tenant, or `default`.
             on_progress: called with the stage (`downloading`, `waiting`, `uploading`, `converting` or `storing`), the
                 bytes done, and the total bytes or None. It may be called from another thread.
 
         Raises:
             InvalidWeightsError: the file is damaged, has NaN weights, is a pickled model, or does not fit the builder.
-            InvalidArgumentError: the name, the categories or the preprocessing are not accepted, or the checkpoint
-                needs `select` or `drop_unused`.
+            InvalidArgumentError: the name, the categories or the preprocessing are not accepted, the checkpoint
+                needs `select` or `drop_unused`, or an ONNX model needs an option that its files do not give.
             NotFoundError: there is no such file, builder or `like` weight set.
             ResourceExhaustedError: the tenant's quota for weights is full.
             FailedPreconditionError: the cluster has no blob store, or no worker joined in time.
@@ -115,29 +122,34 @@ class WeightsCalls(Connection):
             activation=activation,
             select=select,
             drop_unused=drop_unused,
+            onnx=None if onnx is None else recipe_to_proto(onnx),
         )
-        builder = checked_spec(spec)[0].builder
-        labels = None if categories is None else await asyncio.to_thread(read_labels, categories)
+        # An ONNX model's spec is complete only after its files have been read.
+        name = ModelName.parse(model) if model.partition("@")[0] in ONNX_BUILDERS else checked_spec(spec)[0]
+        labels = Labels() if categories is None else await asyncio.to_thread(read_labels, categories)
+        options = Description(onnx or OnnxRecipe(), given, labels, activation)
+        fetch = fetch_onnx if name.is_onnx else _fetch_checkpoint
         with tempfile.TemporaryDirectory(prefix="zoofleet-") as folder:
-            checkpoint = await asyncio.to_thread(
-                fetch_checkpoint, source, Path(folder), lambda done, total: report("downloading", done, total)
+            path, found = await asyncio.to_thread(
+                fetch, name, source, options, Path(folder), lambda done, total: report("downloading", done, total)
             )
-            checkpoint.check_builder(builder)
-            labels = labels or checkpoint.labels
-            spec.categories.extend(labels.names)
-            spec.category_ids.extend(labels.ids)
-            spec.keypoint_names.extend(keypoint_names or labels.keypoint_names)
-            spec.preprocessing.CopyFrom(preprocessing_to_proto(checkpoint.overridden(given)))
+            spec.categories.extend(found.labels.names)
+            spec.category_ids.extend(found.labels.ids)
+            spec.keypoint_names.extend(keypoint_names or found.labels.keypoint_names)
+            spec.preprocessing.CopyFrom(preprocessing_to_proto(found.preprocessing))
+            spec.activation = found.activation
+            if name.is_onnx:
+                spec.onnx.CopyFrom(recipe_to_proto(found.recipe))
             checked_spec(spec)
             try:
-                with checkpoint.path.open("rb") as file, _needs_scheduler():
+                with path.open("rb") as file, _needs_scheduler():
                     spec.size_bytes = os.fstat(file.fileno()).st_size
                     added = await self._add_weights(spec, file, report)
-                    return dataclasses.replace(added, notes=(*checkpoint.notes, *labels.notes, *added.notes))
+                    return dataclasses.replace(added, notes=(*found.notes, *found.labels.notes, *added.notes))
             except ZoofleetError:
                 raise
             except OSError as error:
-                raise InvalidArgumentError(f"cannot read {checkpoint.path}: {error.strerror}", "source") from None
+                raise InvalidArgumentError(f"cannot read {path}: {error.strerror}", "source") from None
 
     async def quantize_model(
         self,
@@ -255,6 +267,24 @@ class WeightsCalls(Connection):
         """
         with _needs_scheduler():
             await self._call(self._weights.DeleteWeights, models_pb2.DeleteWeightsRequest(model=model, tenant=tenant))
+
+
+def _fetch_checkpoint(
+    model: ModelName, source: str | os.PathLike[str], given: Description, folder: Path, report: download.Report
+) -> tuple[Path, Description]:
+    """Return a checkpoint for one of the zoo's builders, and its description with the user's options."""
+    if os.fspath(source).lower().endswith(".onnx"):
+        raise InvalidArgumentError(
+            f"an ONNX file does not fit {model.builder}; add it as one of {', '.join(ONNX_BUILDERS)}", "model"
+        )
+    checkpoint = fetch_checkpoint(source, folder, report)
+    checkpoint.check_builder(model.builder)
+    return checkpoint.path, dataclasses.replace(
+        given,
+        preprocessing=checkpoint.overridden(given.preprocessing),
+        labels=given.labels if given.labels.names else checkpoint.labels,
+        notes=checkpoint.notes,
+    )
 
 
 def _write_images(

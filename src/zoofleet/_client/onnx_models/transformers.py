@@ -1,0 +1,167 @@
+"""Reads the `config.json` and `preprocessor_config.json` of transformers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from zoofleet._catalog.custom import Preprocessing
+from zoofleet._catalog.onnx_recipe import OnnxRecipe
+from zoofleet._client.label_files import Labels, read_labels
+from zoofleet._client.onnx_models.description import Description
+from zoofleet._client.onnx_models.graph import Graph
+
+__all__ = ["from_transformers"]
+
+_BILINEAR: Final = 2
+_BICUBIC: Final = 3
+_FILTERS: Final = {_BILINEAR: "bilinear", _BICUBIC: "bicubic"}
+_CONVNEXT_SQUASH_SIZE: Final = 384
+"""ConvNeXt's processor crops below this size, and squashes from it on."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Defaults:
+    """What an image processor does if its file does not say.
+
+    Attributes:
+        is_square: whether a single number as its size means a square rather than the shorter side.
+    """
+
+    resample: int
+    is_square: bool
+    do_center_crop: bool = False
+    do_normalize: bool = True
+
+
+_PROCESSORS: Final = {
+    **dict.fromkeys(("vit", "dinov3vit", "segformer"), _Defaults(_BILINEAR, is_square=True)),
+    **dict.fromkeys(("siglip", "beit"), _Defaults(_BICUBIC, is_square=True)),
+    "deit": _Defaults(_BICUBIC, is_square=True, do_center_crop=True),
+    **dict.fromkeys(("bit", "clip"), _Defaults(_BICUBIC, is_square=False, do_center_crop=True)),
+    **dict.fromkeys(("mobilenetv1", "mobilenetv2"), _Defaults(_BILINEAR, is_square=False, do_center_crop=True)),
+    "convnext": _Defaults(_BICUBIC, is_square=False),
+    **dict.fromkeys(("detr", "conditionaldetr", "deformabledetr", "rfdetr"), _Defaults(_BILINEAR, is_square=False)),
+    "rtdetr": _Defaults(_BILINEAR, is_square=True, do_normalize=False),
+}
+"""The image processors whose steps are known. Others have steps that their files do not show."""
+
+_DETECTORS: Final = {
+    **dict.fromkeys(("detr", "table-transformer", "yolos"), "detr"),
+    **dict.fromkeys(("conditional_detr", "deformable_detr", "dab-detr", "lw_detr", "rf_detr"), "detr-sigmoid"),
+    **dict.fromkeys(("rt_detr", "rt_detr_v2", "d_fine", "deimv2"), "detr-sigmoid"),
+}
+"""The conventions of detectors, by `model_type`."""
+
+
+def from_transformers(graph: Graph, config: Mapping[str, Any], processor: Mapping[str, Any]) -> Description:
+    """Describe a model from its two files, either of which may be empty."""
+    recipe, doubts = _recipe(graph, config)
+    preprocessing, more_doubts = _preprocessing(processor, config.get("model_type", ""))
+    has_names = config.get("id2label") and recipe.outputs != "embedding"
+    return Description(
+        recipe,
+        preprocessing,
+        read_labels({"id2label": config["id2label"]}) if has_names else Labels(),
+        "sigmoid" if config.get("problem_type") == "multi_label_classification" else "",
+        doubts | more_doubts,
+    )
+
+
+def _recipe(graph: Graph, config: Mapping[str, Any]) -> tuple[OnnxRecipe, dict[str, str]]:
+    architecture = (config.get("architectures") or [""])[0]
+    head = architecture.partition("For")[2]
+    logits = ("logits",) if "logits" in graph.outputs else ()
+    embeddings = tuple(name for name in ("image_embeds", "pooler_output") if name in graph.outputs)[:1]
+    if head == "ObjectDetection" and config.get("model_type") in _DETECTORS and config.get("use_focal_loss", True):
+        names = ("logits", "pred_boxes") if logits and "pred_boxes" in graph.outputs else ()
+        return OnnxRecipe(_DETECTORS[config["model_type"]], names), {}
+    if head == "SemanticSegmentation":
+        return OnnxRecipe("label-map", logits), {}
+    if embeddings and not logits and config:
+        return OnnxRecipe("embedding", embeddings), {}
+    if head.startswith("ImageClassification") and config.get("problem_type") != "regression":
+        is_normalized = graph.normalized.issuperset(logits or graph.outputs)
+        return OnnxRecipe("probabilities" if is_normalized else "logits", logits), {}
+    if not config:
+        return OnnxRecipe(), {"outputs": "there is no config.json"}
+    if not head and "last_hidden_state" in graph.outputs:
+        return OnnxRecipe(), {"outputs": "last_hidden_state has a vector per token; export pooler_output instead"}
+    return OnnxRecipe(), {"outputs": f"the outputs of {architecture or 'this model'!r:.80} are not a known layout"}
+
+
+def _preprocessing(processor: Mapping[str, Any], model_type: str) -> tuple[Preprocessing, dict[str, str]]:
+    if not processor:
+        return Preprocessing(), {"resize_mode": "there is no preprocessor_config.json"}
+    name = processor.get("image_processor_type") or processor.get("feature_extractor_type") or model_type
+    kind = re.sub("(ImageProcessor|FeatureExtractor).*|_", "", name).lower()
+    if (defaults := _PROCESSORS.get(kind)) is None:
+        return Preprocessing(), {"resize_mode": f"the steps of the image processor {name!r:.80} are not known"}
+    doubts = {}
+    if (found := _resizing(processor, kind, defaults)) is None:
+        keys = ("do_resize", "size", "do_center_crop", "crop_size", "pad_size")
+        settings = {key: processor[key] for key in keys if key in processor}
+        found, doubts["resize_mode"] = Preprocessing(), f"no resize mode matches {settings!r:.300}"
+    if (resample := processor.get("resample", defaults.resample)) not in _FILTERS:
+        doubts["interpolation"] = f"resample is {resample!r:.40}, neither bilinear (2) nor bicubic (3)"
+    scale = 255 * (processor.get("rescale_factor", 1 / 255) if _flag(processor, "do_rescale", True) else 1)
+    is_normalized = _flag(processor, "do_normalize", defaults.do_normalize)
+    mean, std = (processor.get("image_mean"), processor.get("image_std")) if is_normalized else (0, 1)
+    found = replace(found, mean=_scaled(mean, scale), std=_scaled(std, scale))
+    return replace(found, interpolation=_FILTERS.get(resample, "")), doubts
+
+
+def _flag(processor: Mapping[str, Any], key: str, default: bool) -> bool:
+    if not isinstance(value := processor.get(key, default), int | None):
+        raise TypeError(f"{key} is {value!r:.40}, neither true nor false")
+    return bool(value)
+
+
+def _scaled(values: Any, scale: float) -> tuple[float, ...]:
+    """Convert a mean or a standard deviation to pixel values from 0 to 1."""
+    values = [] if values is None else values if isinstance(values, list) else [values]
+    return tuple(round(value / scale, 12) for value in values)
+
+
+def _resizing(processor: Mapping[str, Any], kind: str, defaults: _Defaults) -> Preprocessing | None:
+    """Return the resize mode and the sizes, or None if no mode does what the processor does."""
+    size = _sizes(processor.get("size"), defaults.is_square)
+    if "shortest_edge" in size and processor.get("max_size"):
+        size.setdefault("longest_edge", processor["max_size"])
+    has_crop = _flag(processor, "do_center_crop", defaults.do_center_crop)
+    crop = _sizes(processor.get("crop_size"), is_square=True) if has_crop else {}
+    if not _flag(processor, "do_resize", True) or processor.get("pad_size") or (has_crop and "height" not in crop):
+        return None
+    if size.keys() == {"height", "width"}:
+        if not crop or crop == size:
+            return _sized("squash", size)
+        is_square = size["height"] == size["width"]
+        return replace(_sized("squash", crop), resize_size=size["height"], floor_crop=True) if is_square else None
+    if (side := size.get("shortest_edge")) is None:
+        return None
+    if kind == "convnext":
+        if side >= _CONVNEXT_SQUASH_SIZE:
+            return Preprocessing(resize_mode="squash", input_size=side)
+        crop, side = {"height": side, "width": side}, int(side / (processor.get("crop_pct") or 224 / 256))
+    if not crop:
+        return Preprocessing(resize_mode="shorter-side", input_size=side, max_size=size.get("longest_edge"))
+    return None if "longest_edge" in size else replace(_sized("center-crop", crop), resize_size=side, floor_crop=True)
+
+
+def _sizes(size: Any, is_square: bool) -> dict[str, int]:
+    """Return a `size` or `crop_size` in its current form. Older files have a number or a pair."""
+    if isinstance(size, int):
+        size = [size, size] if is_square else {"shortest_edge": size}
+    if isinstance(size, list):
+        size = dict(zip(("height", "width"), size, strict=True))
+    sizes = {key: value for key, value in (size or {}).items() if value is not None}
+    if not all(isinstance(value, int) for value in sizes.values()):
+        raise TypeError(f"the size {sizes!r:.100} is not in whole pixels")
+    return sizes
+
+
+def _sized(mode: str, size: Mapping[str, int]) -> Preprocessing:
+    height, width = size["height"], size["width"]
+    return Preprocessing(resize_mode=mode, input_size=height, input_width=None if width == height else width)

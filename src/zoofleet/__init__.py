@@ -57,7 +57,7 @@ if TYPE_CHECKING:
         Task,
     )
     from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary, VideoTask
-    from zoofleet._values.weights import CustomWeights, Preprocessing, Quantization
+    from zoofleet._values.weights import CustomWeights, OnnxGraph, OnnxRecipe, Preprocessing, Quantization
     from zoofleet._wire.credentials import Credentials
     from zoofleet.errors import ZoofleetError
 
@@ -91,6 +91,8 @@ __all__ = [
     "MaskEncoding",
     "MediaSource",
     "Model",
+    "OnnxGraph",
+    "OnnxRecipe",
     "Outage",
     "OutageCause",
     "Outcome",
@@ -170,7 +172,7 @@ _HOMES: Final = {
     "_client.video_segments": ("Videos",),
     "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
-    "_values.weights": ("CustomWeights", "Preprocessing", "Quantization"),
+    "_values.weights": ("CustomWeights", "OnnxGraph", "OnnxRecipe", "Preprocessing", "Quantization"),
     "_wire.credentials": ("Credentials",),
     "errors": ("ZoofleetError",),
 }

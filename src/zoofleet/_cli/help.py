@@ -50,7 +50,8 @@ EXAMPLES: Final = {
     "cameras list": "cameras list --json",
     **{f"cameras {verb}": f"cameras {verb} door" for verb in ("show", "watch", "pause", "resume", "delete")},
     "models list": "models list --task detect\nmodels list 'resnet*' --json",
-    "models add": "models add resnet18@parts parts.pth --categories classes.txt",
+    "models add": "models add resnet18@parts parts.pth --categories classes.txt\n"
+    "models add onnx_detector@parts best.onnx",
     "models quantize": "models quantize resnet18@parts parts-int8 photos/",
     "models delete": "models delete resnet18@parts",
     "models pull": "models pull resnet50 --dir mirror/",

@@ -173,6 +173,9 @@ def show(name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Ad
     from zoofleet import _catalog
 
     builder, at, _ = name.partition("@")
+    if name in _catalog.ONNX_BUILDERS:
+        _show_onnx_models(name, custom_weights(address, tenant), as_json)
+        return
     model = _catalog.ModelName.parse(name if at else f"{builder}@{_catalog.RANDOM}")
     if model.is_custom:
         with connect(address) as client:
@@ -209,6 +212,17 @@ def show(name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Ad
         if custom.model.startswith(f"{builder}@"):
             stdout().print()
             print_weights(custom)
+
+
+def _show_onnx_models(builder: str, weights: Sequence[CustomWeights], as_json: bool) -> None:
+    added = [each for each in weights if each.model.startswith(f"{builder}@")]
+    if as_json:
+        print_json({"model": builder, "task": _task_of(builder), "custom_weights": list(map(_described_custom, added))})
+        return
+    stdout().print(f"[bold]{builder}[/]: {_task_of(builder)}; add a file with: zoofleet models add {builder}@NAME FILE")
+    for each in added:
+        stdout().print()
+        print_weights(each)
 
 
 app.command()(add)

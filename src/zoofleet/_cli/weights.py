@@ -16,10 +16,11 @@ from zoofleet.errors import UnavailableError, ZoofleetError
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-    from zoofleet import CustomWeights
+    from zoofleet import CustomWeights, Preprocessing
     from zoofleet._catalog import ModelName
 
-_PREPROCESSING: Final = "Preprocessing (defaults follow --like)"
+_PREPROCESSING: Final = "Preprocessing (defaults follow --like, or an ONNX model's files)"
+_ONNX: Final = "ONNX outputs (defaults follow the model's files)"
 _SHOWN_NAMES: Final = 12
 _LIST_SECONDS: Final = 3.0
 """How long commands that also work offline wait for a scheduler."""
@@ -36,9 +37,9 @@ _Name: TypeAlias = Annotated[
 ]
 
 
-def _override(flag: str, metavar: str, text: str) -> typer.models.OptionInfo:
+def _override(flag: str, metavar: str, text: str, panel: str = _PREPROCESSING) -> typer.models.OptionInfo:
     option: typer.models.OptionInfo = typer.Option(
-        flag, metavar=metavar, help=text, rich_help_panel=_PREPROCESSING, show_default=False
+        flag, metavar=metavar, help=text, rich_help_panel=panel, show_default=False
     )
     return option
 
@@ -48,7 +49,7 @@ def add(
     source: Annotated[
         str,
         typer.Argument(
-            metavar="CHECKPOINT", help="A safetensors or torch.save file, a timm folder, a URI, or hf://OWNER/REPO."
+            metavar="FILE", help="A safetensors, torch.save or ONNX file, its folder, a URI, or hf://OWNER/REPO."
         ),
     ],
     categories: Annotated[
@@ -97,12 +98,17 @@ def add(
     ] = "",
     resize_mode: Annotated[
         str,
-        _override("--resize-mode", "MODE", "shorter-side, or squash to resize to --input-size without a crop."),
+        _override(
+            "--resize-mode",
+            "MODE",
+            "shorter-side, or squash to resize to --input-size without a crop. ONNX: also center-crop or letterbox.",
+        ),
     ] = "",
     input_width: Annotated[
-        int | None, _override("--input-width", "PIXELS", "The width of a squashed input that is not square.")
+        int | None, _override("--input-width", "PIXELS", "The width of an input that is not square.")
     ] = None,
     grayscale: Annotated[bool, _override("--grayscale", "", "Convert images to grayscale first.")] = False,
+    bgr: Annotated[bool, _override("--bgr", "", "An ONNX model takes its channels as B, G, R.")] = False,
     input_size: Annotated[
         int | None,
         _override("--input-size", "PIXELS", "A classifier's crop size, or the shorter side for other models."),
@@ -113,17 +119,37 @@ def add(
     max_size: Annotated[int | None, _override("--max-size", "PIXELS", "A detector's maximum longer side.")] = None,
     mean: Annotated[str, _override("--mean", "R,G,B", "Normalization mean, for pixel values from 0 to 1.")] = "",
     std: Annotated[str, _override("--std", "R,G,B", "Normalization standard deviation.")] = "",
-    interpolation: Annotated[str, _override("--interpolation", "MODE", "bilinear or bicubic.")] = "",
+    interpolation: Annotated[
+        str, _override("--interpolation", "MODE", "bilinear or bicubic. For ONNX, also bilinear-opencv.")
+    ] = "",
     anchor_sizes: Annotated[
         list[str] | None,
         _override("--anchor-sizes", "A,B,...", "Anchor sizes. Give it once, or once per feature map."),
     ] = None,
     aspect_ratios: Annotated[str, _override("--aspect-ratios", "A,B,...", "Anchor aspect ratios.")] = "",
+    outputs: Annotated[
+        str,
+        _override(
+            "--outputs",
+            "LAYOUT",
+            "logits, probabilities, embedding, label-map, yolo, yolo-final, detr or detr-sigmoid.",
+            _ONNX,
+        ),
+    ] = "",
+    output_names: Annotated[
+        str, _override("--output-names", "A,B", "The outputs to read, if their shapes do not identify them.", _ONNX)
+    ] = "",
+    embedding_name: Annotated[
+        str, _override("--embedding-name", "TENSOR", "The tensor that is a classifier's embedding.", _ONNX)
+    ] = "",
+    keypoint_shape: Annotated[
+        str, _override("--keypoint-shape", "COUNT,VALUES", "The keypoints of a YOLO pose model, such as 17,3.", _ONNX)
+    ] = "",
     tenant: Tenant = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Add your own checkpoint to the cluster. An existing name is replaced; running jobs keep their weights."""
-    from zoofleet import Preprocessing
+    """Add your own checkpoint or ONNX file. An existing name is replaced; running jobs keep their weights."""
+    from zoofleet import OnnxRecipe, Preprocessing
 
     preprocessing = Preprocessing(
         input_size=input_size,
@@ -137,18 +163,24 @@ def add(
         resize_mode=resize_mode,
         input_width=input_width,
         grayscale=grayscale,
+        bgr=bgr,
     )
+    shape = _numbers("--keypoint-shape", keypoint_shape)
+    if not all(each.is_integer() for each in shape):
+        raise typer.BadParameter(f"--keypoint-shape is {keypoint_shape!r}; accepted: two integers, such as 17,3")
+    recipe = OnnxRecipe(outputs, _words(output_names), embedding_name, tuple(map(int, shape)))
     with connect(address) as client, download_bars() as bars:
         weights = client.add_weights(
             name,
             source,
             categories=categories,
-            keypoint_names=[each.strip() for each in keypoint_names.split(",")] if keypoint_names else (),
+            keypoint_names=_words(keypoint_names),
             like=like,
             preprocessing=preprocessing,
             activation=activation,
             select=select,
             drop_unused=drop_unused,
+            onnx=None if recipe == OnnxRecipe() else recipe,
             tenant=tenant,
             on_progress=_Stages(bars).show,
         )
@@ -191,6 +223,10 @@ def remove(name: _Name, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS)
     with connect(address) as client:
         client.remove_weights(name, tenant=tenant)
     stdout().print(f"Removed {escape(name)}")
+
+
+def _words(text: str) -> tuple[str, ...]:
+    return tuple(each.strip() for each in text.split(",")) if text else ()
 
 
 def _numbers(flag: str, text: str) -> tuple[float, ...]:
@@ -263,18 +299,12 @@ def resolved(name: str, address: str) -> ModelName:
 
 def print_weights(weights: CustomWeights) -> None:
     """Print what is known about custom weights."""
-    from zoofleet._catalog.inputs import effective_input
-    from zoofleet._values.weights import described
-
-    transforms = effective_input(described(weights))
-    preset = transforms.pop("preset")
     stdout().print(f"[bold]{escape(weights.model or weights.pinned_model)}[/]")
     for what, value in (
         ("digest", weights.pinned_model),
         ("classes", _names(weights.categories, weights.category_count)),
         ("keypoints", _names(weights.keypoint_names, len(weights.keypoint_names))),
-        ("like", weights.like),
-        ("input", ", ".join([preset, *(f"{name}={value}" for name, value in transforms.items())])),
+        *(_onnx_rows(weights) or _checkpoint_rows(weights)),
         ("scores", weights.activation),
         ("ids", _names([str(each) if each >= 0 else "-" for each in weights.category_ids], len(weights.category_ids))),
         ("file", f"{gib(weights.size_bytes)}, added {weights.create_time:%Y-%m-%d %H:%M} UTC"),
@@ -283,6 +313,46 @@ def print_weights(weights: CustomWeights) -> None:
     ):
         if value:
             stdout().print(f"  {what:<9} {escape(value)}", soft_wrap=True)
+
+
+def _checkpoint_rows(weights: CustomWeights) -> list[tuple[str, str]]:
+    from zoofleet._catalog.inputs import effective_input
+    from zoofleet._values.weights import described
+
+    transforms = effective_input(described(weights))
+    preset = transforms.pop("preset")
+    settings = (f"{name}={value}" for name, value in transforms.items())
+    return [("like", weights.like), ("input", ", ".join([preset, *settings]))]
+
+
+def _onnx_rows(weights: CustomWeights) -> list[tuple[str, str]]:
+    if (recipe := weights.onnx) is None or (graph := weights.graph) is None:
+        return []
+    outputs = recipe.outputs + " with masks" * graph.has_masks + " with keypoints" * bool(recipe.keypoint_shape)
+    outputs += f", from {' and '.join(recipe.output_names)}" if recipe.output_names else ""
+    outputs += f"; embedding from {recipe.embedding_name}" if recipe.embedding_name else ""
+    batch = f"batches of {graph.batch_size}" if graph.batch_size else "any batch size"
+    cost = f"{weights.item_milliseconds:.0f} ms per image on one CPU thread, {gib(weights.memory_bytes)} of memory"
+    return [
+        ("input", _onnx_input(weights.preprocessing)),
+        ("outputs", outputs),
+        ("graph", f"{graph.parameter_count / 1e6:.1f} M parameters, opset {graph.opset}, {batch}"),
+        ("cost", cost if weights.item_milliseconds else ""),
+        ("license", recipe.license or "not declared"),
+    ]
+
+
+def _onnx_input(steps: Preprocessing) -> str:
+    size = f"{steps.input_width or steps.input_size} x {steps.input_size}"
+    if steps.resize_mode == "shorter-side":
+        size = f"{steps.input_size}" + (f", longer side at most {steps.max_size}" if steps.max_size else "")
+    size += f" after resizing to {steps.resize_size}" if steps.resize_size else ""
+    size += f", padded to a multiple of {steps.stride}" if steps.stride else ""
+    channels = "grayscale" if steps.grayscale else "BGR" if steps.bgr else "RGB"
+    mean, std = (
+        ",".join(f"{x:.4g}" for x in each[: 1 if len(set(each)) == 1 else 3]) for each in (steps.mean, steps.std)
+    )
+    return f"{steps.resize_mode} {size}; {steps.interpolation}; {channels}; mean {mean}; std {std}"
 
 
 def _quantization_rows(weights: CustomWeights) -> list[tuple[str, str]]:

@@ -22,7 +22,13 @@ from urllib.parse import quote, unquote, urlsplit
 from zoofleet._catalog import download
 from zoofleet._client.timm_config import Checkpoint, described
 from zoofleet._serving.storage.schemes import bucket_options
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, WeightsUnavailableError, ZoofleetError
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    WeightsUnavailableError,
+    ZoofleetError,
+)
 
 __all__ = ["Source", "fetch_checkpoint", "open_source"]
 

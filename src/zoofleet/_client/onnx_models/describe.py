@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from zoofleet._catalog import ModelName, all_builders, download
+from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import CONVENTIONS, YOLO_CONVENTIONS
 from zoofleet._client.checkpoints import Source, open_source
@@ -104,7 +104,10 @@ def _from_json_files(graph: Graph, source: Source, name: str) -> Description:
     paths = {file: fetch(file) for file in ("config.json", "preprocessor_config.json")}
     config, processor = (_json(file, path) for file, path in paths.items())
     if "pretrained_cfg" in config or "architecture" in config:
-        found, read = from_timm(graph, config, described(graph.path, source.origin, paths["config.json"])), "config.json"
+        found, read = (
+            from_timm(graph, config, described(graph.path, source.origin, paths["config.json"])),
+            "config.json",
+        )
     elif config or processor:
         if not processor and (combined := fetch("processor_config.json")):
             paths["processor_config.json"] = combined
@@ -139,7 +142,7 @@ def _completed(model: ModelName, graph: Graph, found: Description, given: Descri
     preprocessing = _overridden(found.preprocessing, given.preprocessing)
     labels = given.labels if given.labels.names or recipe.outputs == "embedding" else found.labels
     keypoint_names = given.labels.keypoint_names or found.labels.keypoint_names
-    labels = replace(labels, keypoint_names=keypoint_names if recipe.keypoint_shape else given.labels.keypoint_names)
+    labels = replace(labels, keypoint_names=keypoint_names if recipe.keypoint_shape else ())
     activation = given.activation or (found.activation if recipe.outputs == "logits" else "")
     complete = Description(recipe, preprocessing, labels, activation, found.doubts, found.notes)
     _check_complete(model, graph, complete)
@@ -161,7 +164,7 @@ def _overridden(found: Preprocessing, given: Preprocessing) -> Preprocessing:
 def _check_builder(model: ModelName, outputs: str) -> None:
     task = next((task for task, conventions in CONVENTIONS.items() if outputs in conventions), model.info.task)
     if task != model.info.task:
-        builder = next(name for name, each in all_builders().items() if name.startswith("onnx_") and each.task == task)
+        builder = next(name for name, each in ONNX_BUILDERS.items() if each.task == task)
         raise InvalidArgumentError(
             f"the outputs {outputs} belong to a {task} model; add it as {builder}@{model.weights}", "model"
         )

@@ -34,6 +34,7 @@ class _Defaults:
     is_square: bool
     do_center_crop: bool = False
     do_normalize: bool = True
+    antialias: bool = True
 
 
 _PROCESSORS: Final = {
@@ -43,7 +44,8 @@ _PROCESSORS: Final = {
     **dict.fromkeys(("bit", "clip"), _Defaults(_BICUBIC, is_square=False, do_center_crop=True)),
     **dict.fromkeys(("mobilenetv1", "mobilenetv2"), _Defaults(_BILINEAR, is_square=False, do_center_crop=True)),
     "convnext": _Defaults(_BICUBIC, is_square=False),
-    **dict.fromkeys(("detr", "conditionaldetr", "deformabledetr", "rfdetr"), _Defaults(_BILINEAR, is_square=False)),
+    **dict.fromkeys(("detr", "conditionaldetr", "deformabledetr"), _Defaults(_BILINEAR, is_square=False)),
+    "rfdetr": _Defaults(_BILINEAR, is_square=False, antialias=False),
     "rtdetr": _Defaults(_BILINEAR, is_square=True, do_normalize=False),
 }
 """The image processors whose steps are known. Others have steps that their files do not show."""
@@ -104,13 +106,14 @@ def _preprocessing(processor: Mapping[str, Any], model_type: str) -> tuple[Prepr
         keys = ("do_resize", "size", "do_center_crop", "crop_size", "pad_size")
         settings = {key: processor[key] for key in keys if key in processor}
         found, doubts["resize_mode"] = Preprocessing(), f"no resize mode matches {settings!r:.300}"
-    if (resample := processor.get("resample", defaults.resample)) not in _FILTERS:
-        doubts["interpolation"] = f"resample is {resample!r:.40}, neither bilinear (2) nor bicubic (3)"
+    filters = _FILTERS if defaults.antialias else {_BILINEAR: "bilinear-opencv"}
+    if (resample := processor.get("resample", defaults.resample)) not in filters:
+        doubts["interpolation"] = f"resample {resample!r:.40} is not supported"
     scale = 255 * (processor.get("rescale_factor", 1 / 255) if _flag(processor, "do_rescale", True) else 1)
     is_normalized = _flag(processor, "do_normalize", defaults.do_normalize)
     mean, std = (processor.get("image_mean"), processor.get("image_std")) if is_normalized else (0, 1)
     found = replace(found, mean=_scaled(mean, scale), std=_scaled(std, scale))
-    return replace(found, interpolation=_FILTERS.get(resample, "")), doubts
+    return replace(found, interpolation=filters.get(resample, "")), doubts
 
 
 def _flag(processor: Mapping[str, Any], key: str, default: bool) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -14,17 +13,19 @@ from google.protobuf.empty_pb2 import Empty
 
 from zoofleet._serving.handlers import aborting
 from zoofleet._wire import pages
-from zoofleet._wire.levels import unwrap
+from zoofleet._wire.levels import check_known, unwrap
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.names import parse_stream_name
 from zoofleet._wire.parts import split
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, UnavailableError
+from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.api.tenancy import chosen_tenant, tenant_of_job
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.jobs.validation import check_tenant
 from zoofleet.scheduler.outputs.checks import check_output
 from zoofleet.scheduler.queue.weights import WeightsRegistry
+from zoofleet.scheduler.streams.changes import StreamChanges
 from zoofleet.scheduler.streams.log import START, Position
+from zoofleet.scheduler.streams.periods import list_counts
 from zoofleet.scheduler.streams.pictures import EventPictures
 from zoofleet.scheduler.streams.settings import checked_settings, hide_secrets
 from zoofleet.scheduler.streams.store import StoredStream, StreamStore
@@ -61,6 +62,7 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
     ) -> None:
         self._streams = streams
         self._pictures = pictures
+        self._changes = StreamChanges(streams, config)
         self._weights = weights
         self._config = config
         self._is_closing = False
@@ -79,7 +81,25 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
             settings = await self._checked(unwrap(request, "stream"))
             if request.validate_only:
                 return hide_secrets(settings)
-            return (await self._streams.put(settings, create=request.allow_missing, update=True)).to_proto()
+            ((_, stream),) = await self._changes.apply([settings], create=request.allow_missing, force=request.force)
+            return stream.to_proto()
+
+    async def ApplyStreams(  # noqa: D102, N802
+        self, request: pb.ApplyStreamsRequest, context: _Context
+    ) -> pb.ApplyStreamsResponse:
+        async with aborting(context):
+            streams: dict[tuple[str, str], pb.Stream] = {}
+            for asked in request.streams:
+                name = parse_stream_name(asked.name)
+                try:
+                    settings = await self._checked(asked)
+                except ZoofleetError as error:
+                    error.args = (f"camera {name!r}: {error}",)
+                    raise
+                if streams.setdefault((settings.tenant, name), settings) is not settings:
+                    raise InvalidArgumentError(f"camera {name!r} is listed twice; accepted: distinct names", "streams")
+            applied = await self._changes.apply(list(streams.values()), create=True, force=request.force)
+            return pb.ApplyStreamsResponse(changes=[change for change, _ in applied])
 
     async def GetStream(self, request: pb.GetStreamRequest, context: _Context) -> pb.Stream:  # noqa: D102, N802
         async with aborting(context):
@@ -116,19 +136,7 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
     async def DeleteStream(self, request: pb.DeleteStreamRequest, context: _Context) -> Empty:  # noqa: D102, N802
         async with aborting(context):
             tenant, name = _tenant(request.tenant), parse_stream_name(request.name)
-            stream = await self._streams.set_paused(tenant, name, paused=True)
-            deadline = time.monotonic() + 2 * self._config.lease
-            while not (request.force or stream.is_flushed):
-                if time.monotonic() > deadline:
-                    shown = stream.to_proto()
-                    reason = shown.output.error.message or shown.webhook.error.message or "still in progress"
-                    raise FailedPreconditionError(
-                        f"stream {name!r} is paused, but has records that are not written or delivered yet ({reason}); "
-                        "try again, or discard them with force (--force)"
-                    )
-                await asyncio.sleep(_POLL_SECONDS)
-                stream = await self._streams.get(tenant, name)
-            await self._streams.delete(stream)
+            await self._changes.delete(tenant, name, force=request.force)
             return Empty()
 
     async def ReadRecords(  # noqa: D102, N802
@@ -172,6 +180,14 @@ class StreamsService(streams_pb2_grpc.StreamsServicer):
         async with aborting(context):
             stream = await self._streams.get(_tenant(request.tenant), parse_stream_name(request.name))
             return await self._pictures.get(stream, request.picture_id)
+
+    async def ListCounts(  # noqa: D102, N802
+        self, request: pb.ListCountsRequest, context: _Context
+    ) -> pb.ListCountsResponse:
+        async with aborting(context):
+            check_known(request)
+            stream = await self._streams.get(_tenant(request.tenant), parse_stream_name(request.name))
+            return await list_counts(self._streams, stream, request)
 
     async def _checked(self, asked: pb.Stream) -> pb.Stream:
         tenant, name = _tenant(asked.tenant), parse_stream_name(asked.name)

@@ -156,12 +156,19 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 records:id and records:bytes (the log's last id and
                                 all its bytes ever), output:cursor, output:status,
                                 events:id, events:bytes, webhook:cursor,
-                                webhook:status (serialized Webhook),
+                                webhook:status (serialized Webhook), webhook:down (a
+                                `down` event awaits its `up`), counts:minutes and
+                                counts:quarters (the current CountPeriod), counts:known
+                                (the totals that periods cover), counts:untimed (what
+                                0.3 counted), :id and :bytes of minutes and quarters,
                                 pictures:retention, pictures:count, pictures:bytes,
                                 pictures:evicted, demand (JSON of `Demand`)
     stream:{s}:records  stream  offset (bytes before it), data (serialized              entries by retention and size
                                 StreamRecord); ids are milliseconds-sequence
     stream:{s}:events   stream  like records; data is a webhook event as JSON           entries by retention and size
+    stream:{s}:minutes  stream  like records; data is a serialized CountPeriod, and     entries after 48 h, and by size
+                                the id has its start
+    stream:{s}:quarters stream  the same for quarters of an hour                        after 400 days, and by size
     stream:{s}:preview  string  the latest annotated frame as a JPEG                    PX retention
     stream:{s}:pictures:{uid}
                         stream  stored (ms), events, bytes, marks (serialized           entries by retention and size

@@ -36,7 +36,6 @@ from zoofleet.v1 import streams_pb2
 _log: Final = logging.getLogger(__name__)
 
 _PAGE: Final = 256
-_PAUSED: Final = streams_pb2.Outage.CAUSE_PAUSED
 
 
 class StreamOutputs:
@@ -77,12 +76,28 @@ class StreamOutputs:
             if written is None:
                 await asyncio.sleep(self._poll)
                 continue
-            cursor, expired = written
-            status.ClearField("error")
-            status.file_count += 1
-            status.expired_count += expired
-            await self._store.save(lease, {"output:cursor": str(cursor), "output:status": status.SerializeToString()})
+            cursor = await self._advance(lease, status, *written)
             pauses = backoff(self._poll, 30.0, jitter=0.5)
+
+    async def flush(self, lease: Lease) -> None:
+        """Write all pending records, of which the last is a pause or a change of settings. Failures are raised."""
+        stream = lease.stream
+        cursor = stream.position("output:cursor")
+        status = streams_pb2.StreamOutput.FromString(stream.fields.get(b"output:status", b""))
+        while (page := await self._store.read(stream, cursor, 1)).entries or page.expired:
+            if (written := await self._write_complete(stream, cursor)) is None:
+                await asyncio.sleep(self._poll)
+            else:
+                cursor = await self._advance(lease, status, *written)
+
+    async def _advance(
+        self, lease: Lease, status: streams_pb2.StreamOutput, cursor: Position, expired: int
+    ) -> Position:
+        status.ClearField("error")
+        status.file_count += 1
+        status.expired_count += expired
+        await self._store.save(lease, {"output:cursor": str(cursor), "output:status": status.SerializeToString()})
+        return cursor
 
     async def _write_next(self, stream: StoredStream, cursor: Position) -> tuple[Position, int] | None:
         """Write the next file if it is complete. Return the new cursor, and the records that had expired before it."""
@@ -91,6 +106,9 @@ class StreamOutputs:
                 return None
         except ZoofleetError:  # Redis is unavailable, or the stream was deleted: the supervisor deals with both
             return None
+        return await self._write_complete(stream, cursor)
+
+    async def _write_complete(self, stream: StoredStream, cursor: Position) -> tuple[Position, int] | None:
         async with self._room:
             if (found := await self._collect(stream, cursor)) is None:
                 return None
@@ -121,7 +139,7 @@ class StreamOutputs:
     async def _collect(self, stream: StoredStream, cursor: Position) -> tuple[list[Entry], Position] | None:
         """Return the entries of the next file and the position before them, or None if more may belong to it.
 
-        A file ends with its interval, when it is full, or with a pause.
+        A file ends with its interval, when it is full, or with a pause or a change of settings.
         """
         page = await self._store.read(stream, cursor, _PAGE)
         entries: list[Entry] = []
@@ -135,8 +153,7 @@ class StreamOutputs:
                 if entry.position.milliseconds >= end:
                     return entries, start
                 entries.append(entry)
-                is_pause = streams_pb2.StreamRecord.FromString(entry.data).outage.cause == _PAUSED
-                if is_pause or self._is_full(first, entry.position.sequence, entry.offset + len(entry.data)):
+                if _ends_file(entry) or self._is_full(first, entry.position.sequence, entry.offset + len(entry.data)):
                     return entries, start
             page = await self._store.read(stream, entries[-1].position, _PAGE)
             if page.expired:  # trimmed meanwhile; the next file reports it
@@ -154,6 +171,13 @@ class StreamOutputs:
             encoder = FORMATS[output.format]
             (data,) = encoder.encode(rows, Layout(of_camera=True)).values()
         folder.write(f"{name}.{encoder.suffix}", data)
+
+
+def _ends_file(entry: Entry) -> bool:
+    outage = streams_pb2.StreamRecord.FromString(entry.data).outage
+    return outage.cause == outage.CAUSE_PAUSED or (
+        outage.cause == outage.CAUSE_UPDATED and not outage.HasField("end_time")
+    )
 
 
 def _interval_end(stream: StoredStream, first: Entry) -> int:

@@ -14,9 +14,11 @@ from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.names import worker_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.streams.history import History
 from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures, detach_pictures
 from zoofleet.scheduler.streams.store import Lease, Placement, StreamStore
-from zoofleet.scheduler.streams.webhook import events_of
+from zoofleet.scheduler.streams.visits import end_visits
+from zoofleet.scheduler.streams.webhook import OutageEvents
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.streams_pb2 import Outage, StreamRecord, StreamStatus
 
@@ -43,6 +45,8 @@ class Recorder:
         self._settings = lease.stream.settings
         self._status = lease.stream.status
         self._latest = StreamRecord.FromString(lease.stream.fields.get(b"latest", b""))
+        self._history = History(lease.stream)
+        self._events = OutageEvents(lease.stream)
         self._commits = 0
         self._worker_id = ""
         self._index_shift = self._pts_shift = 0
@@ -75,6 +79,21 @@ class Recorder:
         elif stream.cause or status.state not in (StreamStatus.STATE_DOWN, StreamStatus.STATE_WAITING):
             status.state = StreamStatus.STATE_STARTING
         await self._commit(records, load)
+
+    async def end(self, tasks: Sequence[vision_pb2.Task]) -> None:
+        """Record that these tasks, or none, are about to replace the stream's, and end the visits of removed zones."""
+        stream, status = self._lease.stream, self._status
+        exits = end_visits(self._latest.frame.checkpoint, self._settings.tasks, tasks)
+        if exits:
+            del status.counts[:]
+            status.counts.extend(self._latest.frame.checkpoint.counts)
+        has_stopped = stream.is_paused and status.state == StreamStatus.STATE_PAUSED
+        records = []
+        if exits or (stream.position("records:id").sequence and not has_stopped):
+            records = [self._outage(Outage.CAUSE_PAUSED if stream.is_paused else Outage.CAUSE_UPDATED)]
+            records[0].exits.extend(exits)
+        status.state = StreamStatus.STATE_PAUSED if stream.is_paused else StreamStatus.STATE_STARTING
+        await self._commit(records, status.load)
 
     async def interrupt(self, cause: Outage.Cause.ValueType, error: ZoofleetError | None, load: float) -> None:
         """Record that a call to a worker has ended, or could not begin."""
@@ -184,6 +203,8 @@ class Recorder:
         if status.state != StreamStatus.STATE_PAUSED:
             needed = IDLE_LOAD if status.state == StreamStatus.STATE_DOWN else load
             placement = Placement(self._worker_id, needed, self._settings.pool)
+        events = list(self._events.of(records, status))
+        fields, periods = self._history.add(records, status)
         self._commits += 1
         await self._store.commit(
             self._lease,
@@ -194,5 +215,7 @@ class Recorder:
             placement=placement,
             preview=preview,
             pictures=pictures,
-            events=[event for record in records for event in events_of(self._lease.stream, record)],
+            events=events,
+            fields=fields | self._events.fields,
+            periods=periods,
         )

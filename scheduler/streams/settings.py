@@ -76,7 +76,7 @@ def hide_secrets(settings: Stream) -> Stream:
     hidden.CopyFrom(settings)
     hidden.source = redacted(settings.source)
     if settings.HasField("webhook"):
-        hidden.webhook.CopyFrom(Webhook(url=redacted(settings.webhook.url)))
+        hidden.webhook.CopyFrom(Webhook(url=redacted(settings.webhook.url), outages=settings.webhook.outages))
     return hidden
 
 
@@ -118,9 +118,9 @@ def _checked_webhook(asked: Webhook, kept: Webhook, settings: Stream, config: Sc
             f"{_MAX_KEY_BYTES} bytes, as text or as whsec_BASE64",
             "webhook.secret",
         )
-    if not any(task.video.lines or task.video.zones for task in settings.tasks):
+    if not asked.outages and not any(task.video.lines or task.video.zones for task in settings.tasks):
         raise InvalidArgumentError("a webhook receives line and zone events, but no task has a line or zone", "webhook")
-    return Webhook(url=url, secret=secret)
+    return Webhook(url=url, secret=secret, outages=asked.outages)
 
 
 def _check_source(source: str, secret: str) -> None:

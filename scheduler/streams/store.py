@@ -8,7 +8,8 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Final
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.levels import level_of
@@ -26,10 +27,12 @@ from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.log import Page, Position
 from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures
 from zoofleet.scheduler.streams.settings import hide_secrets
-from zoofleet.v1.streams_pb2 import Outage, Stream, StreamRecord, StreamStatus
+from zoofleet.v1.streams_pb2 import ApplyStreamsResponse, Outage, Stream, StreamRecord, StreamStatus
 
 BATCH: Final = 100
 """Streams that one step of Redis claims, renews or reads."""
+
+Change: TypeAlias = ApplyStreamsResponse.Change.ValueType
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +164,22 @@ class Placement:
         return f"{self.worker_id} {self.load:.4f} {self.pool}"
 
 
+class FinishedPeriod(NamedTuple):
+    """A period of counts for a log.
+
+    Attributes:
+        log: the log's name.
+        start: when the period began, in milliseconds since the epoch.
+        retention: the milliseconds for which the log keeps periods.
+        data: the serialized `CountPeriod`.
+    """
+
+    log: str
+    start: int
+    retention: int
+    data: bytes
+
+
 class StreamStore:
     """The streams in Redis.
 
@@ -183,30 +202,65 @@ class StreamStore:
             AlreadyExistsError: it exists with other settings.
             ResourceExhaustedError: the tenant is at its limit.
         """
-        tenant, name, limit = settings.tenant, settings.name.removeprefix("streams/"), self._config.max_tenant_streams
-        level, stored = level_of(settings), copy.deepcopy(settings)
-        stored.pool = keys.leveled_pool(settings.pool, level)
-        reply = await self._store.run(
-            "put_stream",
-            tenant,
-            name,
-            stored.SerializeToString(deterministic=True),
-            max(settings.retention.ToMilliseconds(), 1),
-            int(settings.HasField("output")),
-            secrets.token_hex(6) if create else "",
-            Outage.CAUSE_UPDATED if update else "",
-            limit,
-            level,
-        )
-        if reply == b"EXISTS":
+        (reply,) = await self._put([settings], create=create, update=update)
+        return StoredStream.parse(reply[1])
+
+    async def plan(self, streams: Sequence[Stream], *, create: bool) -> Sequence[StoredStream | None]:
+        """Check that `put_all` would succeed now. Return each stream whose settings would change, else None."""
+        replies = await self._put(streams, create=create, update=True, dry_run=True)
+        return [StoredStream.parse(fields) if change == b"UPDATED" else None for change, fields in replies]
+
+    async def put_all(
+        self, streams: Sequence[Stream], leases: Sequence[Lease], *, create: bool
+    ) -> Sequence[tuple[Change, StoredStream]]:
+        """Do what `put` does for all streams, or for none. Those whose settings change must have their lease here."""
+        replies = await self._put(streams, create=create, update=True, leases=leases)
+        return [
+            (ApplyStreamsResponse.Change.Value(f"CHANGE_{change.decode()}"), StoredStream.parse(fields))
+            for change, fields in replies
+        ]
+
+    async def _put(
+        self,
+        streams: Sequence[Stream],
+        *,
+        create: bool,
+        update: bool,
+        dry_run: bool = False,
+        leases: Sequence[Lease] | None = None,
+    ) -> Any:
+        limit, tokens = self._config.max_tenant_streams, {lease.stream.key: lease.token for lease in leases or ()}
+        rows: list[Any] = []
+        for settings in streams:
+            name, level, stored = settings.name.removeprefix("streams/"), level_of(settings), copy.deepcopy(settings)
+            stored.pool = keys.leveled_pool(settings.pool, level)
+            rows += (
+                settings.tenant,
+                name,
+                stored.SerializeToString(deterministic=True),
+                max(settings.retention.ToMilliseconds(), 1),
+                int(settings.HasField("output")),
+                int(settings.HasField("webhook")),
+                secrets.token_hex(6) if create else "",
+                level,
+                "" if leases is None else tokens.get(f"{settings.tenant}:{name}", "none"),
+            )
+        cause = Outage.CAUSE_UPDATED if update else ""
+        reply = await self._store.run("put_stream", *rows, cause=cause, max_streams=limit, dry_run=int(dry_run))
+        if not reply or not isinstance(reply[0], bytes):
+            return reply
+        refusal, refused = reply[0], streams[reply[1]]
+        name = refused.name.removeprefix("streams/")
+        if refusal == b"EXISTS":
             raise AlreadyExistsError(
                 f"camera {name!r} exists with other settings; replace it (--replace), or choose another name"
             )
-        if reply == b"QUOTA":
+        if refusal == b"QUOTA":
             raise ResourceExhaustedError(
-                f"tenant {tenant!r} has reached its limit of {limit} cameras (max_tenant_streams); delete one"
+                f"camera {name!r} would put tenant {refused.tenant!r} over its limit of {limit} cameras "
+                "(max_tenant_streams), so nothing was changed; delete one"
             )
-        return _found(None if reply == b"MISSING" else reply, name)
+        raise LeaseLostError(f"the lease of {refused.name} has ended") if refusal == b"LOST" else _not_found(name)
 
     async def get(self, tenant: str, name: str) -> StoredStream:
         """Return a stream."""
@@ -268,6 +322,14 @@ class StreamStore:
         rows = await self._store.run("claim_streams", self._lease_ms, int(self._store.is_settled), BATCH)
         return [Lease(stream, stream.fields[b"token"]) for stream in map(StoredStream.parse, rows)]
 
+    async def seize(self, stream: StoredStream, seconds: float) -> Lease:
+        """Take a stream's lease from whoever holds it, for a time."""
+        reply = await self._store.run(
+            "seize_stream", stream=stream.key, uid=stream.uid, milliseconds=round(seconds * 1000)
+        )
+        seized = _found(reply, stream.name)
+        return Lease(seized, seized.fields[b"token"])
+
     async def renew(self, leases: Sequence[Lease]) -> Sequence[Lease]:
         """Renew leases, and return those that were lost."""
         held = await self._extend(leases, self._lease_ms)
@@ -294,6 +356,8 @@ class StreamStore:
         placement: Placement | None,
         preview: bytes = b"",
         events: Sequence[bytes] = (),
+        fields: Mapping[str, bytes] = MappingProxyType({}),
+        periods: Sequence[FinishedPeriod] = (),
         pictures: FramePictures = NO_PICTURES,
     ) -> None:
         """Append records, and store what follows from them in the same step.
@@ -307,11 +371,14 @@ class StreamStore:
             placement: the stream's placement; None while it is paused.
             preview: a new annotated frame, if any.
             events: the webhook events of the records.
+            fields: further fields of the stream's hash.
+            periods: the periods of counts that the records finish.
             pictures: the pictures of the frame's events.
         """
         await self._while_leased(
             "commit_records",
             lease,
+            *chain.from_iterable((*fields.items(), *periods)),
             *(record.SerializeToString() for record in records),
             *events,
             stream=lease.stream.key,
@@ -329,6 +396,8 @@ class StreamStore:
             picture_jpegs=pictures.jpegs,
             picture_max_bytes=self._config.max_stream_picture_bytes,
             record_count=len(records),
+            field_count=len(fields),
+            period_count=len(periods),
         )
 
     async def save(self, lease: Lease, fields: Mapping[str, str | bytes]) -> None:

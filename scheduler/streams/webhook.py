@@ -1,4 +1,4 @@
-"""Sends a stream's line and zone events to its webhook, signed as the Standard Webhooks specification describes.
+"""Sends a stream's events to its webhook, signed as the Standard Webhooks specification describes.
 
 Events are committed with their frames to a log of their own, which bounds them by age and size. The lease holder sends
 them from there in order, and moves a cursor after each accepted request. So a receiver never delays the analysis.
@@ -17,6 +17,8 @@ from dataclasses import asdict
 from functools import partial
 from typing import Final
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.counts import CountEvent
@@ -24,10 +26,11 @@ from zoofleet._wire.backoff import backoff
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.streams.log import Entry
+from zoofleet.scheduler.streams.history import events_in
+from zoofleet.scheduler.streams.log import Entry, Position
 from zoofleet.scheduler.streams.settings import signing_key
 from zoofleet.scheduler.streams.store import Lease, StoredStream, StreamStore
-from zoofleet.v1.streams_pb2 import StreamRecord, Webhook
+from zoofleet.v1.streams_pb2 import Outage, StreamRecord, StreamStatus, Webhook
 
 _log: Final = logging.getLogger(__name__)
 
@@ -37,23 +40,80 @@ _BATCH: Final = 100
 _TIMEOUT: Final = 10.0
 _MAX_PAUSE: Final = 15.0
 
+_PLANNED: Final = (Outage.CAUSE_PAUSED, Outage.CAUSE_UPDATED, Outage.CAUSE_MOVED)
+_FAILURES: Final = {StreamStatus.STATE_DOWN: Outage.CAUSE_SOURCE, StreamStatus.STATE_WAITING: Outage.CAUSE_WORKER}
+
 
 def events_of(stream: StoredStream, record: StreamRecord) -> Iterator[bytes]:
-    """Yield the events of a frame's record as JSON objects, if the stream has a webhook."""
+    """Yield the events of a record as JSON objects, if the stream has a webhook."""
     if not stream.settings.HasField("webhook"):
         return
-    found = [(result.model, event) for result in record.frame.results for event in result.detections.counts.events]
-    for number, (model, event) in enumerate(found):
+    is_frame = record.HasField("frame")
+    for number, (model, event) in enumerate(events_in(record)):
         fields = {
             # Unlike frame indices, times do not repeat even if Redis loses its latest writes.
             "id": f"{stream.uid}-{record.time.ToMicroseconds()}-{number}",
             "tenant": stream.settings.tenant,
             "stream": stream.name,
-            "time": f"{record.time.ToDatetime():%Y-%m-%dT%H:%M:%S.%fZ}",
-            "frame": record.frame.frame_index,
+            "time": _text(record.time if is_frame else record.outage.start_time),
+            "frame": record.frame.frame_index if is_frame else None,
             "model": model,
         }
         yield json.dumps(fields | asdict(CountEvent.from_proto(event)), separators=(",", ":")).encode()
+
+
+class OutageEvents:
+    """Makes one `down` and one `up` event of each unplanned outage, if the stream's webhook asks for them.
+
+    Args:
+        stream: the stream when it was claimed.
+    """
+
+    def __init__(self, stream: StoredStream) -> None:
+        self._stream = stream
+        self._is_down = stream.settings.webhook.outages and bool(stream.fields.get(b"webhook:down"))
+
+    @property
+    def fields(self) -> dict[str, bytes]:
+        """What to commit with the events."""
+        return {"webhook:down": b"1" if self._is_down else b""}
+
+    def of(self, records: Sequence[StreamRecord], status: StreamStatus) -> Iterator[bytes]:
+        """Yield the events of the next records and the status after them, in the order of all events."""
+        is_wanted = self._stream.settings.webhook.outages
+        for record in records:
+            if is_wanted and record.HasField("outage"):
+                outage = record.outage
+                if outage.cause not in _PLANNED:
+                    yield from self._down(outage, outage.cause, outage.error.message)
+                if self._is_down and outage.HasField("end_time"):
+                    self._is_down = False
+                    seconds = (outage.end_time.ToMicroseconds() - outage.start_time.ToMicroseconds()) / 1e6
+                    yield self._event("up", outage.end_time, down_seconds=round(seconds, 3))
+            yield from events_of(self._stream, record)
+        if is_wanted and status.state in _FAILURES:  # the camera has not come back from a planned outage
+            yield from self._down(status.outage, _FAILURES[status.state], status.last_error.message)
+
+    def _down(self, outage: Outage, cause: Outage.Cause.ValueType, error: str) -> Iterator[bytes]:
+        if not self._is_down:
+            self._is_down = True
+            name = Outage.Cause.Name(cause).removeprefix("CAUSE_").lower()
+            yield self._event("down", outage.start_time, cause=name, error=error or None)
+
+    def _event(self, kind: str, when: Timestamp, **details: object) -> bytes:
+        stream = self._stream
+        fields = {
+            "id": f"{stream.uid}-{when.ToMicroseconds()}-{kind}",
+            "tenant": stream.settings.tenant,
+            "stream": stream.name,
+            "time": _text(when),
+            "type": kind,
+        }
+        return json.dumps(fields | details, separators=(",", ":")).encode()
+
+
+def _text(when: Timestamp) -> str:
+    return f"{when.ToDatetime():%Y-%m-%dT%H:%M:%S.%fZ}"
 
 
 class Webhooks:
@@ -104,8 +164,24 @@ class Webhooks:
                     status.delivered_count += len(page.entries)
                     status.ClearField("error")
                     pauses = backoff(self._poll, _MAX_PAUSE, jitter=0.5)
-            await self._store.save(lease, {"webhook:cursor": str(cursor), "webhook:status": status.SerializeToString()})
+            await self._save(lease, cursor, status)
             await asyncio.sleep(pause)
+
+    async def flush(self, lease: Lease) -> None:
+        """Deliver all pending events. Failures are raised."""
+        stream = lease.stream
+        cursor = stream.position("webhook:cursor")
+        status = Webhook.FromString(stream.fields.get(b"webhook:status", b""))
+        while (page := await self._store.read(stream, cursor, _BATCH, "events")).entries:
+            await self._send(stream, page.entries)
+            cursor = page.entries[-1].position
+            status.expired_count += page.expired
+            status.delivered_count += len(page.entries)
+            status.ClearField("error")
+            await self._save(lease, cursor, status)
+
+    async def _save(self, lease: Lease, cursor: Position, status: Webhook) -> None:
+        await self._store.save(lease, {"webhook:cursor": str(cursor), "webhook:status": status.SerializeToString()})
 
     async def _send(self, stream: StoredStream, entries: Sequence[Entry]) -> None:
         webhook = stream.settings.webhook

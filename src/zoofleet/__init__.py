@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from zoofleet._client.outputs import read_output
     from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
     from zoofleet._client.video_segments import Videos
+    from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
     from zoofleet._values.resources import (
@@ -64,11 +65,14 @@ if TYPE_CHECKING:
 __all__ = [
     "AsyncClient",
     "AsyncVideoAnalysis",
+    "CategoryCount",
     "Classification",
     "Classify",
     "ClassifyClip",
     "Client",
     "CountEvent",
+    "CountHistory",
+    "CountPeriod",
     "Counts",
     "Credentials",
     "CustomWeights",
@@ -103,6 +107,7 @@ __all__ = [
     "Precision",
     "Preprocessing",
     "Quantization",
+    "RegionCounts",
     "Result",
     "Segment",
     "Segmentation",
@@ -155,6 +160,7 @@ _HOMES: Final = {
     ),
     "_values.results": ("Classification", "Detections", "Flow", "Outcome", "Result", "Segmentation"),
     "_values.event_pictures": ("StreamPictures", "EventPicture"),
+    "_values.count_history": ("CountHistory", "CountPeriod", "RegionCounts", "CategoryCount"),
     "_values.stream_records": ("StreamRecord", "Outage", "OutageCause"),
     "_values.streams": ("Stream", "StreamState", "StreamOutput", "Webhook"),
     "_values.tasks": (

@@ -11,13 +11,14 @@ if TYPE_CHECKING:
     from zoofleet import Counts, FrameResults
 
 
-def count_lines(counts: Counts) -> Iterator[str]:
-    """Yield a line of text for each line or zone and category."""
+def count_lines(counts: Counts, *, is_current: bool = True) -> Iterator[str]:
+    """Yield a line of text for each line or zone and category. Without `is_current`, occupancy is marked as past."""
+    inside = "inside" if is_current else "inside at the last frame"
     for line in counts.lines:
         yield f"{line.name}, {line.category}: {line.in_count:,} in, {line.out_count:,} out"
     for zone in counts.zones:
         dwell = f", mean dwell time {zone.total_dwell_seconds / zone.exit_count:.1f} s" if zone.exit_count else ""
-        yield f"{zone.name}, {zone.category}: {zone.enter_count:,} entered, {zone.occupancy:,} inside{dwell}"
+        yield f"{zone.name}, {zone.category}: {zone.enter_count:,} entered, {zone.occupancy:,} {inside}{dwell}"
 
 
 class Totals:

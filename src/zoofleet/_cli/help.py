@@ -17,13 +17,13 @@ PANELS: Final = {
     "Options": "--model --out --json --plots --like --precision",
     "Input": "--manifest --skip-done --secret --annotations --limit --size",
     "Output": "--annotate --output-uri --output-format --prune --roll-interval --retention --webhook --webhook-secret "
-    "--pictures --picture-retention --baseline",
+    "--webhook-outages --pictures --picture-retention --baseline",
     "Load": "--mode --concurrency --rate --arrivals --streams --job-items --duration --count --warmup --timeout",
     **dict.fromkeys(("Classification", "Detection", "Clips and flow"), ""),  # from the table of task options
     "Video": "--max-frames --live --max-delay",
     "Classes": "--categories --keypoint-names",
     "Job": "--detach --priority --deadline --max-error-share --retries",
-    "Cluster": "--replace --pool --tenant --address",
+    "Cluster": "--replace --force --pool --tenant --address",
 }
 """Panels in the order of the help, with the options that do not name a panel themselves."""
 
@@ -47,6 +47,7 @@ EXAMPLES: Final = {
     "    --line entry=0,0.5,1,0.5 --retention 2h",
     "cameras apply": "cameras apply cameras.toml",
     "cameras pictures": "cameras pictures door --since 1h --out audit",
+    "cameras counts": "cameras counts door\ncameras counts door --per day --since 90d --csv",
     "cameras list": "cameras list --json",
     **{f"cameras {verb}": f"cameras {verb} door" for verb in ("show", "watch", "pause", "resume", "delete")},
     "models list": "models list --task detect\nmodels list 'resnet*' --json",

@@ -17,7 +17,7 @@ from zoofleet._wire.task_options import FRAME_RULES, OPTIONS
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
 _LAYOUT: Final = "TOML with a [cameras.NAME] table for each camera, and optionally [defaults]"
-_NOT_IN_FILES: Final = ("address", "replace")
+_NOT_IN_FILES: Final = ("address", "force", "replace")
 _TASK_OPTIONS: Final = {option.flag.removeprefix("--"): option for option in OPTIONS.values()}
 _RULES: Final = {option.flag.removeprefix("--") for option in FRAME_RULES}
 

@@ -63,6 +63,7 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
         )
     if (webhook := stream.webhook) is not None:
         events = f"{counted(webhook.delivered_count, 'event')} delivered, {webhook.pending_count:,} pending"
+        events += ", reports outages" if webhook.outages else ""
         expired = f", [red]{webhook.expired_count:,} expired[/]" if webhook.expired_count else ""
         error = f", [red]{escape(str(webhook.error))}[/]" if webhook.error else ""
         yield "webhook", f"{escape(webhook.url)}, {events}{expired}{error}"
@@ -71,7 +72,7 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
         size = f"{pictures.size_bytes / 2**20:.1f} MiB"
         yield "pictures", f"{pictures.count:,} in {size}, kept for {pictures.retention}{evicted}"
     for counts in stream.counts:
-        for line in count_lines(counts):
+        for line in count_lines(counts, is_current=bool(stream.worker)):
             yield "count", escape(line)
     if stream.last_error is not None:
         style = "red" if stream.state.name in _FAILING else "dim"
@@ -98,6 +99,7 @@ def record_lines(record: StreamRecord) -> Iterator[str]:
             yield f"{time}  outage ({outage.cause.name.lower()}){f': {outage.error}' if outage.error else ''}"
         else:
             yield f"{time}  outage ended after {(outage.end_time - outage.start_time).total_seconds():.1f} s"
+        yield from (f"{time}  {each.name}: {each.category} #{each.track_id} {each.type}" for each in record.exits)
     elif (frame := record.frame) is None:
         yield f"{time}  {counted(record.expired_count, 'record')} expired"
     else:

@@ -21,12 +21,15 @@ from zoofleet._cli.stream_views import describe, record_lines, stream_table
 from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
-from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, UnimplementedError, ZoofleetError
 
 app = typer.Typer(no_args_is_help=True, help="Run cameras on the cluster, without a client attached.")
 
 Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The camera's name.")]
 Tenant: TypeAlias = Annotated[str, typer.Option(help="The camera's tenant, if not your own.", show_default=False)]
+Force: TypeAlias = Annotated[
+    bool, typer.Option("--force", help="Discard pending records or events of an output or webhook that is removed.")
+]
 
 _MAX_SECONDS: Final = 1e9
 
@@ -34,6 +37,12 @@ _MAX_SECONDS: Final = 1e9
 class _Format(Enum):
     JSONL = "jsonl"
     PARQUET = "parquet"
+
+
+class _Per(Enum):
+    MINUTE = "minute"
+    HOUR = "hour"
+    DAY = "day"
 
 
 def _timedelta(seconds: float | None) -> timedelta | None:
@@ -83,9 +92,13 @@ def add(
         float | None,
         duration_option(maximum=_MAX_SECONDS, help="How long pictures are kept. --retention by default."),
     ] = None,
+    webhook_outages: Annotated[
+        bool, typer.Option("--webhook-outages", help="Also POST an event when the camera goes down or comes back.")
+    ] = False,
     pool: shared.Pool = "",
     tenant: Tenant = "",
     replace: Annotated[bool, typer.Option("--replace", help="Change the settings if the camera exists.")] = False,
+    force: Force = False,
     address: shared.Address = DEFAULT_ADDRESS,
     **options: Any,
 ) -> None:
@@ -94,7 +107,7 @@ def add(
 
     tasks = in_videos(tasks_of(model, options), options)
     if not webhook and context.obj is None:  # a file may have a default secret for its cameras with a webhook
-        shared.warn_unused(context, "without --webhook", "webhook_secret")
+        shared.warn_unused(context, "without --webhook", "webhook_secret", "webhook_outages")
     if not pictures and context.obj is None:
         shared.warn_unused(context, "without --pictures", "picture_retention")
     output = None
@@ -111,7 +124,7 @@ def add(
         "max_delay": max_delay,
         "retention": _timedelta(retention),
         "output": output,
-        "webhook": Webhook(webhook, webhook_secret) if webhook else None,
+        "webhook": Webhook(webhook, webhook_secret, outages=webhook_outages) if webhook else None,
         "pictures": StreamPictures(_timedelta(picture_retention)) if pictures else None,
         "pool": pool,
         "tenant": tenant,
@@ -120,7 +133,7 @@ def add(
         context.obj.append(settings)
         return
     with connect(address) as client:
-        stream = client.add_stream(**settings, replace=replace)
+        stream = client.add_stream(**settings, replace=replace, force=force)
     stdout().print(stream_table([stream]))
     stderr().print(f"Check it with 'zoofleet cameras show {escape(stream.name)}'.")
 
@@ -128,12 +141,13 @@ def add(
 @app.command()
 def apply(
     file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="A TOML file; see docs/cameras.md.")],
+    force: Force = False,
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
     r"""Add or update the cameras in a file. Other cameras are left alone.
 
     Each \[cameras.NAME] table has a source and options of 'cameras add'.
-    A \[defaults] table applies to all. Nothing changes if a camera is invalid.
+    A \[defaults] table applies to all. Either all cameras are applied, or none.
     """
     from zoofleet._cli.stream_file import read_streams
 
@@ -144,12 +158,19 @@ def apply(
                 client.add_stream(**settings, dry_run=True)
             except ZoofleetError as error:
                 raise InvalidArgumentError(f"{file}, camera {settings['name']!r}: {error}") from None
-        before = {(stream.tenant, stream.name): stream.update_time for stream in client.list_streams()}
-        for settings in cameras:
-            stream = client.add_stream(**settings, replace=True)
-            known = before.get((stream.tenant, stream.name))
-            change = "added" if known is None else "unchanged" if known == stream.update_time else "updated"
-            stdout().print(f"{escape(stream.name)} {change}")
+        try:
+            changes = client.apply_streams(cameras, force=force)
+        except UnimplementedError:
+            stderr().print("The scheduler is older than 0.4, so the cameras are applied one by one.")
+            before = {(stream.tenant, stream.name): stream.update_time for stream in client.list_streams()}
+            for settings in cameras:
+                stream = client.add_stream(**settings, replace=True)
+                known = before.get((stream.tenant, stream.name))
+                change = "added" if known is None else "unchanged" if known == stream.update_time else "updated"
+                stdout().print(f"{escape(stream.name)} {change}")
+            return
+    for settings, change in zip(cameras, changes, strict=True):
+        stdout().print(f"{escape(settings['name'])} {change}")
 
 
 @app.command("list")
@@ -172,6 +193,47 @@ def show(name: Name, tenant: Tenant = "", as_json: AsJson = False, address: shar
         print_json(stream)
     else:
         print_fields(describe(stream))
+
+
+@app.command()
+def counts(
+    name: Name,
+    per: Annotated[_Per, typer.Option(help="The length of periods.")] = _Per.HOUR,
+    since: Annotated[
+        str,
+        typer.Option(
+            metavar="TIME",
+            help="A date, a time, or a duration such as 7d. By default, 60 minutes, 24 hours or 30 days.",
+        ),
+    ] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help="The exclusive end. Now by default.")] = "",
+    time_zone: Annotated[
+        str, typer.Option(metavar="ZONE", help="An IANA name such as Europe/Berlin. This machine's by default.")
+    ] = "",
+    by_category: Annotated[bool, typer.Option("--by-category", help="Print a row for each category.")] = False,
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
+    as_json: AsJson = False,
+    tenant: Tenant = "",
+    address: shared.Address = DEFAULT_ADDRESS,
+) -> None:
+    """Show the counts of a camera's lines and zones per minute, hour or day."""
+    from zoofleet._cli import count_history
+    from zoofleet._wire import time_zones
+
+    if as_csv and as_json:
+        raise typer.BadParameter("use only one of --csv and --json")
+    zone = time_zones.time_zone(time_zone or time_zones.local_time_zone())
+    start, end = count_history.parse_time(since, "--since", zone), count_history.parse_time(until, "--until", zone)
+    with connect(address) as client:
+        history = client.get_counts(name, per=per.value, time_zone=zone.key, since=start, until=end, tenant=tenant)
+    rows = list(count_history.rows_of(history, by_category=by_category))
+    if as_json:
+        print_json(rows)
+    elif as_csv:
+        count_history.print_csv(rows)
+    else:
+        count_history.print_table(rows, zone.key)
+    count_history.print_notes(history, zone)
 
 
 @app.command()

@@ -244,6 +244,8 @@ class Client:
     read_video_results = _blocking(AsyncClient.read_video_results)
 
     add_stream = _blocking(AsyncClient.add_stream)
+    apply_streams = _blocking(AsyncClient.apply_streams)
+    get_counts = _blocking(AsyncClient.get_counts)
     get_stream = _blocking(AsyncClient.get_stream)
     list_streams = _blocking(AsyncClient.list_streams)
     pause_stream = _blocking(AsyncClient.pause_stream)

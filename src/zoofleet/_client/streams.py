@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Final, Literal
 
 from zoofleet._client.connection import Connection, responses
 from zoofleet._client.items import Uri
 from zoofleet._client.retry import Backoff
+from zoofleet._values.count_history import CountHistory
 from zoofleet._values.event_pictures import EventPicture, StreamPictures
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.streams import Stream, StreamOutput, Webhook
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
+from zoofleet._wire import time_zones
 from zoofleet._wire.levels import field_for, needs_level
 from zoofleet._wire.names import check_stream_id, stream_name
-from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, UnimplementedError, ZoofleetError
 from zoofleet.v1 import streams_pb2, streams_pb2_grpc
+
+_CHANGES: Final[Mapping[int, Literal["added", "updated", "unchanged"]]] = {
+    streams_pb2.ApplyStreamsResponse.CHANGE_ADDED: "added",
+    streams_pb2.ApplyStreamsResponse.CHANGE_UPDATED: "updated",
+    streams_pb2.ApplyStreamsResponse.CHANGE_UNCHANGED: "unchanged",
+}
 
 
 class StreamsCalls(Connection):
@@ -44,6 +52,7 @@ class StreamsCalls(Connection):
         tenant: str = "",
         replace: bool = False,
         dry_run: bool = False,
+        force: bool = False,
     ) -> Stream:
         """Add a camera that the cluster analyzes until it is paused or removed.
 
@@ -62,15 +71,73 @@ class StreamsCalls(Connection):
             pictures: keep a picture of each line and zone event.
             pool: the pool of workers that run it. Empty for the client's pool, or else any.
             tenant: the owner. Empty for the caller's own.
-            replace: if the stream exists with other settings, change them. It keeps its records and counts.
+            replace: if the stream exists with other settings, change them. It keeps its records and counts. Pending
+                records and events first go to the old output and webhook.
             dry_run: only check the settings, as with `replace`.
+            force: with `replace`, remove an output or webhook even if that discards pending records or events.
 
         Raises:
             InvalidArgumentError: a setting is invalid.
             AlreadyExistsError: the stream exists with other settings, and `replace` is not set.
             PermissionDeniedError: the output folder or the webhook is not allowed.
             ResourceExhaustedError: the tenant has reached its limit of streams.
+            FailedPreconditionError: an output or webhook that `replace` removes did not catch up. Nothing changed.
         """
+        stream = self._stream_message(
+            name,
+            source,
+            tasks,
+            secret=secret,
+            max_delay=max_delay,
+            retention=retention,
+            output=output,
+            webhook=webhook,
+            pictures=pictures,
+            pool=pool,
+            tenant=tenant,
+        )
+        field = field_for("stream", stream)
+        with needs_level(stream):
+            if replace or dry_run:
+                request = streams_pb2.UpdateStreamRequest(
+                    **field, allow_missing=True, validate_only=dry_run, force=force
+                )
+                return Stream.from_proto(await self._call(self._cameras.UpdateStream, request))
+            created = await self._call(self._cameras.CreateStream, streams_pb2.CreateStreamRequest(**field))
+        return Stream.from_proto(created)
+
+    async def apply_streams(
+        self, streams: Iterable[Mapping[str, Any]], *, force: bool = False
+    ) -> Sequence[Literal["added", "updated", "unchanged"]]:
+        """Add or replace several cameras: all of them, or none. Return what happened to each.
+
+        Args:
+            streams: for each camera, the arguments of `add_stream` by name, except `replace`, `dry_run` and `force`.
+            force: as in `add_stream`.
+
+        Raises:
+            ZoofleetError: as `add_stream` with `replace`.
+            UnimplementedError: the scheduler is older than 0.4.
+        """
+        messages = [self._stream_message(**settings) for settings in streams]
+        request = streams_pb2.ApplyStreamsRequest(streams=messages, force=force)
+        return [_CHANGES[change] for change in (await self._call(self._cameras.ApplyStreams, request)).changes]
+
+    def _stream_message(
+        self,
+        name: str,
+        source: str | Uri,
+        tasks: Task | VideoTask | Sequence[Task | VideoTask],
+        *,
+        secret: str = "",
+        max_delay: float = 1.0,
+        retention: timedelta | None = None,
+        output: StreamOutput | None = None,
+        webhook: Webhook | None = None,
+        pool: str = "",
+        pictures: StreamPictures | None = None,
+        tenant: str = "",
+    ) -> streams_pb2.Stream:
         full_name = _full(name)
         try:
             uri = source.uri if isinstance(source, Uri) else source
@@ -91,13 +158,7 @@ class StreamsCalls(Connection):
                 stream.pictures.CopyFrom(pictures.to_proto())
         except (AttributeError, OverflowError, TypeError, ValueError) as error:
             raise InvalidArgumentError(f"invalid settings for stream {name!r}: {error}") from None
-        field = field_for("stream", stream)
-        with needs_level(stream):
-            if replace or dry_run:
-                request = streams_pb2.UpdateStreamRequest(**field, allow_missing=True, validate_only=dry_run)
-                return Stream.from_proto(await self._call(self._cameras.UpdateStream, request))
-            created = await self._call(self._cameras.CreateStream, streams_pb2.CreateStreamRequest(**field))
-        return Stream.from_proto(created)
+        return stream
 
     async def get_stream(self, name: str, *, tenant: str = "") -> Stream:
         """Return a stream with its state and counts.
@@ -133,7 +194,7 @@ class StreamsCalls(Connection):
         return Stream.from_proto(await self._call(self._cameras.ResumeStream, request))
 
     async def remove_stream(self, name: str, *, tenant: str = "", force: bool = False) -> None:
-        """Stop a stream, let its output and webhook catch up, and delete it with its records. Written files stay.
+        """End a stream's open visits, let its output and webhook catch up, and delete it. Written files stay.
 
         Args:
             name: the stream's name.
@@ -183,6 +244,45 @@ class StreamsCalls(Connection):
         """
         request = streams_pb2.GetEventPictureRequest(name=_full(name), tenant=tenant, picture_id=picture_id)
         return EventPicture.from_proto(await self._call(self._cameras.GetEventPicture, request))
+
+    async def get_counts(
+        self,
+        name: str,
+        *,
+        per: Literal["minute", "hour", "day"] = "hour",
+        time_zone: str = "UTC",
+        since: datetime | None = None,
+        until: datetime | None = None,
+        tenant: str = "",
+    ) -> CountHistory:
+        """Return the counts of a stream's lines and zones over time.
+
+        Args:
+            name: the stream's name.
+            per: the length of periods. Minutes are kept for 48 hours, hours and days for 400 days.
+            time_zone: the IANA name of the zone whose hours and days are meant, such as `Europe/Berlin`.
+            since: begin with the period that contains this time. None for the last 60 minutes, 24 hours or 30 days.
+            until: end with the last period that begins before this time. None for now. Naive times are in `time_zone`.
+            tenant: the owner. Empty for the caller's own.
+
+        Raises:
+            NotFoundError: there is no such stream.
+            InvalidArgumentError: `per`, the time zone or the range is invalid.
+            UnimplementedError: the scheduler is older than 0.4.
+        """
+        if per not in ("minute", "hour", "day"):
+            raise InvalidArgumentError(f"per is {per!r}; accepted: minute, hour, day", "per")
+        request = streams_pb2.ListCountsRequest(
+            name=_full(name), tenant=tenant, interval=f"INTERVAL_{per.upper()}", time_zone=time_zone
+        )
+        for field, time in ((request.start_time, since), (request.end_time, until)):
+            if time is not None:
+                aware = time if time.tzinfo else time.replace(tzinfo=time_zones.time_zone(time_zone))
+                field.FromNanoseconds(round(aware.timestamp() * 1e6) * 1000)
+        try:
+            return CountHistory.from_proto([page async for page in self._pages(self._cameras.ListCounts, request)])
+        except UnimplementedError:
+            raise UnimplementedError("the scheduler is too old to keep counts over time; upgrade it") from None
 
     async def read_records(
         self, name: str, *, cursor: str = "", follow: bool = False, only_new: bool = False, tenant: str = ""

@@ -97,6 +97,8 @@ def stream_rows(record: StreamRecord) -> list[dict[str, Any]]:
     row: dict[str, Any] = {"stream": record.stream, "time": record.time}
     if (outage := record.outage) is not None:
         fields = {"cause": outage.cause.name.lower(), "start": outage.start_time, "end": outage.end_time}
+        if record.exits:
+            row["events"] = tuple(map(asdict, record.exits))
         return [row | {"outage": fields | {"error": None if outage.error is None else str(outage.error)}}]
     if (frame := record.frame) is None:
         return [row | {"expired": record.expired_count}]

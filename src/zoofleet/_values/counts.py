@@ -218,8 +218,12 @@ class Counts:
             tuple(ZoneCount(*_values(zone, ZoneCount)) for zone in proto.zones),
         )
 
-    def summaries(self) -> dict[str, str]:
-        """Return the totals of each line and zone over all categories as text, such as `3 in, 1 out`, by name."""
+    def summaries(self, *, is_current: bool = True) -> dict[str, str]:
+        """Return the totals of each line and zone over all categories as text, such as `3 in, 1 out`, by name.
+
+        Args:
+            is_current: False marks occupancy as that of the last frame.
+        """
         texts = {}
         for name in dict.fromkeys(line.name for line in self.lines):
             lines = [line for line in self.lines if line.name == name]
@@ -227,7 +231,7 @@ class Counts:
         for name in dict.fromkeys(zone.name for zone in self.zones):
             zones = [zone for zone in self.zones if zone.name == name]
             inside, entered = sum(each.occupancy for each in zones), sum(each.enter_count for each in zones)
-            texts[name] = f"{inside:,} inside, {entered:,} entered"
+            texts[name] = f"{inside:,} inside{'' if is_current else ' at the last frame'}, {entered:,} entered"
         return texts
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
 
+from zoofleet._values.counts import CountEvent
 from zoofleet._values.enums import member
 from zoofleet._values.video import FrameResults
 from zoofleet._wire.status import from_status
@@ -68,9 +69,11 @@ class StreamRecord:
         time: when the frame arrived at the worker, or when another record was made, UTC.
         frame: a frame's results. Its `frame_index` never repeats, its `pts` counts from the stream's first frame, and
             its `reconnection_count` is the number of earlier outages.
-        outage: recorded when an outage begins, when a pause begins within it, and with `end_time` when it ends.
+        outage: recorded when an outage begins, when a pause or change of settings occurs within it, and with
+            `end_time` when it ends.
         expired_count: so many records expired here before they were read.
         cursor: pass it to `read_records` to continue after this record.
+        exits: with `outage`, the visits that end at its `start_time` because their zone or the stream is removed.
     """
 
     stream: str
@@ -79,6 +82,7 @@ class StreamRecord:
     outage: Outage | None = None
     expired_count: int = 0
     cursor: str = ""
+    exits: tuple[CountEvent, ...] = ()
 
     @classmethod
     def from_proto(cls, proto: streams_pb2.StreamRecord, cursor: str = "") -> StreamRecord:
@@ -95,4 +99,5 @@ class StreamRecord:
             Outage.from_proto(proto.outage) if proto.HasField("outage") else None,
             proto.expired_count,
             cursor,
+            tuple(CountEvent.from_proto(each.event) for each in proto.exits),
         )

@@ -84,10 +84,11 @@ class Webhook:
         url: an `http` or `https` URL under one of the scheduler's `webhook_prefixes`. The server hides its query.
         secret: the key that signs requests: 16 to 256 bytes, as text or as `whsec_BASE64`. The server never returns
             it. When a stream is replaced, an empty one keeps the stored key.
-        delivered_count: number of events that the receiver has accepted. Set by the server, as is what follows.
+        delivered_count: number of events that the receiver has accepted. Set by the server, as are the next three.
         pending_count: number of events that wait for delivery.
         expired_count: number of events that expired undelivered.
         error: why the latest attempt failed. None after a success.
+        outages: also send a `down` event when frames stop arriving for an unplanned reason, and `up` when they return.
     """
 
     url: str
@@ -96,16 +97,18 @@ class Webhook:
     pending_count: int = 0
     expired_count: int = 0
     error: ZoofleetError | None = None
+    outages: bool = field(default=False, kw_only=True)
 
     @classmethod
     def from_proto(cls, proto: streams_pb2.Webhook) -> Webhook:
         """Make one from the message of the same name."""
         error = from_status(proto.error) if proto.HasField("error") else None
-        return cls(proto.url, proto.secret, proto.delivered_count, proto.pending_count, proto.expired_count, error)
+        counts = proto.delivered_count, proto.pending_count, proto.expired_count
+        return cls(proto.url, proto.secret, *counts, error, outages=proto.outages)
 
     def to_proto(self) -> streams_pb2.Webhook:
         """Return the message with the settings."""
-        return streams_pb2.Webhook(url=self.url, secret=self.secret)
+        return streams_pb2.Webhook(url=self.url, secret=self.secret, outages=self.outages)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,7 +140,8 @@ class Stream:
         last_frame_time: the time of the latest frame. None before the first.
         frame_rate: frames analyzed per second, recently. 0 unless it is running.
         delay: seconds from the latest frame's arrival at the worker to its results.
-        counts: the totals of lines and zones, one for each task. Empty if no task tracks.
+        counts: the totals of lines and zones, one for each task. Empty if no task tracks. Occupancy is that at
+            `last_frame_time`.
         load: the share of one worker that its models and its decoder need.
         pictures: the pictures of its events, if it keeps any.
     """

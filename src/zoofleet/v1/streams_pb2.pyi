@@ -210,7 +210,9 @@ class StreamStatus(message.Message):
 
     @builtins.property
     def counts(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Counts]:
-        """The totals of lines and zones, one for each task in order, without events. Empty if no task tracks."""
+        """The totals of lines and zones, one for each task in order, without events. Empty if no task tracks. Occupancy is that
+        at `last_frame_time`.
+        """
 
     def __init__(
         self,
@@ -291,6 +293,7 @@ class Webhook(message.Message):
     PENDING_COUNT_FIELD_NUMBER: builtins.int
     EXPIRED_COUNT_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    OUTAGES_FIELD_NUMBER: builtins.int
     url: builtins.str
     """An `http` or `https` URL that the scheduler allows. Responses hide it as they hide `Stream.source`."""
     secret: builtins.str
@@ -301,6 +304,8 @@ class Webhook(message.Message):
     """Output only. Events that wait for delivery."""
     expired_count: builtins.int
     """Output only. Events that expired undelivered."""
+    outages: builtins.bool
+    """Also sends a `down` event when frames stop arriving for an unplanned reason, and an `up` event when they return."""
     @builtins.property
     def error(self) -> status_pb2.Status:
         """Output only. Why the latest attempt failed. Unset after a success."""
@@ -314,10 +319,11 @@ class Webhook(message.Message):
         pending_count: builtins.int = ...,
         expired_count: builtins.int = ...,
         error: status_pb2.Status | None = ...,
+        outages: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["delivered_count", b"delivered_count", "error", b"error", "expired_count", b"expired_count", "pending_count", b"pending_count", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["delivered_count", b"delivered_count", "error", b"error", "expired_count", b"expired_count", "outages", b"outages", "pending_count", b"pending_count", "secret", b"secret", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -513,6 +519,7 @@ class StreamRecord(message.Message):
     FRAME_FIELD_NUMBER: builtins.int
     OUTAGE_FIELD_NUMBER: builtins.int
     EXPIRED_COUNT_FIELD_NUMBER: builtins.int
+    EXITS_FIELD_NUMBER: builtins.int
     stream: builtins.str
     """`streams/{stream}`."""
     expired_count: builtins.int
@@ -531,7 +538,11 @@ class StreamRecord(message.Message):
 
     @builtins.property
     def outage(self) -> Outage:
-        """Recorded when an outage begins, when a pause begins within it, and with `end_time` when it ends."""
+        """Recorded when an outage begins, when a pause or change of settings occurs within it, and with `end_time` when it ends."""
+
+    @builtins.property
+    def exits(self) -> containers.RepeatedCompositeFieldContainer[EndedVisit]:
+        """With `outage`: the visits that end at its `start_time` because their zone or the stream is removed."""
 
     def __init__(
         self,
@@ -541,14 +552,149 @@ class StreamRecord(message.Message):
         frame: vision_pb2.FrameResults | None = ...,
         outage: Outage | None = ...,
         expired_count: builtins.int = ...,
+        exits: abc.Iterable[EndedVisit] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["content", b"content", "expired_count", b"expired_count", "frame", b"frame", "outage", b"outage", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["content", b"content", "expired_count", b"expired_count", "frame", b"frame", "outage", b"outage", "stream", b"stream", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["content", b"content", "exits", b"exits", "expired_count", b"expired_count", "frame", b"frame", "outage", b"outage", "stream", b"stream", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = typing.Literal["frame", "outage", "expired_count"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = typing.Literal["content", b"content"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_content) -> _WhichOneofReturnType_content | None: ...
+
+@typing.final
+class EndedVisit(message.Message):
+    """The exit of an object from a zone that is removed."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    EVENT_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """The model of the zone's task."""
+    @builtins.property
+    def event(self) -> vision_pb2.CountEvent:
+        """An EXIT event with `after_gap` set."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        event: vision_pb2.CountEvent | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["event", b"event"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["event", b"event", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class CountPeriod(message.Message):
+    """The counts of a minute, hour or day."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    START_TIME_FIELD_NUMBER: builtins.int
+    END_TIME_FIELD_NUMBER: builtins.int
+    UTC_OFFSET_SECONDS_FIELD_NUMBER: builtins.int
+    REGIONS_FIELD_NUMBER: builtins.int
+    utc_offset_seconds: builtins.int
+    """How far the time zone is ahead of UTC at `start_time`."""
+    @builtins.property
+    def start_time(self) -> timestamp_pb2.Timestamp:
+        """Its start."""
+
+    @builtins.property
+    def end_time(self) -> timestamp_pb2.Timestamp:
+        """Its exclusive end. A day has 23 or 25 hours when daylight saving time begins or ends."""
+
+    @builtins.property
+    def regions(self) -> containers.RepeatedCompositeFieldContainer[RegionCounts]:
+        """The stream's current lines and zones, then others that it had in this period."""
+
+    def __init__(
+        self,
+        *,
+        start_time: timestamp_pb2.Timestamp | None = ...,
+        end_time: timestamp_pb2.Timestamp | None = ...,
+        utc_offset_seconds: builtins.int = ...,
+        regions: abc.Iterable[RegionCounts] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "regions", b"regions", "start_time", b"start_time", "utc_offset_seconds", b"utc_offset_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class RegionCounts(message.Message):
+    """The events of one line or zone in a period."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    IS_ZONE_FIELD_NUMBER: builtins.int
+    MODEL_FIELD_NUMBER: builtins.int
+    OBSERVED_SECONDS_FIELD_NUMBER: builtins.int
+    CATEGORIES_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The name of the line or zone."""
+    is_zone: builtins.bool
+    """False for a line."""
+    model: builtins.str
+    """The task's model if several tasks used this name, otherwise empty."""
+    observed_seconds: builtins.float
+    """How long it was observed. Less than the period during outages, and before it was added."""
+    @builtins.property
+    def categories(self) -> containers.RepeatedCompositeFieldContainer[CategoryCount]:
+        """One for each category with events."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        is_zone: builtins.bool = ...,
+        model: builtins.str = ...,
+        observed_seconds: builtins.float = ...,
+        categories: abc.Iterable[CategoryCount] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["categories", b"categories", "is_zone", b"is_zone", "model", b"model", "name", b"name", "observed_seconds", b"observed_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class CategoryCount(message.Message):
+    """The events of one category at a line or zone."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    CATEGORY_FIELD_NUMBER: builtins.int
+    IN_COUNT_FIELD_NUMBER: builtins.int
+    OUT_COUNT_FIELD_NUMBER: builtins.int
+    DWELL_SECONDS_FIELD_NUMBER: builtins.int
+    category: builtins.str
+    """The category's name."""
+    in_count: builtins.int
+    """Number of IN or ENTER events."""
+    out_count: builtins.int
+    """Number of OUT or EXIT events."""
+    dwell_seconds: builtins.float
+    """Sum of the `dwell_seconds` of the EXIT events."""
+    def __init__(
+        self,
+        *,
+        category: builtins.str = ...,
+        in_count: builtins.int = ...,
+        out_count: builtins.int = ...,
+        dwell_seconds: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category", b"category", "dwell_seconds", b"dwell_seconds", "in_count", b"in_count", "out_count", b"out_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 @typing.final
 class CreateStreamRequest(message.Message):
@@ -588,10 +734,13 @@ class UpdateStreamRequest(message.Message):
     ALLOW_MISSING_FIELD_NUMBER: builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: builtins.int
     LEVELED_STREAM_FIELD_NUMBER: builtins.int
+    FORCE_FIELD_NUMBER: builtins.int
     allow_missing: builtins.bool
     """Creates the stream if it does not exist."""
     validate_only: builtins.bool
     """Only checks the settings, and returns them."""
+    force: builtins.bool
+    """Removes an output or webhook even if records are not written or events are not delivered."""
     @builtins.property
     def stream(self) -> Stream:
         """`name` and `tenant` identify it. Output-only fields are ignored."""
@@ -607,10 +756,86 @@ class UpdateStreamRequest(message.Message):
         allow_missing: builtins.bool = ...,
         validate_only: builtins.bool = ...,
         leveled_stream: Stream | None = ...,
+        force: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["leveled_stream", b"leveled_stream", "stream", b"stream"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["allow_missing", b"allow_missing", "leveled_stream", b"leveled_stream", "stream", b"stream", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["allow_missing", b"allow_missing", "force", b"force", "leveled_stream", b"leveled_stream", "stream", b"stream", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ApplyStreamsRequest(message.Message):
+    """Describes the streams to create or replace."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    STREAMS_FIELD_NUMBER: builtins.int
+    FORCE_FIELD_NUMBER: builtins.int
+    force: builtins.bool
+    """As `UpdateStreamRequest.force`."""
+    @builtins.property
+    def streams(self) -> containers.RepeatedCompositeFieldContainer[Stream]:
+        """Each name and tenant at most once. Output-only fields are ignored."""
+
+    def __init__(
+        self,
+        *,
+        streams: abc.Iterable[Stream] | None = ...,
+        force: builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["force", b"force", "streams", b"streams"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ApplyStreamsResponse(message.Message):
+    """What `ApplyStreams` did."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    class _Change:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ChangeEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[ApplyStreamsResponse._Change.ValueType], builtins.type):
+        DESCRIPTOR: descriptor.EnumDescriptor
+        CHANGE_UNSPECIFIED: ApplyStreamsResponse._Change.ValueType  # 0
+        """Never sent."""
+        CHANGE_ADDED: ApplyStreamsResponse._Change.ValueType  # 1
+        """It was created."""
+        CHANGE_UPDATED: ApplyStreamsResponse._Change.ValueType  # 2
+        """Its settings were replaced."""
+        CHANGE_UNCHANGED: ApplyStreamsResponse._Change.ValueType  # 3
+        """It had these settings already."""
+
+    class Change(_Change, metaclass=_ChangeEnumTypeWrapper):
+        """What happened to a stream."""
+
+    CHANGE_UNSPECIFIED: ApplyStreamsResponse.Change.ValueType  # 0
+    """Never sent."""
+    CHANGE_ADDED: ApplyStreamsResponse.Change.ValueType  # 1
+    """It was created."""
+    CHANGE_UPDATED: ApplyStreamsResponse.Change.ValueType  # 2
+    """Its settings were replaced."""
+    CHANGE_UNCHANGED: ApplyStreamsResponse.Change.ValueType  # 3
+    """It had these settings already."""
+
+    CHANGES_FIELD_NUMBER: builtins.int
+    @builtins.property
+    def changes(self) -> containers.RepeatedScalarFieldContainer[ApplyStreamsResponse.Change.ValueType]:
+        """One for each stream of the request, in order."""
+
+    def __init__(
+        self,
+        *,
+        changes: abc.Iterable[ApplyStreamsResponse.Change.ValueType] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["changes", b"changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -935,3 +1160,120 @@ class ReadRecordsResponse(message.Message):
     _WhichOneofReturnType_message: _TypeAlias = typing.Literal["record", "part"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class ListCountsRequest(message.Message):
+    """Asks for a page of a stream's counts."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    class _Interval:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _IntervalEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[ListCountsRequest._Interval.ValueType], builtins.type):
+        DESCRIPTOR: descriptor.EnumDescriptor
+        INTERVAL_UNSPECIFIED: ListCountsRequest._Interval.ValueType  # 0
+        """As INTERVAL_HOUR."""
+        INTERVAL_MINUTE: ListCountsRequest._Interval.ValueType  # 1
+        """Minutes."""
+        INTERVAL_HOUR: ListCountsRequest._Interval.ValueType  # 2
+        """Hours of the time zone."""
+        INTERVAL_DAY: ListCountsRequest._Interval.ValueType  # 3
+        """Days of the time zone."""
+
+    class Interval(_Interval, metaclass=_IntervalEnumTypeWrapper):
+        """The length of periods."""
+
+    INTERVAL_UNSPECIFIED: ListCountsRequest.Interval.ValueType  # 0
+    """As INTERVAL_HOUR."""
+    INTERVAL_MINUTE: ListCountsRequest.Interval.ValueType  # 1
+    """Minutes."""
+    INTERVAL_HOUR: ListCountsRequest.Interval.ValueType  # 2
+    """Hours of the time zone."""
+    INTERVAL_DAY: ListCountsRequest.Interval.ValueType  # 3
+    """Days of the time zone."""
+
+    NAME_FIELD_NUMBER: builtins.int
+    TENANT_FIELD_NUMBER: builtins.int
+    INTERVAL_FIELD_NUMBER: builtins.int
+    TIME_ZONE_FIELD_NUMBER: builtins.int
+    START_TIME_FIELD_NUMBER: builtins.int
+    END_TIME_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """`streams/{stream}`."""
+    tenant: builtins.str
+    """The owner."""
+    interval: ListCountsRequest.Interval.ValueType
+    """The length of periods."""
+    time_zone: builtins.str
+    """An IANA name, such as `Europe/Berlin`. UTC if empty."""
+    page_size: builtins.int
+    """Maximum periods to return. At most 1000; 500 if 0."""
+    page_token: builtins.str
+    """From the previous response; empty for the first page."""
+    @builtins.property
+    def start_time(self) -> timestamp_pb2.Timestamp:
+        """Begins with the period that contains this time. If unset, the last 60 minutes, 24 hours or 30 days are listed."""
+
+    @builtins.property
+    def end_time(self) -> timestamp_pb2.Timestamp:
+        """Ends with the last period that begins before this time. Now if unset."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        tenant: builtins.str = ...,
+        interval: ListCountsRequest.Interval.ValueType = ...,
+        time_zone: builtins.str = ...,
+        start_time: timestamp_pb2.Timestamp | None = ...,
+        end_time: timestamp_pb2.Timestamp | None = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "interval", b"interval", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "start_time", b"start_time", "tenant", b"tenant", "time_zone", b"time_zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class ListCountsResponse(message.Message):
+    """A page of a stream's counts."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    PERIODS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    UNTIMED_FIELD_NUMBER: builtins.int
+    EXPIRED_BEFORE_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """For the next page; empty on the last one."""
+    @builtins.property
+    def periods(self) -> containers.RepeatedCompositeFieldContainer[CountPeriod]:
+        """Consecutive periods, oldest first. None lies before the stream was created, or in the future."""
+
+    @builtins.property
+    def untimed(self) -> containers.RepeatedCompositeFieldContainer[RegionCounts]:
+        """What schedulers of Zoofleet 0.3 counted. It is part of the stream's totals, but of no period."""
+
+    @builtins.property
+    def expired_before(self) -> timestamp_pb2.Timestamp:
+        """If requested periods have expired, the start of the oldest complete one."""
+
+    def __init__(
+        self,
+        *,
+        periods: abc.Iterable[CountPeriod] | None = ...,
+        next_page_token: builtins.str = ...,
+        untimed: abc.Iterable[RegionCounts] | None = ...,
+        expired_before: timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["expired_before", b"expired_before"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["expired_before", b"expired_before", "next_page_token", b"next_page_token", "periods", b"periods", "untimed", b"untimed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...

@@ -57,6 +57,11 @@ class StreamsStub(object):
                 request_serializer=zoofleet_dot_v1_dot_streams__pb2.UpdateStreamRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_streams__pb2.Stream.FromString,
                 _registered_method=True)
+        self.ApplyStreams = channel.unary_unary(
+                '/zoofleet.v1.Streams/ApplyStreams',
+                request_serializer=zoofleet_dot_v1_dot_streams__pb2.ApplyStreamsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_streams__pb2.ApplyStreamsResponse.FromString,
+                _registered_method=True)
         self.GetStream = channel.unary_unary(
                 '/zoofleet.v1.Streams/GetStream',
                 request_serializer=zoofleet_dot_v1_dot_streams__pb2.GetStreamRequest.SerializeToString,
@@ -86,6 +91,11 @@ class StreamsStub(object):
                 '/zoofleet.v1.Streams/ReadRecords',
                 request_serializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsResponse.FromString,
+                _registered_method=True)
+        self.ListCounts = channel.unary_unary(
+                '/zoofleet.v1.Streams/ListCounts',
+                request_serializer=zoofleet_dot_v1_dot_streams__pb2.ListCountsRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_streams__pb2.ListCountsResponse.FromString,
                 _registered_method=True)
         self.ListEventPictures = channel.unary_unary(
                 '/zoofleet.v1.Streams/ListEventPictures',
@@ -136,9 +146,22 @@ class StreamsServicer(object):
     def UpdateStream(self, request, context):
         """Replaces all settings of a stream. If they differ, the stream reconnects, and keeps its records and counts.
 
-        Status codes: those of `CreateStream`, except ALREADY_EXISTS.
+        First, the open visits of removed zones end, and pending records and events go to the old output and webhook. What
+        those refuse goes to the new ones.
+
+        Status codes: those of `CreateStream`, except ALREADY_EXISTS, and
+        FAILED_PRECONDITION  an output or webhook that is removed has not caught up; the settings stay as they were
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ApplyStreams(self, request, context):
+        """Creates or replaces several streams as `UpdateStream` does: all of them, or none.
+
+        Status codes: those of `UpdateStream`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -182,7 +205,8 @@ class StreamsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteStream(self, request, context):
-        """Stops a stream, waits briefly for its output and webhook to catch up, and deletes it with its records. Files stay.
+        """Stops a stream, ends its open visits, waits briefly for its output and webhook to catch up, and deletes it with its
+        records and counts. Files stay.
 
         Status codes:
         FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
@@ -199,6 +223,17 @@ class StreamsServicer(object):
         Status codes:
         INVALID_ARGUMENT     a cursor of another stream
         NOT_FOUND            the stream was deleted during the call
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListCounts(self, request, context):
+        """Lists the counts of a stream's lines and zones per minute, hour or day. Minutes are kept for 48 hours, hours and
+        days for 400 days, each within a quarter of the server's `max_stream_bytes`.
+
+        Status codes:
+        INVALID_ARGUMENT     an unknown time zone, an empty range, or a page_token of another list
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -240,6 +275,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     request_deserializer=zoofleet_dot_v1_dot_streams__pb2.UpdateStreamRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_streams__pb2.Stream.SerializeToString,
             ),
+            'ApplyStreams': grpc.unary_unary_rpc_method_handler(
+                    servicer.ApplyStreams,
+                    request_deserializer=zoofleet_dot_v1_dot_streams__pb2.ApplyStreamsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_streams__pb2.ApplyStreamsResponse.SerializeToString,
+            ),
             'GetStream': grpc.unary_unary_rpc_method_handler(
                     servicer.GetStream,
                     request_deserializer=zoofleet_dot_v1_dot_streams__pb2.GetStreamRequest.FromString,
@@ -269,6 +309,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.ReadRecords,
                     request_deserializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_streams__pb2.ReadRecordsResponse.SerializeToString,
+            ),
+            'ListCounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListCounts,
+                    request_deserializer=zoofleet_dot_v1_dot_streams__pb2.ListCountsRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_streams__pb2.ListCountsResponse.SerializeToString,
             ),
             'ListEventPictures': grpc.unary_unary_rpc_method_handler(
                     servicer.ListEventPictures,
@@ -347,6 +392,33 @@ class Streams(object):
             '/zoofleet.v1.Streams/UpdateStream',
             zoofleet_dot_v1_dot_streams__pb2.UpdateStreamRequest.SerializeToString,
             zoofleet_dot_v1_dot_streams__pb2.Stream.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ApplyStreams(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Streams/ApplyStreams',
+            zoofleet_dot_v1_dot_streams__pb2.ApplyStreamsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_streams__pb2.ApplyStreamsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -509,6 +581,33 @@ class Streams(object):
             '/zoofleet.v1.Streams/ReadRecords',
             zoofleet_dot_v1_dot_streams__pb2.ReadRecordsRequest.SerializeToString,
             zoofleet_dot_v1_dot_streams__pb2.ReadRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListCounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/zoofleet.v1.Streams/ListCounts',
+            zoofleet_dot_v1_dot_streams__pb2.ListCountsRequest.SerializeToString,
+            zoofleet_dot_v1_dot_streams__pb2.ListCountsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -64,9 +64,18 @@ class StreamsStub:
     UpdateStream: _grpc.UnaryUnaryMultiCallable[_streams_pb2.UpdateStreamRequest, _streams_pb2.Stream]
     """Replaces all settings of a stream. If they differ, the stream reconnects, and keeps its records and counts.
 
-    Status codes: those of `CreateStream`, except ALREADY_EXISTS.
+    First, the open visits of removed zones end, and pending records and events go to the old output and webhook. What
+    those refuse goes to the new ones.
+
+    Status codes: those of `CreateStream`, except ALREADY_EXISTS, and
+      FAILED_PRECONDITION  an output or webhook that is removed has not caught up; the settings stay as they were
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    ApplyStreams: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ApplyStreamsRequest, _streams_pb2.ApplyStreamsResponse]
+    """Creates or replaces several streams as `UpdateStream` does: all of them, or none.
+
+    Status codes: those of `UpdateStream`.
     """
     GetStream: _grpc.UnaryUnaryMultiCallable[_streams_pb2.GetStreamRequest, _streams_pb2.Stream]
     """Returns a stream.
@@ -90,7 +99,8 @@ class StreamsStub:
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     DeleteStream: _grpc.UnaryUnaryMultiCallable[_streams_pb2.DeleteStreamRequest, _empty_pb2.Empty]
-    """Stops a stream, waits briefly for its output and webhook to catch up, and deletes it with its records. Files stay.
+    """Stops a stream, ends its open visits, waits briefly for its output and webhook to catch up, and deletes it with its
+    records and counts. Files stay.
 
     Status codes:
       FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
@@ -103,6 +113,13 @@ class StreamsStub:
     Status codes:
       INVALID_ARGUMENT     a cursor of another stream
       NOT_FOUND            the stream was deleted during the call
+    """
+    ListCounts: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ListCountsRequest, _streams_pb2.ListCountsResponse]
+    """Lists the counts of a stream's lines and zones per minute, hour or day. Minutes are kept for 48 hours, hours and
+    days for 400 days, each within a quarter of the server's `max_stream_bytes`.
+
+    Status codes:
+      INVALID_ARGUMENT     an unknown time zone, an empty range, or a page_token of another list
     """
     ListEventPictures: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ListEventPicturesRequest, _streams_pb2.ListEventPicturesResponse]
     """Lists the retained pictures of a stream's events without their JPEGs, newest first.
@@ -155,9 +172,18 @@ class StreamsAsyncStub(StreamsStub):
     UpdateStream: _aio.UnaryUnaryMultiCallable[_streams_pb2.UpdateStreamRequest, _streams_pb2.Stream]  # type: ignore[assignment]
     """Replaces all settings of a stream. If they differ, the stream reconnects, and keeps its records and counts.
 
-    Status codes: those of `CreateStream`, except ALREADY_EXISTS.
+    First, the open visits of removed zones end, and pending records and events go to the old output and webhook. What
+    those refuse goes to the new ones.
+
+    Status codes: those of `CreateStream`, except ALREADY_EXISTS, and
+      FAILED_PRECONDITION  an output or webhook that is removed has not caught up; the settings stay as they were
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    ApplyStreams: _aio.UnaryUnaryMultiCallable[_streams_pb2.ApplyStreamsRequest, _streams_pb2.ApplyStreamsResponse]  # type: ignore[assignment]
+    """Creates or replaces several streams as `UpdateStream` does: all of them, or none.
+
+    Status codes: those of `UpdateStream`.
     """
     GetStream: _aio.UnaryUnaryMultiCallable[_streams_pb2.GetStreamRequest, _streams_pb2.Stream]  # type: ignore[assignment]
     """Returns a stream.
@@ -181,7 +207,8 @@ class StreamsAsyncStub(StreamsStub):
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     DeleteStream: _aio.UnaryUnaryMultiCallable[_streams_pb2.DeleteStreamRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Stops a stream, waits briefly for its output and webhook to catch up, and deletes it with its records. Files stay.
+    """Stops a stream, ends its open visits, waits briefly for its output and webhook to catch up, and deletes it with its
+    records and counts. Files stay.
 
     Status codes:
       FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
@@ -194,6 +221,13 @@ class StreamsAsyncStub(StreamsStub):
     Status codes:
       INVALID_ARGUMENT     a cursor of another stream
       NOT_FOUND            the stream was deleted during the call
+    """
+    ListCounts: _aio.UnaryUnaryMultiCallable[_streams_pb2.ListCountsRequest, _streams_pb2.ListCountsResponse]  # type: ignore[assignment]
+    """Lists the counts of a stream's lines and zones per minute, hour or day. Minutes are kept for 48 hours, hours and
+    days for 400 days, each within a quarter of the server's `max_stream_bytes`.
+
+    Status codes:
+      INVALID_ARGUMENT     an unknown time zone, an empty range, or a page_token of another list
     """
     ListEventPictures: _aio.UnaryUnaryMultiCallable[_streams_pb2.ListEventPicturesRequest, _streams_pb2.ListEventPicturesResponse]  # type: ignore[assignment]
     """Lists the retained pictures of a stream's events without their JPEGs, newest first.
@@ -255,9 +289,24 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_streams_pb2.Stream, _abc.Awaitable[_streams_pb2.Stream]]:
         """Replaces all settings of a stream. If they differ, the stream reconnects, and keeps its records and counts.
 
-        Status codes: those of `CreateStream`, except ALREADY_EXISTS.
+        First, the open visits of removed zones end, and pending records and events go to the old output and webhook. What
+        those refuse goes to the new ones.
+
+        Status codes: those of `CreateStream`, except ALREADY_EXISTS, and
+          FAILED_PRECONDITION  an output or webhook that is removed has not caught up; the settings stay as they were
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+
+    @_abc_1.abstractmethod
+    def ApplyStreams(
+        self,
+        request: _streams_pb2.ApplyStreamsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.ApplyStreamsResponse, _abc.Awaitable[_streams_pb2.ApplyStreamsResponse]]:
+        """Creates or replaces several streams as `UpdateStream` does: all of them, or none.
+
+        Status codes: those of `UpdateStream`.
         """
 
     @_abc_1.abstractmethod
@@ -311,7 +360,8 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         request: _streams_pb2.DeleteStreamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Stops a stream, waits briefly for its output and webhook to catch up, and deletes it with its records. Files stay.
+        """Stops a stream, ends its open visits, waits briefly for its output and webhook to catch up, and deletes it with its
+        records and counts. Files stay.
 
         Status codes:
           FAILED_PRECONDITION  the output or webhook has not caught up; the stream is left paused
@@ -330,6 +380,19 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           INVALID_ARGUMENT     a cursor of another stream
           NOT_FOUND            the stream was deleted during the call
+        """
+
+    @_abc_1.abstractmethod
+    def ListCounts(
+        self,
+        request: _streams_pb2.ListCountsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.ListCountsResponse, _abc.Awaitable[_streams_pb2.ListCountsResponse]]:
+        """Lists the counts of a stream's lines and zones per minute, hour or day. Minutes are kept for 48 hours, hours and
+        days for 400 days, each within a quarter of the server's `max_stream_bytes`.
+
+        Status codes:
+          INVALID_ARGUMENT     an unknown time zone, an empty range, or a page_token of another list
         """
 
     @_abc_1.abstractmethod

@@ -30,12 +30,13 @@ end
 -- Appends to a stream's log, and drops the oldest entries beyond `max_bytes`, but never the new one.
 --
 -- An id is MILLISECONDS-SEQUENCE. The sequence counts all entries ever, so readers see how many they have missed. Each
--- entry stores the bytes before it, so the log's size needs no counter that trimming would have to update.
-local function append_log(stream, log, data, max_bytes)
+-- entry stores the bytes before it, so the log's size needs no counter that trimming would have to update. `milliseconds`
+-- is the entry's time, or nil for now.
+local function append_log(stream, log, data, max_bytes, milliseconds)
   local name, entries = key('stream', stream), key('stream', stream, log)
   local last, before = unpack(redis.call('HMGET', name, log .. ':id', log .. ':bytes'))
   local time, sequence = string.match(last or '0-0', '(%d+)-(%d+)')
-  local id = whole(math.max(now_ms(), tonumber(time))) .. '-' .. whole(sequence + 1)
+  local id = whole(math.max(milliseconds or now_ms(), tonumber(time))) .. '-' .. whole(sequence + 1)
   local total = (before or 0) + #data
   redis.call('XADD', entries, id, 'offset', before or 0, 'data', data)
   redis.call('HSET', name, log .. ':id', id, log .. ':bytes', whole(total))
@@ -46,4 +47,16 @@ local function append_log(stream, log, data, max_bytes)
     end
     redis.call('XTRIM', entries, 'MAXLEN', redis.call('XLEN', entries) - 1)
   end
+end
+
+-- Appends a finished period of counts to its log, under the time at which it starts.
+local function append_period(stream, log, start, retention, data, max_bytes)
+  local entries = key('stream', stream, log)
+  -- A 0.3 scheduler leaves this log behind when it deletes a stream of the same name.
+  if redis.call('HEXISTS', key('stream', stream), log .. ':id') == 0 then
+    redis.call('UNLINK', entries)
+  end
+  append_log(stream, log, data, max_bytes, tonumber(start))
+  redis.call('XTRIM', entries, 'MINID', whole(math.max(start - retention, 0)))
+  redis.call('PEXPIRE', entries, retention)
 end

@@ -1,4 +1,4 @@
--- Appends records to a stream's log, together with the status, checkpoint and events that follow from them.
+-- Appends records to a stream's log, together with the status, checkpoint, events and counts that follow from them.
 --
 -- @stream
 -- @token
@@ -15,7 +15,10 @@
 -- @picture_jpegs
 -- @picture_max_bytes
 -- @record_count
--- ARGV[REST..]   serialized StreamRecords, then their webhook events
+-- @field_count   further fields of the stream's hash
+-- @period_count  finished periods of counts
+-- ARGV[REST..]   each field and its value; each period's log, start, retention and serialized CountPeriod; serialized
+--                StreamRecords; their webhook events
 --
 -- Returns 1, or 0 if the lease is lost or Redis has lost earlier commits.
 
@@ -41,10 +44,18 @@ if picture_retention ~= '' then
     add_pictures(stream, picture_time, picture_count, picture_marks, picture_jpegs, tonumber(picture_max_bytes))
   end
 end
-for place = REST, REST + record_count - 1 do
+local first_period = REST + 2 * field_count
+local first_record = first_period + 4 * period_count
+if first_period > REST then
+  redis.call('HSET', name, unpack(ARGV, REST, first_period - 1))
+end
+for place = first_period, first_record - 1, 4 do
+  append_period(stream, ARGV[place], ARGV[place + 1], ARGV[place + 2], ARGV[place + 3], max_bytes / 4)
+end
+for place = first_record, first_record + record_count - 1 do
   append_log(stream, 'records', ARGV[place], tonumber(max_bytes))
 end
-for place = REST + record_count, #ARGV do
+for place = first_record + record_count, #ARGV do
   append_log(stream, 'events', ARGV[place], max_bytes / 4)
 end
 return 1

@@ -7,6 +7,7 @@ local name = key('stream', ARGV[1])
 if redis.call('HGET', name, 'uid') == ARGV[2] then
   redis.call('UNLINK', picture_keys(ARGV[1]))
   redis.call('UNLINK', name, name .. ':records', name .. ':events', name .. ':preview')
+  redis.call('UNLINK', name .. ':minutes', name .. ':quarters')
   redis.call('ZREM', key('streams'), ARGV[1])
   redis.call('ZREM', key('streams', 'leases'), ARGV[1])
   redis.call('HDEL', key('streams', 'placed'), ARGV[1])

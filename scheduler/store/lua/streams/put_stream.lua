@@ -1,43 +1,64 @@
--- Creates a stream, or replaces its settings. Identical settings change nothing.
+-- Creates streams or replaces their settings: all of them, or none. Identical settings change nothing.
 --
--- ARGV[1]  tenant
--- ARGV[2]  name
--- ARGV[3]  serialized Stream with the settings
--- ARGV[4]  milliseconds of retention
--- ARGV[5]  1 if it has an output, else 0
--- ARGV[6]  its uid if it may be created, else ''
--- ARGV[7]  the Outage.Cause of an update if it may be updated, else ''
--- ARGV[8]  maximum streams of the tenant
--- ARGV[9]  its feature level
+-- @cause        the Outage.Cause of an update if streams may be updated, else ''
+-- @max_streams  maximum streams of a tenant
+-- @dry_run      1 to change nothing, else 0
+-- ARGV[REST..]  for each stream: tenant, name, serialized Stream with the settings, milliseconds of retention, 1 if it
+--               has an output, 1 if it has a webhook, its uid if it may be created or else '', its feature level, and
+--               the token that an update requires or else ''
 --
--- Returns the stream's hash; or MISSING, EXISTS or QUOTA.
+-- Returns {ADDED, UPDATED or UNCHANGED, hash} for each stream; or {MISSING, EXISTS, QUOTA or LOST, the stream's index}.
 
-local stream = ARGV[1] .. ':' .. ARGV[2]
-local name = key('stream', stream)
-local before = redis.call('HGET', name, 'settings')
-if before == ARGV[3] then
-  return redis.call('HGETALL', name)
-elseif before and ARGV[7] == '' then
-  return 'EXISTS'
-elseif not before then
-  if ARGV[6] == '' then
-    return 'MISSING'
-  elseif redis.call('ZLEXCOUNT', key('streams'), '[' .. ARGV[1] .. ':', '(' .. ARGV[1] .. ';') >= tonumber(ARGV[8]) then
-    return 'QUOTA'
+local ROW = 9
+local changes, counts = {}, {}
+for place = REST, #ARGV, ROW do
+  local tenant, short_name, settings, _, _, _, uid, _, token = unpack(ARGV, place, place + ROW - 1)
+  local stream = tenant .. ':' .. short_name
+  local before = redis.call('HGET', key('stream', stream), 'settings')
+  if before and before ~= settings then
+    if cause == '' then
+      return {'EXISTS', #changes}
+    elseif token ~= '' and not holds_stream(stream, token) then
+      return {'LOST', #changes}
+    end
+  elseif not before then
+    counts[tenant] = (counts[tenant] or redis.call('ZLEXCOUNT', key('streams'), '[' .. tenant .. ':', '(' .. tenant .. ';')) + 1
+    if uid == '' then
+      return {'MISSING', #changes}
+    elseif counts[tenant] > tonumber(max_streams) then
+      return {'QUOTA', #changes}
+    end
   end
-  redis.call('HSET', name, 'uid', ARGV[6], 'create', now_ms())
-  redis.call('ZADD', key('streams'), 0, stream)
+  changes[#changes + 1] = not before and 'ADDED' or before == settings and 'UNCHANGED' or 'UPDATED'
 end
-redis.call('HSET', name, 'settings', ARGV[3], 'retention', ARGV[4], 'update', now_ms())
-if ARGV[5] == '1' then -- a new output begins with the next record
-  redis.call('HSETNX', name, 'output:cursor', redis.call('HGET', name, 'records:id') or '0-0')
-else
-  redis.call('HDEL', name, 'output:cursor', 'output:status')
+
+for index, change in ipairs(changes) do
+  local place = REST + (index - 1) * ROW
+  local tenant, short_name, settings, retention, has_output, has_webhook, uid, level = unpack(ARGV, place, place + ROW - 1)
+  local stream = tenant .. ':' .. short_name
+  local name = key('stream', stream)
+  if dry_run == '0' and change ~= 'UNCHANGED' then
+    redis.call('HSET', name, 'settings', settings, 'retention', retention, 'update', now_ms())
+    if change == 'ADDED' then
+      redis.call('HSET', name, 'uid', uid, 'create', redis.call('HGET', name, 'update'))
+      redis.call('ZADD', key('streams'), 0, stream)
+    end
+    if has_output == '1' then -- a new output begins with the next record
+      redis.call('HSETNX', name, 'output:cursor', redis.call('HGET', name, 'records:id') or '0-0')
+    else
+      redis.call('HDEL', name, 'output:cursor', 'output:status')
+    end
+    if has_webhook == '0' then -- and a new webhook with the next event
+      redis.call('HSET', name, 'webhook:cursor', redis.call('HGET', name, 'events:id') or '0-0')
+      redis.call('HDEL', name, 'webhook:status')
+    end
+    if level_offset(level) > 0 then
+      redis.call('HSET', key('streams', 'levels'), stream, level)
+    else
+      redis.call('HDEL', key('streams', 'levels'), stream)
+    end
+    release_stream(stream, change == 'UPDATED' and cause or nil)
+  end
+  changes[index] = {change, redis.call('HGETALL', name)}
 end
-if level_offset(ARGV[9]) > 0 then
-  redis.call('HSET', key('streams', 'levels'), stream, ARGV[9])
-else
-  redis.call('HDEL', key('streams', 'levels'), stream)
-end
-release_stream(stream, before and ARGV[7] or nil)
-return redis.call('HGETALL', name)
+return changes

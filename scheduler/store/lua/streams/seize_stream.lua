@@ -1,0 +1,17 @@
+-- Takes a stream's lease from whoever holds it.
+--
+-- @stream
+-- @uid
+-- @milliseconds  how long the lease lasts
+--
+-- Returns the stream's hash with its new token, or nil if the stream is gone.
+
+run_when_full()
+local name = key('stream', stream)
+if redis.call('HGET', name, 'uid') ~= uid then
+  return nil
+end
+redis.call('HSET', name, 'token', whole(now_us()), 'commits', 0)
+set_stream_lease(stream, now_ms() + milliseconds)
+tell('streams')
+return redis.call('HGETALL', name)

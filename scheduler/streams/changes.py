@@ -1,0 +1,141 @@
+"""Changes and deletes streams without losing records, events or the exits of open visits.
+
+The scheduler that serves the call takes the stream's lease and finishes the work of the old settings itself. If it dies
+meanwhile, the lease expires and the stream continues unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from zoofleet.errors import FailedPreconditionError, LeaseLostError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.streams.output import StreamOutputs
+from zoofleet.scheduler.streams.recorder import Recorder
+from zoofleet.scheduler.streams.store import Change, Lease, StoredStream, StreamStore
+from zoofleet.scheduler.streams.webhook import Webhooks
+from zoofleet.v1.streams_pb2 import Stream
+
+_log: Final = logging.getLogger(__name__)
+
+_POLL_SECONDS: Final = 0.2
+_DISCARD: Final = "try again, or discard them with force (--force)"
+
+
+class StreamChanges:
+    """Carries out the calls that replace or delete streams.
+
+    Args:
+        store: the streams in Redis.
+        config: the scheduler's limits and timeouts.
+    """
+
+    def __init__(self, store: StreamStore, config: SchedulerConfig) -> None:
+        self._store = store
+        self._outputs = StreamOutputs(store, config)
+        self._webhooks = Webhooks(store, config)
+        self._patience = 2 * config.lease
+
+    async def apply(
+        self, streams: Sequence[Stream], *, create: bool, force: bool
+    ) -> Sequence[tuple[Change, StoredStream]]:
+        """Create or replace all of these streams with validated settings, or none.
+
+        Raises:
+            FailedPreconditionError: an output or webhook that is removed cannot catch up, and `force` is not set.
+            ZoofleetError: as `StreamStore.put`.
+        """
+        planned = await self._store.plan(streams, create=create)
+        leases: list[Lease] = []
+
+        async def finish(stream: StoredStream, settings: Stream) -> None:
+            leases.append(lease := await self._store.seize(stream, 2 * self._patience))
+            await self._end(lease, settings)
+            await self._flush(lease, settings, force=force)
+
+        try:
+            finishing = [finish(old, new) for old, new in zip(planned, streams, strict=True) if old is not None]
+            await _all(finishing)
+            return await self._store.put_all(streams, leases, create=create)
+        except LeaseLostError:
+            raise UnavailableError("another call changed the camera at the same time; try again") from None
+        finally:
+            with suppress(ZoofleetError):  # then they expire
+                await asyncio.shield(self._store.release(leases))
+
+    async def delete(self, tenant: str, name: str, *, force: bool) -> None:
+        """Pause a stream, end its visits, wait for its output and webhook unless `force` is set, and delete it.
+
+        Raises:
+            FailedPreconditionError: they have not caught up. The stream stays paused.
+        """
+        stream = await self._store.set_paused(tenant, name, paused=True)
+        if not force and any(
+            zone.enter_count > zone.exit_count for each in stream.status.counts for zone in each.zones
+        ):
+            try:
+                lease = await self._store.seize(stream, self._patience)
+                await self._end(lease, Stream())
+            except LeaseLostError:
+                raise UnavailableError("another call changed the camera at the same time; try again") from None
+            await self._store.release([lease])
+            stream = await self._store.get(tenant, name)
+        deadline = time.monotonic() + self._patience
+        while not (force or stream.is_flushed):
+            if time.monotonic() > deadline:
+                shown = stream.to_proto()
+                reason = shown.output.error.message or shown.webhook.error.message or "still in progress"
+                raise FailedPreconditionError(
+                    f"stream {name!r} is paused, but has records that are not written or delivered yet ({reason}); "
+                    f"{_DISCARD}"
+                )
+            await asyncio.sleep(_POLL_SECONDS)
+            stream = await self._store.get(tenant, name)
+        await self._store.delete(stream)
+
+    async def _end(self, lease: Lease, settings: Stream) -> None:
+        try:
+            async with asyncio.timeout(self._patience):  # commits retry for as long as Redis refuses them
+                await Recorder(self._store, lease).end(settings.tasks)
+        except TimeoutError:
+            raise UnavailableError("Redis is unavailable or full; try again") from None
+
+    async def _flush(self, lease: Lease, settings: Stream, *, force: bool) -> None:
+        """Send what is pending to the old output and webhook. What they refuse goes to their successors, if any."""
+        before = lease.stream.settings
+
+        async def attempt(flush: Callable[[Lease], Awaitable[None]], pending: str, *, is_removed: bool) -> None:
+            try:
+                async with asyncio.timeout(self._patience):
+                    await flush(lease)
+            except LeaseLostError:
+                raise
+            except (TimeoutError, ZoofleetError) as error:
+                reason = str(error) or "still in progress"
+                if is_removed and not force:
+                    raise FailedPreconditionError(
+                        f"nothing was changed, because camera {lease.stream.name!r} has {pending} yet ({reason}); "
+                        f"{_DISCARD}"
+                    ) from None
+                _log.warning("%s changes with %s yet: %s", before.name, pending, reason)
+
+        attempts = []
+        if before.HasField("output"):
+            is_removed = not settings.HasField("output")
+            attempts.append(attempt(self._outputs.flush, "records that are not written", is_removed=is_removed))
+        if before.HasField("webhook") and before.webhook.url != settings.webhook.url:
+            is_removed = not settings.HasField("webhook")
+            attempts.append(attempt(self._webhooks.flush, "events that are not delivered", is_removed=is_removed))
+        await _all(attempts)
+
+
+async def _all(steps: Sequence[Awaitable[None]]) -> None:
+    """Run steps concurrently to their ends, then raise the first one's error."""
+    for error in await asyncio.gather(*steps, return_exceptions=True):
+        if error is not None:
+            raise error

@@ -1,0 +1,142 @@
+"""Sums a stream's events per minute and quarter of an hour, in the commit that stores the events.
+
+The current period of each length is a field of the stream's hash, and finished ones go to a log. Hours and days are
+summed from quarters when they are read, because every time zone's offset is a multiple of 15 minutes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from zoofleet.scheduler.streams.regions import Region, add_counts, regions_of, totals_of
+from zoofleet.scheduler.streams.store import FinishedPeriod, StoredStream
+from zoofleet.v1 import vision_pb2
+from zoofleet.v1.streams_pb2 import CountPeriod, StreamRecord, StreamStatus
+
+_DAY: Final = 24 * 3600
+_MICRO: Final = 1_000_000
+
+_MAX_INTERVAL: Final = 3600 * _MICRO
+"""Frames that are further apart have not observed the time between them, even without an outage."""
+
+_INWARD: Final = (vision_pb2.COUNT_EVENT_TYPE_IN, vision_pb2.COUNT_EVENT_TYPE_ENTER)
+_OF_ZONES: Final = (vision_pb2.COUNT_EVENT_TYPE_ENTER, vision_pb2.COUNT_EVENT_TYPE_EXIT)
+
+
+@dataclass(frozen=True, slots=True)
+class Tier:
+    """Periods of one length.
+
+    Attributes:
+        log: the name of their log.
+        seconds: their length.
+        retention: the seconds for which they are kept.
+    """
+
+    log: str
+    seconds: int
+    retention: int
+
+    def current(self, stream: StoredStream) -> CountPeriod:
+        """Return the period of a stream's latest frame. It is empty before the first."""
+        return CountPeriod.FromString(stream.fields.get(f"counts:{self.log}".encode(), b""))
+
+
+MINUTES: Final = Tier("minutes", 60, 2 * _DAY)
+QUARTERS: Final = Tier("quarters", 900, 400 * _DAY)
+
+
+def events_in(record: StreamRecord) -> Iterator[tuple[str, vision_pb2.CountEvent]]:
+    """Yield the events of a record, each with its task's model."""
+    yield from ((each.model, event) for each in record.frame.results for event in each.detections.counts.events)
+    yield from ((each.model, each.event) for each in record.exits)
+
+
+def untimed_of(stream: StoredStream) -> CountPeriod:
+    """Return what schedulers of 0.3, which keep no history, have added to a stream's totals."""
+    untimed = CountPeriod.FromString(stream.fields.get(b"counts:untimed", b""))
+    known, status = StreamStatus.FromString(stream.fields.get(b"counts:known", b"")), stream.status
+    if known.frame_count != status.frame_count:
+        inward: Counter[tuple[Region, str]] = Counter()
+        outward = inward.copy()
+        for sign, counts in ((1, status.counts), (-1, known.counts)):
+            for region, category, in_count, out_count in totals_of(counts):
+                inward[region, category] += sign * in_count
+                outward[region, category] += sign * out_count
+        inward, outward = +inward, +outward
+        for key in inward | outward:
+            add_counts(key[0].counts_in(untimed), key[1], inward[key], outward[key])
+    return untimed
+
+
+class History:
+    """The current periods of one leased stream.
+
+    Args:
+        stream: the stream when it was claimed.
+    """
+
+    def __init__(self, stream: StoredStream) -> None:
+        self._regions = regions_of(stream.settings.tasks)
+        self._current = {tier: tier.current(stream) for tier in (MINUTES, QUARTERS)}
+        self._untimed = untimed_of(stream).SerializeToString()
+        self._finished: list[FinishedPeriod] = []
+        self._previous: int | None = None
+        """The microseconds of the latest frame. None after an outage."""
+
+    def add(
+        self, records: Sequence[StreamRecord], status: StreamStatus
+    ) -> tuple[dict[str, bytes], list[FinishedPeriod]]:
+        """Take the next records and the status after them. Return the fields and periods to commit with them."""
+        for record in records:
+            if not record.HasField("frame"):
+                self._previous = None
+            elif self._regions:
+                self._observe(record)
+            for model, event in events_in(record):
+                self._count(model, event, record.outage.start_time.seconds or record.time.seconds)
+        fields = {f"counts:{tier.log}": period.SerializeToString() for tier, period in self._current.items()}
+        fields["counts:known"] = StreamStatus(frame_count=status.frame_count, counts=status.counts).SerializeToString()
+        fields["counts:untimed"] = self._untimed
+        finished, self._finished = self._finished, []
+        return fields, finished
+
+    def _observe(self, record: StreamRecord) -> None:
+        """Add the time since the previous frame to the periods that it lies in."""
+        previous, end = self._previous, record.time.ToMicroseconds()
+        self._previous = end
+        has_failed = any(result.HasField("error") for result in record.frame.results)
+        start = end if previous is None or has_failed or end - previous > _MAX_INTERVAL else previous
+        for tier in self._current:
+            length = tier.seconds * _MICRO
+            for first in range(start - start % length, end + 1, length):
+                period = self._period(tier, first // _MICRO)
+                seconds = (min(end, first + length) - max(start, first)) / _MICRO
+                for region in self._regions:
+                    counts = region.counts_in(period)
+                    counts.observed_seconds = round(counts.observed_seconds + seconds, 6)
+
+    def _count(self, model: str, event: vision_pb2.CountEvent, time: int) -> None:
+        region = Region(event.name, event.type in _OF_ZONES, model)
+        if region not in self._regions:
+            region = region._replace(model="")
+        is_inward = event.type in _INWARD
+        for tier in self._current:
+            counts = region.counts_in(self._period(tier, time))
+            add_counts(counts, event.category, int(is_inward), int(not is_inward), event.dwell_seconds)
+
+    def _period(self, tier: Tier, time: int) -> CountPeriod:
+        """Return the period of a time in seconds, and finish the one before it."""
+        period, start = self._current[tier], time - time % tier.seconds
+        if start > period.start_time.seconds:
+            if period.regions:
+                data = period.SerializeToString()
+                self._finished.append(
+                    FinishedPeriod(tier.log, period.start_time.seconds * 1000, tier.retention * 1000, data)
+                )
+            period.Clear()
+            period.start_time.seconds = start
+        return period

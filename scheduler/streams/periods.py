@@ -1,0 +1,161 @@
+"""Reads a stream's history as the minutes, hours or days of a time zone."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import UTC, datetime, tzinfo
+from typing import Final
+
+from zoofleet._wire import pages
+from zoofleet._wire.limits import PART_BYTES
+from zoofleet._wire.time_zones import time_zone
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.scheduler.streams.history import MINUTES, QUARTERS, Tier, untimed_of
+from zoofleet.scheduler.streams.log import START, Position
+from zoofleet.scheduler.streams.regions import Region, add_counts, regions_of
+from zoofleet.scheduler.streams.store import StoredStream, StreamStore
+from zoofleet.v1.streams_pb2 import CountPeriod, ListCountsRequest, ListCountsResponse
+
+_MINUTE, _HOUR, _DAY = (
+    ListCountsRequest.INTERVAL_MINUTE,
+    ListCountsRequest.INTERVAL_HOUR,
+    ListCountsRequest.INTERVAL_DAY,
+)
+_DEFAULT_PERIODS: Final = {_MINUTE: 60, _HOUR: 24, _DAY: 30}
+_DEFAULT_PAGE: Final = 500
+_READ_ENTRIES: Final = 256
+_MAX_TIME: Final = 32_503_680_000
+"""The year 3000."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Calendar:
+    """Divides time, in seconds since the epoch, into periods.
+
+    It steps through UTC, so local times that are skipped or repeated need no special case.
+    """
+
+    interval: ListCountsRequest.Interval.ValueType
+    zone: tzinfo
+
+    @property
+    def tier(self) -> Tier:
+        return MINUTES if self.interval == _MINUTE else QUARTERS
+
+    def start_of(self, time: int) -> int:
+        step = self.tier.seconds
+        start = time - time % step
+        label = self._label(start)
+        while self._label(start - step) == label:
+            start -= step
+        return start
+
+    def end_of(self, start: int) -> int:
+        label, end = self._label(start), start
+        while self._label(end) == label:
+            end += self.tier.seconds
+        return end
+
+    def offset(self, time: int) -> int:
+        offset = datetime.fromtimestamp(time, self.zone).utcoffset()
+        return round(offset.total_seconds()) if offset else 0
+
+    def _label(self, time: int) -> object:
+        if self.interval == _MINUTE:
+            return time
+        local = datetime.fromtimestamp(time, self.zone)
+        return local.date() if self.interval == _DAY else (local.date(), local.hour, local.utcoffset())
+
+
+async def list_counts(store: StreamStore, stream: StoredStream, request: ListCountsRequest) -> ListCountsResponse:
+    """Return a page of a stream's counts, which agree with the totals that `stream` has.
+
+    Raises:
+        InvalidArgumentError: the time zone, range or page is invalid.
+        NotFoundError: the stream was deleted meanwhile.
+    """
+    calendar = _Calendar(request.interval or _HOUR, time_zone(request.time_zone) if request.time_zone else UTC)
+    tier, count = calendar.tier, pages.size(request.page_size, _DEFAULT_PAGE)
+    response = ListCountsResponse(untimed=untimed_of(stream).regions)
+    current = tier.current(stream).start_time.seconds
+    start, end = _range(request, calendar, max(int(time.time()), current) + 1)
+    first, has_expired = await _oldest(store, stream, tier)
+    earliest = calendar.start_of(first)
+    if has_expired:
+        earliest = earliest if earliest == first else calendar.end_of(earliest)
+        if start < earliest:
+            response.expired_before.seconds = earliest
+    scope = f"counts {stream.uid} {calendar.interval} {request.time_zone}"
+    if request.page_token:
+        start = calendar.start_of(min(pages.decode_number("page_token", scope, request.page_token), _MAX_TIME))
+    start, size = max(start, earliest), 0
+    regions = regions_of(stream.settings.tasks)
+    async with aclosing(_stored(store, stream, tier, start)) as stored:
+        part = await anext(stored, None)
+        while start < end:
+            if len(response.periods) == count or size > PART_BYTES:
+                response.next_page_token = pages.encode(scope, str(start))
+                break
+            period = response.periods.add(utc_offset_seconds=calendar.offset(start))
+            period.start_time.seconds = start
+            period.end_time.seconds = start = calendar.end_of(start)
+            sums = {region: region.counts_in(period) for region in regions}
+            while part is not None and part.start_time.seconds < start:
+                for each in part.regions:
+                    if (region := Region(each.name, each.is_zone, each.model)) not in sums:
+                        sums[region] = region.counts_in(period)
+                    total = sums[region]
+                    total.observed_seconds = round(total.observed_seconds + each.observed_seconds, 6)
+                    for found in each.categories:
+                        add_counts(total, found.category, found.in_count, found.out_count, found.dwell_seconds)
+                part = await anext(stored, None)
+            size += period.ByteSize()
+    return response
+
+
+def _range(request: ListCountsRequest, calendar: _Calendar, now: int) -> tuple[int, int]:
+    """Return the start of the first period, and the time before which the last one starts."""
+    for field, value in (("start_time", request.start_time), ("end_time", request.end_time)):
+        if not 0 <= value.seconds <= _MAX_TIME:
+            raise InvalidArgumentError(f"{field} is out of range; accepted: the years 1970 to 2999", field)
+    end = now
+    if request.HasField("end_time"):
+        end = min(end, request.end_time.seconds + (request.end_time.nanos > 0))
+        if request.start_time.ToNanoseconds() >= request.end_time.ToNanoseconds():
+            raise InvalidArgumentError(
+                f"the range starts at {request.start_time.ToJsonString()} and ends at "
+                f"{request.end_time.ToJsonString()}; accepted: an end after the start",
+                "end_time",
+            )
+    if request.HasField("start_time"):
+        return calendar.start_of(request.start_time.seconds), end
+    start = end
+    for _ in range(_DEFAULT_PERIODS[calendar.interval]):
+        start = calendar.start_of(start - 1)
+    return start, end
+
+
+async def _oldest(store: StreamStore, stream: StoredStream, tier: Tier) -> tuple[int, bool]:
+    """Return the time from which a stream's history is complete, and whether anything before it has expired."""
+    created = int(stream.fields[b"create"]) // 1000
+    if not stream.position(f"{tier.log}:id").sequence:
+        return min(created, tier.current(stream).start_time.seconds or created), False
+    page = await store.read(stream, START, 1, tier.log)
+    if not page.entries:
+        return page.end.milliseconds // 1000 + tier.seconds, True
+    first = page.entries[0].position.milliseconds // 1000
+    return (first, True) if page.expired else (min(created, first), False)
+
+
+async def _stored(store: StreamStore, stream: StoredStream, tier: Tier, start: int) -> AsyncGenerator[CountPeriod]:
+    """Yield the stored periods from a time on, as they were when `stream` was read."""
+    position, last = Position(start * 1000, 0), stream.position(f"{tier.log}:id")
+    while position < last and (entries := (await store.read(stream, position, _READ_ENTRIES, tier.log)).entries):
+        for entry in entries:
+            if (position := entry.position) <= last:
+                yield CountPeriod.FromString(entry.data)
+    if (current := tier.current(stream)).start_time.seconds >= start:
+        yield current

@@ -31,6 +31,7 @@ RUN: Final = {
     "docs/detection.md": GUIDES,
     "docs/embeddings.md": GUIDES,
     "docs/evaluate.md": GUIDES,
+    "docs/event-pictures.md": "tests/docs/test_cameras.py",
     "docs/from-celery.md": GUIDES,
     "docs/from-torchvision.md": GUIDES,
     "docs/gpus.md": GUIDES,

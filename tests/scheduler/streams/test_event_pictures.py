@@ -10,11 +10,10 @@ import numpy as np
 import pytest
 from PIL import Image
 from pyarrow import parquet
+from tests.support.client.cli import zoofleet
 from tests.support.scheduler.recorded_streams import MODEL, SOURCE, TASK, Scene, add
-from typer.testing import CliRunner
 
 from zoofleet import AsyncClient, CountEvent, Detect, OutputFormat, StreamPictures, StreamRecord, VideoTask, Zone
-from zoofleet._cli.streams import app
 from zoofleet._formats.base import Layout
 from zoofleet._formats.records import stream_rows
 from zoofleet._formats.registry import FORMATS
@@ -189,6 +188,7 @@ async def test_a_newer_format_is_refused(streams, config, get, monkeypatch):
         await get(picture_id)
 
 
+@pytest.mark.slow
 async def test_the_client_and_the_commands(cluster, tmp_path):
     config = replace(cluster.config, lease=600.0)
     _, recorder = await add(StreamStore(cluster.store, config), config, "door", "default", pictures={})
@@ -196,18 +196,18 @@ async def test_the_client_and_the_commands(cluster, tmp_path):
     await cluster.start()
 
     async def run(*arguments):
-        return await asyncio.to_thread(CliRunner().invoke, app, [*map(str, arguments), "--address", cluster.address])
+        return await asyncio.to_thread(zoofleet, "cameras", *map(str, arguments), address=cluster.address)
 
     done = await run("pictures", "door", "--json", "--since", "1h", "--limit", 2)
     assert [row["picture"] for row in json.loads(done.stdout)] == [ids[2], ids[1]]
     assert json.loads((await run("pictures", "door", "--json", "--until", "1h")).stdout) == []
     done = await run("pictures", "door", f"{ids[0]}9", ids[1], "--out", tmp_path / "audit")
-    assert done.exit_code == 1 and [path.stem for path in (tmp_path / "audit").iterdir()] == [ids[1]]
+    assert done.returncode == 1 and [path.stem for path in (tmp_path / "audit").iterdir()] == [ids[1]]
     (tmp_path / "cameras.toml").write_text(
         f'[cameras.yard]\nsource = "{SOURCE}"\nmodel = "{MODEL}"\nline = "a=0,0,1,1"\n'
         'pictures = true\npicture_retention = "2h"\n'
     )
-    assert (await run("apply", tmp_path / "cameras.toml")).exit_code == 0
+    assert (await run("apply", tmp_path / "cameras.toml")).returncode == 0
 
     async with AsyncClient(cluster.address) as client:
         assert (await client.get_stream("yard")).pictures == StreamPictures(timedelta(hours=2))

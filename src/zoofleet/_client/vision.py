@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Sequence
 from typing import Any, TypeVar
 
-from zoofleet._catalog import builders
+from zoofleet._catalog import all_builders
 from zoofleet._client.connection import Connection
 from zoofleet._client.items import Item, ItemSource, MediaSource, read_item
 from zoofleet._client.single_calls import SingleCalls
@@ -113,7 +113,7 @@ class VisionCalls(Connection):
             UnimplementedError: the worker is too old to return embeddings.
             ZoofleetError: as for `classify` and `classify_clip`.
         """
-        info = builders().get(model.partition("@")[0])
+        info = all_builders().get(model.partition("@")[0])
         if info is not None and info.task not in (
             *TaskKind.CLASSIFY.catalog_tasks,
             *TaskKind.CLASSIFY_CLIP.catalog_tasks,

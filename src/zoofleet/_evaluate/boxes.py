@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zoofleet._catalog import ModelName
+from zoofleet._catalog.spec import spec_of
 from zoofleet._client.label_files import read_labels
 from zoofleet._evaluate.average_precision import keypoints_of
 from zoofleet._evaluate.coco import CocoCategory, CocoFile, read_coco, without_keypoints
@@ -83,7 +84,7 @@ def read_boxes(
         raise InvalidArgumentError(f"{annotations} lists no images")
     has_ids = kind is not AnnotationFormat.VOC
     category_ids, description, notes = _match(model, truth, annotations, order or ClassOrder.NAME, has_ids=has_ids)
-    if model.published and model.published.meta.get("keypoint_names"):
+    if spec_of(model).keypoint_names:
         _check_keypoints(model, truth, category_ids)
     else:
         truth = replace(truth, annotations=without_keypoints(truth.annotations))
@@ -241,8 +242,7 @@ def _is_outside(box: Sequence[float], size: tuple[int, int] | None) -> bool:
 
 
 def _check_keypoints(model: ModelName, truth: CocoFile, category_ids: Mapping[int, int]) -> None:
-    info = model.published
-    names = [normalized(name) for name in info.meta.get("keypoint_names", ())] if info else []
+    names = [normalized(name) for name in spec_of(model).keypoint_names]
     count, with_keypoints = keypoints_of(truth, set(category_ids.values()))
     if not names or not count:
         return

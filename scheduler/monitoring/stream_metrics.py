@@ -10,10 +10,14 @@ from prometheus_client.core import Metric
 
 from zoofleet._serving.telemetry.metrics import counter, gauge
 from zoofleet.scheduler.api.scaler_service import DIRECT_LOAD
+from zoofleet.scheduler.streams.regions import regions_of, totals_of
 from zoofleet.v1.streams_pb2 import Stream, StreamStatus
 
 _MAX_STREAMS: Final = 500
 """Maximum streams with series of their own. Those that are not running come first, so that alerts cover them."""
+
+_MAX_REGIONS: Final = 2000
+"""Maximum lines and zones with series of their own."""
 
 _STATES: Final = {value: name.removeprefix("STATE_").lower() for name, value in StreamStatus.State.items() if value}
 
@@ -48,6 +52,32 @@ def stream_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
     yield each(gauge, "pictures", "Events that have a picture.", lambda s: s.pictures.count)
     yield each(gauge, "picture_bytes", "Size of the event pictures.", lambda s: s.pictures.size_bytes)
     yield each(counter, "pictures_evicted_total", "Pictures evicted for space.", lambda s: s.pictures.evicted_count)
+    yield from _count_metrics(shown, note)
+
+
+def _count_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
+    """Yield the totals of lines and zones. They start at 0 and have no category, so `increase` misses no event."""
+    found = [(stream, *each) for stream in streams for each in regions_of(stream.tasks).items()]
+    found.sort(key=lambda each: each[0].create_time.ToMilliseconds())  # so that new cameras displace no series
+    events: dict[tuple[str, ...], int] = {}
+    occupancy: dict[tuple[str, ...], int] = {}
+    for stream, region, places in found[:_MAX_REGIONS]:
+        # Until the first frame after a change of tasks, only names tell which totals are whose.
+        counts = [each for place, each in enumerate(stream.status.counts) if place in places or not region.model]
+        totals = [each for each in totals_of(counts) if each[0] == region._replace(model="")]
+        inward, outward = sum(each[2] for each in totals), sum(each[3] for each in totals)
+        labels = stream.tenant, stream.name.removeprefix("streams/"), region.name, region.model
+        for kind, count in zip(("enter", "exit") if region.is_zone else ("in", "out"), (inward, outward), strict=True):
+            events[*labels, kind] = count
+        if region.is_zone and stream.status.worker:
+            occupancy[labels] = sum(
+                zone.occupancy for each in counts for zone in each.zones if zone.name == region.name
+            )
+    names = "tenant", "stream", "name", "model"
+    yield counter("zoofleet_stream_events_total", f"Line and zone events.{note}", events, *names, "type")
+    yield gauge("zoofleet_stream_occupancy", f"Objects in a zone, while frames arrive.{note}", occupancy, *names)
+    omitted = max(len(found) - _MAX_REGIONS, 0)
+    yield gauge("zoofleet_streams_omitted_regions", f"Lines and zones beyond the limit of series.{note}", omitted)
 
 
 def _is_running(stream: Stream) -> bool:

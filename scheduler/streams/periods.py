@@ -24,7 +24,7 @@ _MINUTE, _HOUR, _DAY = (
     ListCountsRequest.INTERVAL_HOUR,
     ListCountsRequest.INTERVAL_DAY,
 )
-_DEFAULT_PERIODS: Final = {_MINUTE: 60, _HOUR: 24, _DAY: 30}
+DEFAULT_PERIODS: Final = {_MINUTE: 60, _HOUR: 24, _DAY: 30}
 _DEFAULT_PAGE: Final = 500
 _READ_ENTRIES: Final = 256
 _MAX_TIME: Final = 32_503_680_000
@@ -133,7 +133,7 @@ def _range(request: ListCountsRequest, calendar: _Calendar, now: int) -> tuple[i
     if request.HasField("start_time"):
         return calendar.start_of(request.start_time.seconds), end
     start = end
-    for _ in range(_DEFAULT_PERIODS[calendar.interval]):
+    for _ in range(DEFAULT_PERIODS[calendar.interval]):
         start = calendar.start_of(start - 1)
     return start, end
 

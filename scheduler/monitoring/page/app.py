@@ -96,6 +96,7 @@ def make_app(config: SchedulerConfig, views: Views, ending: asyncio.Event, *, is
             Route("/errors", page.errors),
             Route("/pictures/{name}.jpg", page.picture),
             Route("/camera.jpg", page.camera),
+            Route("/camera-counts", page.camera_counts),
             Route("/camera-events", page.camera_events),
             Route("/event.jpg", page.event_picture),
             Route("/login", page.log_in, methods=["GET", "POST"]),
@@ -174,6 +175,12 @@ class _Page:
         """Answer with a stream's latest annotated frame."""
         owner, name = (request.query_params.get(key, "") for key in ("tenant", "name"))
         return Response(await self._views.camera(await self._tenant_of(request), owner, name), media_type="image/jpeg")
+
+    async def camera_counts(self, request: Request) -> Response:
+        """Answer with the charts of a stream's counts."""
+        owner, name, per, zone = (request.query_params.get(key, "") for key in ("tenant", "name", "per", "zone"))
+        tenant = await self._tenant_of(request)
+        return HTMLResponse(await self._views.camera_counts(tenant, owner, name, per or "hour", zone or "UTC"))
 
     async def camera_events(self, request: Request) -> Response:
         """Answer with a page of a stream's event pictures."""

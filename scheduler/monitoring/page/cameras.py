@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from zoofleet._values.counts import Counts
-from zoofleet.scheduler.streams.store import StreamStore
+from zoofleet.errors import NotFoundError
+from zoofleet.scheduler.monitoring.page.charts import Chart, charts_of
+from zoofleet.scheduler.streams.store import StoredStream, StreamStore
 from zoofleet.v1.streams_pb2 import Stream, StreamStatus
 
-__all__ = ["MAX_CAMERAS", "Camera", "cameras_of"]
+__all__ = ["MAX_CAMERAS", "Camera", "Cameras"]
 
 MAX_CAMERAS: Final = 200
+
+_CHART_SECONDS: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
 class Camera:
-    """A stream without its secrets, and whether it has an annotated frame."""
+    """A stream without its secrets, whether it has an annotated frame, and the chart of its first line or zone."""
 
     stream: Stream
     has_preview: bool
+    chart: Chart | None
 
     @property
     def name(self) -> str:
@@ -34,7 +41,8 @@ class Camera:
     @property
     def counts(self) -> list[tuple[str, str]]:
         """The name and totals of each line and zone, task by task."""
-        totals = [Counts.from_proto(counts).summaries() for counts in self.stream.status.counts]
+        status = self.stream.status
+        totals = [Counts.from_proto(counts).summaries(is_current=bool(status.worker)) for counts in status.counts]
         return [
             (region.name, totals[place].get(region.name, "0") if place < len(totals) else "0")
             for place, task in enumerate(self.stream.tasks)
@@ -43,8 +51,33 @@ class Camera:
         ]
 
 
-async def cameras_of(streams: StreamStore, tenant: str) -> list[Camera]:
-    """Return a tenant's first `MAX_CAMERAS` cameras by name, or those of all tenants for an empty one."""
-    found = await streams.list(tenant, limit=MAX_CAMERAS)
-    previews = await streams.have_previews(found)
-    return [Camera(stream.to_proto(), has_preview) for stream, has_preview in zip(found, previews, strict=True)]
+class Cameras:
+    """Reads the cameras for the page, and keeps their charts for a few seconds.
+
+    Args:
+        streams: the streams in Redis.
+    """
+
+    def __init__(self, streams: StreamStore) -> None:
+        self._streams = streams
+        self._charts: dict[tuple[str, bytes], tuple[float, Chart | None]] = {}
+
+    async def of(self, tenant: str) -> list[Camera]:
+        """Return a tenant's first `MAX_CAMERAS` cameras by name, or those of all tenants for an empty one."""
+        found = await self._streams.list(tenant, limit=MAX_CAMERAS)
+        previews = await self._streams.have_previews(found)
+        now = time.monotonic()
+        self._charts = {key: kept for key, kept in self._charts.items() if now - kept[0] < _CHART_SECONDS}
+        return [
+            Camera(stream.to_proto(), has_preview, await self._chart(stream))
+            for stream, has_preview in zip(found, previews, strict=True)
+        ]
+
+    async def _chart(self, stream: StoredStream) -> Chart | None:
+        key = stream.uid, stream.fields[b"update"]
+        if (kept := self._charts.get(key)) is None:
+            charts = []
+            with suppress(NotFoundError):  # deleted meanwhile
+                charts = await charts_of(self._streams, stream, "hour", "UTC")
+            kept = self._charts[key] = time.monotonic(), charts[0] if charts else None
+        return kept[1]

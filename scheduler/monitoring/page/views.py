@@ -23,7 +23,8 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.jobs.dead_letters import DeadLetters
 from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
-from zoofleet.scheduler.monitoring.page.cameras import MAX_CAMERAS, cameras_of
+from zoofleet.scheduler.monitoring.page.cameras import MAX_CAMERAS, Cameras
+from zoofleet.scheduler.monitoring.page.charts import INTERVALS, charts_of
 from zoofleet.scheduler.monitoring.page.job_errors import read_errors
 from zoofleet.scheduler.monitoring.page.pictures import Pictures
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
@@ -126,6 +127,7 @@ class Views:
         self._rates = _Rates()
         self._censuses = Censuses(store)
         self._streams = StreamStore(store, config)
+        self._cameras = Cameras(self._streams)
         self._event_pictures = EventPictures(store)
         self.pictures = Pictures(store, queue.newest)
 
@@ -155,6 +157,12 @@ class Views:
         if jpeg is None:
             raise NotFoundError("there is no such camera, or it has no frame")
         return jpeg
+
+    async def camera_counts(self, tenant: str, owner: str, name: str, per: str, zone: str) -> str:
+        """Return the page of a stream's counts per minute, hour or day in a time zone, as HTML."""
+        stream = await self._stream(tenant, owner, name)
+        charts = await charts_of(self._streams, stream, per, zone)
+        return render("counts.html", stream=stream, charts=charts, per=per, zone=zone, intervals=INTERVALS)
 
     async def camera_events(self, tenant: str, owner: str, name: str, after: str) -> str:
         """Return the page of a stream's event pictures after a page token, as HTML."""
@@ -213,7 +221,7 @@ class Views:
             "most_stored": config.max_tenant_bytes if tenant else config.max_stored_bytes,
             "letters": [letter.to_proto() for letter in letters],
             "letter_count": await self._store.call("ZCARD", index),
-            "cameras": await cameras_of(self._streams, tenant),
+            "cameras": await self._cameras.of(tenant),
             "max_cameras": MAX_CAMERAS,
             "pictures": await self.pictures.of(tenant),
         }

@@ -320,6 +320,22 @@ class WorkerConfig(LimitSettings):
         accepts="yes or no",
         panel=_DEVICE,
     )
+    onnx_memory_bytes: int = setting(
+        4096 * _MIB,
+        "Maximum memory of an ONNX model's process, in addition to three times the size of its file. An item that "
+        "needs more fails.",
+        unit="bytes",
+        minimum=256 * _MIB,
+        panel=_DEVICE,
+    )
+    onnx_gpu_bytes: int = setting(
+        2048 * _MIB,
+        "Maximum GPU memory for the activations of an ONNX model. Each loaded ONNX model takes this much of the memory "
+        "budget, in addition to its weights and CUDA context.",
+        unit="bytes",
+        minimum=1,
+        panel=_DEVICE,
+    )
     max_prepared_bytes: int = setting(
         512 * _MIB,
         "Maximum bytes of preprocessed inputs waiting for the device. Decoding pauses at the limit.",
@@ -377,6 +393,14 @@ class WorkerConfig(LimitSettings):
 
     grace: float = setting(
         30.0, "Grace period for in-flight items to finish after SIGTERM.", unit="seconds", minimum=0, panel=_ENDING
+    )
+    onnx_timeout: float = setting(
+        60.0,
+        "Timeout for loading an ONNX model, and for each of its batches. If it is exceeded, the model's process is "
+        "killed and the item fails.",
+        unit="seconds",
+        more_than=0,
+        panel=_ENDING,
     )
     hang_timeout: float = setting(
         600.0,

@@ -16,6 +16,7 @@ from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.devices import device_memory
 from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.onnx import process
 
 __all__ = ["WorkerMetrics"]
 
@@ -147,6 +148,12 @@ class WorkerMetrics:
             "Models that this worker was asked to quantize, by outcome: succeeded or failed.",
             self._weights.quantizations,
             "outcome",
+        )
+        yield counter(
+            "zoofleet_worker_onnx_process_failures_total",
+            "Processes of ONNX models that were lost or killed, by cause: crash, memory or timeout.",
+            process.FAILURES,
+            "cause",
         )
         plans = Counter((status.plan.name, status.state.value) for each in residents for status in each.plans)
         yield gauge(

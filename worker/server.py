@@ -35,7 +35,7 @@ from zoofleet._serving.server.probes import ProbeServer
 from zoofleet._serving.server.services import INFERENCE, MODELS, VISION, add_tools, find_by_name
 from zoofleet._wire.address import dial_address
 from zoofleet._wire.channels import CHANNEL_OPTIONS
-from zoofleet._wire.levels import LEVEL
+from zoofleet._wire.levels import EXTENDED, LEVEL, builder_level
 from zoofleet._wire.names import worker_name
 from zoofleet.errors import DeviceHungError, InternalError, InvalidArgumentError, UnavailableError
 from zoofleet.inference import open_inference_pb2_grpc
@@ -193,6 +193,7 @@ class Worker:
             lambda: together(*(registration.close() for registration in self._registrations)),
             # 5. The threads, which nobody waits for any more, in a thread because they may be in a long forward pass.
             lambda: asyncio.to_thread(self._pipeline.close),
+            self._residency.close,
             lambda: self._metrics.close() if self._metrics else None,
             self._probes.close,
         )
@@ -219,7 +220,8 @@ class Worker:
         )
         costs = self._pipeline.batcher.costs.seconds()
         for model in status.loaded_models:
-            model.item_milliseconds = 1000 * costs.get(model.model, 0.0)
+            field = "leveled_item_milliseconds" if builder_level(model.model) > EXTENDED else "item_milliseconds"
+            setattr(model, field, 1000 * costs.get(model.model, 0.0))
         if (batch := self._pipeline.batcher.running) is not None:
             status.batch_start_time.FromNanoseconds(int(batch.start_time * 1e9))
         return status
@@ -320,7 +322,7 @@ class Worker:
             pool=self._config.pool,
             device="cpu" if on_cpu else f"{self._device} [{torch.cuda.get_device_name(self._device)}]",
             version=zoofleet.__version__,
-            builders=sorted(name for name, b in _catalog.builders().items() if runs_on(self._device, b)),
+            builders=sorted(name for name, b in _catalog.all_builders().items() if runs_on(self._device, b)),
             instance_id=self._instance_id,
             max_inflight_items=self._config.resolved_inflight_items(),
             memory_budget_bytes=self._residency.budget,

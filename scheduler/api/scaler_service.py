@@ -111,7 +111,7 @@ class _Trigger:
         """Return whether work for a pool and model counts. No quantized model runs on CUDA."""
         if pool not in self.pools:
             return False
-        builder = _catalog.builders().get(model.partition("@")[0])
+        builder = _catalog.all_builders().get(model.partition("@")[0])
         return builder is not None and (self.device != "cuda" or builder.task != "quantization")
 
 

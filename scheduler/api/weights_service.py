@@ -64,6 +64,7 @@ async def pinned(registry: WeightsRegistry, model: ModelName) -> ModelName:
     """Return the name that workers know a caller's model by: the digest of custom weights, otherwise the name."""
     if not model.is_custom:
         return model
+    registry.check_allowed(model)
     weights = await callers_weights(registry, model)
     return replace(ModelName.parse(weights.pinned_model), level=weights_level(weights.format))
 
@@ -99,6 +100,7 @@ class WeightsService(models_pb2_grpc.WeightsServicer):
             check_first(first, "leveled_spec" if first.HasField("leveled_spec") else "spec")
             spec.tenant = _tenant(spec.tenant)
             model = replace(checked_spec(spec)[0], level=level_of(spec))
+            self._registry.check_allowed(model)
             if spec.HasField("calibration") and (source := ModelName.parse(spec.calibration.source_model)).is_custom:
                 floats = await callers_weights(self._registry, source, spec.tenant)
                 spec.calibration.source_model = floats.pinned_model

@@ -83,6 +83,6 @@ async def item_costs(store: Store, workers: Iterable[WorkerRecord]) -> Mapping[s
     costs: defaultdict[str, dict[str, float]] = defaultdict(dict)
     for name, microseconds in known.items():
         device, _, model = name.partition(":")
-        if model.partition("@")[0] in _catalog.builders():
+        if model.partition("@")[0] in _catalog.all_builders():
             costs[device][model] = microseconds / 1e6
     return costs

@@ -101,7 +101,11 @@ class WorkerRecord:
             loaded=MappingProxyType(loaded),
             beat=beat,
             message=message,
-            item_seconds={m.model: m.item_milliseconds / 1000 for m in status.loaded_models if m.item_milliseconds > 0},
+            item_seconds={
+                model.model: milliseconds / 1000
+                for model in status.loaded_models
+                if (milliseconds := model.item_milliseconds or model.leveled_item_milliseconds) > 0
+            },
         )
 
     @property

@@ -19,6 +19,9 @@ from typing import Final
 from zoofleet._catalog import DIGEST_DIGITS, ModelName
 from zoofleet._catalog.custom import check_format
 from zoofleet._catalog.labels import labels_of
+from zoofleet._catalog.spec import check_embedding, spec_of
+from zoofleet._values.weights import CustomWeights, described
+from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.levels import raise_level, weights_level
 from zoofleet._wire.limits import MAX_TASKS
 from zoofleet.errors import (
@@ -86,11 +89,16 @@ class WeightsRegistry:
         """Replace the names of custom weights in tasks and their crop tasks by digests. Raises what `get` raises.
 
         Raises:
-            InvalidArgumentError: a task asks for a category that its custom weights lack.
+            InvalidArgumentError: a task asks for a category or an embedding that its custom weights lack.
+            FailedPreconditionError: it names an ONNX model, and those are turned off.
         """
         for task in (*tasks, *(task.detect.crop_task for task in tasks if task.detect.HasField("crop_task"))):
             if (model := ModelName.parse(task.model)).is_custom:
+                self.check_allowed(model)
                 weights = await self.get(model, tenant, any_tenant=any_tenant)
+                if kind_of(model) is TaskKind.CLASSIFY and weights.HasField("onnx"):
+                    spec = spec_of(described(CustomWeights.from_proto(weights)))
+                    check_embedding(spec, task.model, embed=task.classify.embed)
                 labels_of(task.detect.categories, weights.categories, task.model)
                 raise_level(task, weights_level(weights.format))
                 task.model, task.model_name = weights.pinned_model, weights.model or task.model_name
@@ -122,6 +130,15 @@ class WeightsRegistry:
         weights.ClearField("categories")
         weights.ClearField("category_ids")
         return weights
+
+    def check_allowed(self, model: ModelName) -> None:
+        """Raise FailedPreconditionError for an ONNX model, unless this scheduler allows them."""
+        allowed = self._config.onnx_models
+        if model.is_onnx and (allowed == "no" or (allowed == "auto" and self._config.authenticates)):
+            raise FailedPreconditionError(
+                f"{model} is an ONNX model, and those are turned off on this cluster; an operator can allow them with "
+                "the scheduler setting --onnx-models yes"
+            )
 
     def check_upload(self, size: int) -> None:
         """Raise an error if a checkpoint of `size` bytes cannot be added, before it is received.
@@ -189,6 +206,7 @@ class WeightsRegistry:
             UnknownWeightsError: there are no such weights.
             InvalidWeightsError: the blob store has lost them, or a newer version stored them.
         """
+        self.check_allowed(model)
         for start in range(0, (await self.get(model, "", any_tenant=True)).size_bytes, _PART_BYTES):
             found = await self._find(model, "")  # for each part, since adding the same weights again moves them
             if found is None:

@@ -16,7 +16,7 @@ from zoofleet._catalog.custom import Choices, Quantization
 from zoofleet._serving.handlers import aborting, check_first
 from zoofleet._serving.model_api.model_messages import sees_weights_of
 from zoofleet._serving.server.listening import own_credentials
-from zoofleet._values.weights import checked_spec, preprocessing_to_proto
+from zoofleet._values.weights import checked_spec, preprocessing_to_proto, recipe_to_proto
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.limits import PART_BYTES
@@ -33,6 +33,7 @@ from zoofleet.v1 import models_pb2, models_pb2_grpc
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.quantization import quantize
 from zoofleet.worker.runtime import conversion
+from zoofleet.worker.runtime.onnx import adding
 from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache, name_of
 
 __all__ = ["WorkerWeights", "check_usable"]
@@ -82,8 +83,13 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
             self._cache.check_size(first.spec.size_bytes)
             with self._cache.staging() as folder:
                 await _receive(context, folder / conversion.UPLOAD, first.spec.size_bytes)
+                added = adding.Added([], 0, 0.0)
                 if first.spec.HasField("calibration"):
                     measured, notes = await self._quantize(folder, first.spec)
+                elif model.is_onnx:
+                    async with self._converting:
+                        added = await adding.add(folder, model, config, first.spec.category_ids, self._config)
+                    measured, notes = None, added.notes
                 else:
                     async with self._converting:  # one at a time bounds the memory
                         threads, ids = self._config.resolved_threads(), first.spec.category_ids
@@ -94,9 +100,9 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
                 self._cache.check_size(size)
                 with (folder / FILE).open("rb") as file:
                     await asyncio.to_thread(self._cache.put, pinned, folder / FILE, self._loaded())
-                    yield models_pb2.ConvertWeightsResponse(
-                        weights=_message(self._cache.described(pinned), size, notes, measured)
-                    )
+                    weights = _message(self._cache.described(pinned), size, notes, measured)
+                    weights.memory_bytes, weights.item_milliseconds = added.memory_bytes, added.item_milliseconds
+                    yield models_pb2.ConvertWeightsResponse(weights=weights)
                     while data := await asyncio.to_thread(file.read, PART_BYTES):
                         yield models_pb2.ConvertWeightsResponse(data=data)
 
@@ -182,6 +188,8 @@ def _message(model: ModelName, size: int, notes: list[str], measured: Quantizati
         keypoint_names=config.keypoint_names,
         preprocessing=preprocessing_to_proto(config.preprocessing),
         activation=config.activation,
+        onnx=recipe_to_proto(config.onnx) if config.onnx else None,
+        graph=models_pb2.OnnxGraph(**dataclasses.asdict(config.graph)) if config.graph else None,
         notes=notes,
         format=config.format,
         quantization=models_pb2.Quantization(**dataclasses.asdict(measured)) if measured else None,

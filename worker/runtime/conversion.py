@@ -10,10 +10,9 @@ import dataclasses
 import json
 import logging
 import os
-import resource
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,10 +22,11 @@ from safetensors.torch import save_file
 from zoofleet import _catalog, errors
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import Choices, CustomConfig
-from zoofleet.errors import InvalidWeightsError, UnavailableError, ZoofleetError
+from zoofleet.errors import InvalidWeightsError, UnavailableError
 from zoofleet.models._checkpoint_files import read_checkpoint
 from zoofleet.models._custom import fit, with_negative_class
 from zoofleet.worker.runtime import child_memory
+from zoofleet.worker.runtime.child_main import REPORT, REQUEST, UPLOAD, child_main
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.labels import with_labels
 from zoofleet.worker.runtime.trial import proven
@@ -35,10 +35,6 @@ from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
 __all__ = ["UPLOAD", "Child", "child_main", "convert", "save"]
 
 _log: Final = logging.getLogger(__name__)
-
-UPLOAD: Final = "upload"
-_REQUEST: Final = "request.json"
-_REPORT: Final = "report.json"
 
 _TIMEOUT_SECONDS: Final = 600
 _BASE_BYTES: Final = 6 * 1024**3
@@ -109,7 +105,7 @@ class Child:
         self, folder: Path, request: dict[str, Any], memory: int, threads: int, reservation: child_memory.Reservation
     ) -> Any:
         memory += _BASE_BYTES
-        (folder / _REQUEST).write_text(json.dumps(request))
+        (folder / REQUEST).write_text(json.dumps(request))
         child = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", self.module, str(folder), str(memory), str(self.timeout)),
             stdin=asyncio.subprocess.PIPE,  # stays open, so that the child can tell when the worker has died
@@ -136,7 +132,7 @@ class Child:
                 f"{self.action} failed, or exceeded {self.timeout} s or {memory} bytes of memory (exit code "
                 f"{child.returncode}); {self.advice}"
             )
-        report = json.loads((folder / _REPORT).read_text())
+        report = json.loads((folder / REPORT).read_text())
         if "error" in report:
             raise getattr(errors, report["error"])(report["message"])
         return report
@@ -167,19 +163,6 @@ def _convert(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
     if ignored := contents.ignored:
         notes.append(f"ignored the entries {', '.join(f'{key!r:.40}' for key in ignored[:20])}")
     return {"notes": [*fitted.notes, *notes]}
-
-
-def child_main(work: Callable[[Path, dict[str, Any]], dict[str, Any]]) -> None:
-    """Apply the limits of a `Child`, and write the report that `work` makes of the folder and the request."""
-    folder, memory = Path(sys.argv[1]), int(sys.argv[2])
-    signal.alarm(int(sys.argv[3]))  # its default action kills this process, even if the worker has died
-    hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    resource.setrlimit(resource.RLIMIT_DATA, (memory if hard == resource.RLIM_INFINITY else min(memory, hard), hard))
-    try:
-        report = work(folder, json.loads((folder / _REQUEST).read_text()))
-    except ZoofleetError as error:
-        report = {"error": type(error).__name__, "message": str(error)[:1500]}
-    (folder / _REPORT).write_text(json.dumps(report))
 
 
 if __name__ == "__main__":

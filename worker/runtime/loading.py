@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
+from zoofleet._catalog.spec import spec_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import UnimplementedError
 from zoofleet.models import get_model, get_model_weights, transforms
@@ -21,12 +22,14 @@ from zoofleet.models._custom import load_custom
 from zoofleet.models._loading import load_model
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.embedding import expose_embedding
+from zoofleet.worker.runtime.onnx import process
+from zoofleet.worker.runtime.onnx.runners import onnx_runner
 from zoofleet.worker.runtime.plan import EXACT
 from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.task_runners import published, runner_type
 from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache
 
-__all__ = ["loading_stream", "make_runner", "memory_bytes", "runner_of", "warm_up"]
+__all__ = ["expected_bytes", "loading_stream", "make_runner", "memory_bytes", "runner_of", "warm_up"]
 
 _BLANK_SIDE: Final = 64
 """Pixels a side of the images that a model is warmed up with; RAFT and the presets enlarge them to what they take."""
@@ -44,10 +47,32 @@ def make_runner(name: ModelName, device: torch.device, config: WorkerConfig) -> 
         UnimplementedError: the model is an INT8 model and the device is not the CPU.
     """
     name = _described(name, config)
-    if name.custom is None:
-        return runner_of(name, _build(name, device), device, config)
+    return _LOADERS[spec_of(name).source](name, device, config)
+
+
+def _from_zoo(name: ModelName, device: torch.device, config: WorkerConfig) -> Runner[Any]:
+    return runner_of(name, _build(name, device), device, config)
+
+
+def _from_checkpoint(name: ModelName, device: torch.device, config: WorkerConfig) -> Runner[Any]:
+    assert name.custom is not None  # noqa: S101 - it was read from the file
     state = load_file(WeightsCache(config).folder(name) / FILE)
     return runner_of(name, load_custom(name.builder, name.custom, state), device, config)
+
+
+def _from_onnx(name: ModelName, device: torch.device, config: WorkerConfig) -> Runner[Any]:
+    return onnx_runner(name, WeightsCache(config).folder(name) / FILE, device, config)
+
+
+_LOADERS: Final = {"zoo": _from_zoo, "checkpoint": _from_checkpoint, "onnx": _from_onnx}
+
+
+def expected_bytes(name: ModelName, device: torch.device, config: WorkerConfig) -> int:
+    """Estimate the device memory of a model that was never loaded. An ONNX model must be in the cache."""
+    spec = spec_of(name)
+    if spec.source != "onnx":
+        return spec.weight_bytes
+    return process.expected_bytes(WeightsCache(config).size(name), device, config)
 
 
 def _described(name: ModelName, config: WorkerConfig) -> ModelName:

@@ -21,7 +21,7 @@ from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExha
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.activations import Activations
 from zoofleet.worker.runtime.host_offload import HostTier, host_bytes, move_to_host
-from zoofleet.worker.runtime.loading import make_runner, memory_bytes, runner_of
+from zoofleet.worker.runtime.loading import expected_bytes, make_runner, memory_bytes, runner_of
 from zoofleet.worker.runtime.memory import is_out_of_memory, release_memory
 from zoofleet.worker.runtime.plan import PlanStatus
 from zoofleet.worker.runtime.runner import Runner
@@ -32,9 +32,6 @@ _log: Final = logging.getLogger(__name__)
 
 _EVICTION_SECONDS: Final = 60.0
 """Maximum time that another thread waits for an eviction."""
-
-_FLOAT_BYTES: Final = 4
-"""Bytes of a float32, by which the size of a model that was never loaded is estimated."""
 
 
 @dataclass(eq=False)
@@ -66,8 +63,9 @@ class Resident:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of the model, and of what its plans take beside it."""
-        return self.model_bytes + sum(status.memory_bytes for status in self.plans)
+        """Bytes of the model, of its process, and of what its plans take beside it."""
+        process_bytes = self.runner.process_bytes if hasattr(self, "runner") else 0
+        return self.model_bytes + process_bytes + sum(status.memory_bytes for status in self.plans)
 
     @property
     def is_retiring(self) -> bool:
@@ -243,6 +241,11 @@ class Residency:
             await self._release_memory()
         return freed
 
+    def close(self) -> None:
+        """End the processes of the loaded models. Call it once nothing runs any more."""
+        for resident in self.residents:
+            resident.runner.close()
+
     def plan_capacity(self, name: ModelName) -> int:
         """Return the bytes that the budget leaves after a model and the pinned ones. Any thread may call it."""
         return self.budget - sum(each.memory_bytes for each in self.residents if each.pinned or each.name == name)
@@ -292,13 +295,15 @@ class Residency:
     async def _load(self, name: ModelName) -> None:
         if name.is_custom and self.fetch is not None:
             await self.fetch(name)
-        await self._make_room(name, self._measured.get(name, _FLOAT_BYTES * name.info.num_params))
+        await self._make_room(name, self._measured.get(name, expected_bytes(name, self._device, self._config)))
         runner = await self._build(name)
         model_bytes = memory_bytes(runner)
-        size = self._measured[name] = model_bytes + sum(status.memory_bytes for status in runner.exact_plans.values())
+        plan_bytes = sum(status.memory_bytes for status in runner.exact_plans.values())
+        size = self._measured[name] = model_bytes + runner.process_bytes + plan_bytes
         try:
             await self._make_room(name, size)
         except ResourceExhaustedError:
+            runner.close()
             del runner
             await self._release_memory()
             raise
@@ -393,7 +398,7 @@ class Residency:
         if resident.use_count:
             await resident.idle.wait()
         async with self._host_room:  # or two would count on the same room there, and arrive in any order
-            before = _used_bytes(self._device)
+            before = _used_bytes(self._device) + resident.runner.process_bytes
             async with self._tolerating(f"keep {resident.name} in host memory"):
                 await self._offload(resident)
         del self._residents[resident.name]
@@ -401,6 +406,7 @@ class Residency:
             self._measured.pop(resident.name, None)
             self.activations.forget(resident.name)
             self.on_custom_unload(resident.name)
+        resident.runner.close()
         del resident.runner  # whoever still holds the record must not hold the model
         await self._release_memory()
         freed = max(before - _used_bytes(self._device), 0)
@@ -408,7 +414,7 @@ class Residency:
         return freed
 
     async def _offload(self, resident: Resident) -> None:
-        if self._tier is not None:
+        if self._tier is not None and resident.runner.can_offload:
             size = host_bytes(resident.runner.module, self._device)
             if self._tier.make_room(size):
                 module = await asyncio.to_thread(move_to_host, resident.runner.module, self._device)

@@ -8,6 +8,7 @@ Shapes: N items in a batch, H x W pixels of a picture.
 from __future__ import annotations
 
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -18,8 +19,8 @@ import torch
 from PIL import Image
 from torch import Tensor, nn
 
-from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._catalog.spec import spec_of
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
@@ -129,6 +130,9 @@ class Runner(ABC, Generic[_Options]):
     waits_for_device = False
     """Whether `forward` reads from the device, so that on a GPU it returns only when the batch is nearly done."""
 
+    can_offload: ClassVar[bool] = True
+    """Whether `module` is the whole model, so that a GPU worker can keep it in host memory."""
+
     def __init__(
         self, name: ModelName, module: nn.Module, preset: Any, device: torch.device, config: WorkerConfig
     ) -> None:
@@ -136,7 +140,8 @@ class Runner(ABC, Generic[_Options]):
         on_cpu = device.type == "cpu"
         self._layout = self.memory_format if on_cpu else torch.contiguous_format
         self.module = module.to(memory_format=self._layout)  # type: ignore[call-overload]  # torch's stub lacks it
-        self.categories = _catalog.categories(name)
+        self.spec = spec_of(name)
+        self.categories = self.spec.categories
         self.plans: dict[tuple[int, ...], PlanStatus] = {}
         """What serves the items that ask for FAST, by their class of shapes; the planner sets it."""
         self.exact_plans: dict[tuple[int, ...], PlanStatus] = {}
@@ -151,6 +156,14 @@ class Runner(ABC, Generic[_Options]):
         self._table: Tensor | None = self._transfer.pinned(preset.levels()) if hasattr(preset, "levels") else None
         self._config = config
         self._batch_size = config.batch_size(kind_of(name).field)
+
+    @property
+    def process_bytes(self) -> int:
+        """The memory of the worker's device that the model takes in another process."""
+        return 0
+
+    def close(self) -> None:
+        """Release what the garbage collector does not release at once. The model cannot run afterwards."""
 
     def default_options(self, **given: Any) -> _Options:
         """Return the task's options with the contract's defaults but for those that are given.
@@ -204,12 +217,13 @@ class Runner(ABC, Generic[_Options]):
             InvalidArgumentError: a value that no transforms give.
             ItemTooLargeError: more pixels than the model takes.
         """
+        most = _MAX_INPUT_VALUE if self._table is None else max(_MAX_INPUT_VALUE, math.ceil(self._table.abs().max()))
         for tensor in inputs:
             largest = float(tensor.abs().max())
-            if not largest <= _MAX_INPUT_VALUE:  # NaN is not either
+            if not largest <= most:  # NaN is not either
                 raise InvalidArgumentError(
-                    f"an input with the value {largest:g}; accepted: the output range of the weights' transforms, -10 "
-                    "to 10"
+                    f"an input with the value {largest:g}; accepted: the output range of the weights' transforms, "
+                    f"{-most:g} to {most:g}"
                 )
         prepared = self._taken([self._transfer.pinned(tensor) for tensor in inputs], options)
         # Where others send bytes and a table, floats must not share a batch with them.

@@ -273,7 +273,7 @@ class _DetectRunner(Runner[_DetectOptions]):
             else None,
             keypoints=raw["keypoints"].numpy() if with_keypoints else None,
             keypoint_scores=raw["keypoints_scores"].numpy() if with_keypoints else None,
-            keypoint_names=_keypoint_names(self.name) if with_keypoints else (),
+            keypoint_names=self.spec.keypoint_names if with_keypoints else (),
         )
 
 
@@ -290,10 +290,6 @@ def _at_original_size(prepared: Prepared, image: Image.Image) -> Prepared:
 def _size(picture: Tensor) -> tuple[int, int]:
     """Return (H, W) of a picture (3, H, W)."""
     return picture.shape[1], picture.shape[2]
-
-
-def _keypoint_names(name: ModelName) -> tuple[str, ...]:
-    return tuple(published(name).meta["keypoint_names"])
 
 
 class _FlowRunner(Runner[_FlowOptions]):

@@ -76,6 +76,13 @@ class WeightsCache:
             raise WeightsUnavailableError(f"{model} cannot be read from weights_cache: {error}") from None
         return dataclasses.replace(model, custom=CustomConfig.from_json(text))
 
+    def size(self, model: ModelName) -> int:
+        """Return the bytes of a cached file, or 0 if it is not in the cache."""
+        try:
+            return (self.folder(model) / FILE).stat().st_size
+        except OSError:
+            return 0
+
     def check_size(self, size: int) -> None:
         """Raise ResourceExhaustedError if a file of `size` bytes exceeds the whole cache."""
         if size > self._limit:

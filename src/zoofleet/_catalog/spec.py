@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from zoofleet._catalog import ModelName, categories
+from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["ModelSpec", "spec_of"]
+__all__ = ["ModelSpec", "check_embedding", "spec_of"]
 
 _FLOAT_BYTES: Final = 4
 
@@ -58,6 +59,14 @@ def spec_of(model: ModelName) -> ModelSpec:
         input_size=None if crop is None else (crop, crop) if isinstance(crop, int) else (crop[0], crop[1]),
         parameter_count=info.num_params,
     )
+
+
+def check_embedding(spec: ModelSpec, model: str, *, embed: bool) -> None:
+    """Raise InvalidArgumentError if a classification task asks for what its model cannot give."""
+    if embed and not spec.has_embedding:
+        raise InvalidArgumentError(f"{model} has no embedding; add it again with embedding_name", "embed")
+    if not embed and not spec.categories:
+        raise InvalidArgumentError(f"{model} gives only embeddings; set embed (--embed)", "embed")
 
 
 def _of_onnx(model: ModelName) -> ModelSpec:

@@ -1,0 +1,37 @@
+"""The child's side of `conversion.Child`. It imports no torch, so that a child without torch starts quickly."""
+
+from __future__ import annotations
+
+import json
+import resource
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from zoofleet.errors import ZoofleetError
+
+__all__ = ["REPORT", "REQUEST", "UPLOAD", "child_main", "limit_memory"]
+
+UPLOAD: Final = "upload"
+REQUEST: Final = "request.json"
+REPORT: Final = "report.json"
+
+
+def limit_memory(size: int) -> None:
+    """Limit this process's private writable memory to `size` bytes."""
+    hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
+    resource.setrlimit(resource.RLIMIT_DATA, (size if hard == resource.RLIM_INFINITY else min(size, hard), hard))
+
+
+def child_main(work: Callable[[Path, dict[str, Any]], dict[str, Any]]) -> None:
+    """Apply the limits of a `Child`, and write the report that `work` makes of the folder and the request."""
+    folder = Path(sys.argv[1])
+    signal.alarm(int(sys.argv[3]))  # its default action kills this process, even if the worker has died
+    limit_memory(int(sys.argv[2]))
+    try:
+        report = work(folder, json.loads((folder / REQUEST).read_text()))
+    except ZoofleetError as error:
+        report = {"error": type(error).__name__, "message": str(error)[:1500]}
+    (folder / REPORT).write_text(json.dumps(report))

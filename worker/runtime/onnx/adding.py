@@ -1,0 +1,257 @@
+"""Turns an uploaded ONNX file into a stored model: checks it, runs it on test pictures and measures it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib.metadata
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from PIL import Image
+from torch import Tensor
+
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.custom import CustomConfig, Preprocessing
+from zoofleet._catalog.onnx_recipe import OnnxGraph, OnnxRecipe
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ResourceExhaustedError
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.child_main import UPLOAD
+from zoofleet.worker.runtime.conversion import Child
+from zoofleet.worker.runtime.onnx.inputs import OnnxInput
+from zoofleet.worker.runtime.onnx.layouts import is_vector, layout_of
+from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.onnx.runners import TRIAL_SIZE, run_batch
+from zoofleet.worker.runtime.onnx.stored import CHECKED, copy_graph
+from zoofleet.worker.runtime.pictures import drawn_pictures
+from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
+
+__all__ = ["Added", "add"]
+
+_MAX_FILE_BYTES: Final = 2**31 - 2**20
+"""protobuf parses less than 2 GiB, and the check may add outputs."""
+
+_MAX_FIXED_BATCH: Final = 256
+_CHECK_SECONDS: Final = 120
+_ODD_SIZE: Final = (333, 500)
+
+_BATCH_TOLERANCE: Final = 0.05
+"""How far an image's outputs may move in a batch, as a share of their distance from another image's."""
+
+_ROUNDING: Final = 1e-4
+
+
+@dataclass(frozen=True, slots=True)
+class Added:
+    """What adding a model has shown, besides its config.
+
+    Attributes:
+        notes: for the user.
+        memory_bytes: the resident memory of its process after a run.
+        item_milliseconds: the time per image on one CPU thread.
+    """
+
+    notes: list[str]
+    memory_bytes: int
+    item_milliseconds: float
+
+
+async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], worker: WorkerConfig) -> Added:
+    """Convert `folder / UPLOAD` to `folder / FILE`.
+
+    Args:
+        folder: a staging folder.
+        model: the new model's name.
+        config: what the user specified.
+        ids: the ids of the config's categories, or empty.
+        worker: the worker's settings.
+
+    Raises:
+        InvalidWeightsError: the file is no ONNX model, is not accepted, or cannot be loaded.
+        InvalidArgumentError: the recipe, categories or preprocessing do not fit the model.
+        ZoofleetError: the model exceeds a limit on a test picture.
+    """
+    recipe = config.onnx or OnnxRecipe()
+    if (size := (folder / UPLOAD).stat().st_size) > _MAX_FILE_BYTES:
+        raise ResourceExhaustedError(f"an ONNX file of {size} bytes; accepted: at most {_MAX_FILE_BYTES}")
+    request = {
+        "embedding_name": recipe.embedding_name,
+        "finds_embedding": recipe.outputs in ("logits", "probabilities"),
+    }
+    child = Child(f"{__package__}.graph_check", "checking the ONNX file", "export it again", _CHECK_SECONDS)
+    report = await child.run(folder, request, 5 * size, threads=1)
+    if ids:
+        rows = sorted(zip(ids, config.categories, strict=True))
+        has_ids = model.info.task != "classification" and rows[-1][0] != len(rows) - 1
+        config = replace(config, categories=tuple(name for _, name in rows), category_ids=tuple(sorted(ids)) * has_ids)
+    config = replace(config, preprocessing=_with_input(config.preprocessing, report["shape"]))
+    config.preprocessing.check_onnx(model.info.task)
+    return await asyncio.to_thread(_prove, folder, model, config, report, worker)
+
+
+def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
+    """Complete the preprocessing from the input's shape (N, C, h, w), which has 0 for a dynamic axis."""
+    batch, channels, height, width = shape
+    if batch > _MAX_FIXED_BATCH:
+        raise InvalidArgumentError(f"the model takes batches of {batch}; accepted: at most {_MAX_FIXED_BATCH}")
+    fixed = f"the model takes only {width or 'any'} x {height or 'any'} pixels"
+    if (height or width) and (given.resize_mode == "shorter-side" or given.stride):
+        raise InvalidArgumentError(
+            f"{fixed}, but {'stride' if given.stride else 'shorter-side'} gives other sizes; accepted: resize_mode "
+            "squash, center-crop, or letterbox without stride, or an export with a dynamic size",
+            "resize_mode",
+        )
+    if not (rows := given.input_size or height):
+        raise InvalidArgumentError("the model takes any size; set input_size (--input-size)", "input_size")
+    columns = given.input_width or (width if height != width else 0) or rows
+    if height not in (0, rows) or width not in (0, columns):
+        raise InvalidArgumentError(f"the input size is {columns} x {rows}, but {fixed}", "input_size")
+    if given.resize_size and given.resize_size < max(rows, columns):
+        raise InvalidArgumentError(
+            f"resize_size is {given.resize_size}; accepted: at least the input size, {max(rows, columns)}",
+            "resize_size",
+        )
+    input_width = None if columns == rows else columns
+    return replace(given, input_size=rows, input_width=input_width, grayscale=given.grayscale or channels == 1)
+
+
+def _prove(folder: Path, model: ModelName, config: CustomConfig, report: Any, worker: WorkerConfig) -> Added:
+    try:
+        process = ModelProcess(str(model), folder / CHECKED, torch.device("cpu"), replace(worker, threads=1))
+    except InvalidWeightsError as error:
+        raise InvalidWeightsError(
+            f"{error}. The file has opset {report['opset']} and IR version {report['ir_version']}, and the worker has "
+            f"ONNX Runtime {_runtime_version()}"
+        ) from None
+    with contextlib.closing(process):
+        trial = _Trial(process, config, report)
+        config = trial.verified()
+    copy_graph(folder / CHECKED, folder / FILE, {METADATA_KEY: config.to_json()})
+    return Added(trial.notes, trial.memory_bytes, 1000 * trial.seconds)
+
+
+def _runtime_version() -> str:
+    distributions = importlib.metadata.packages_distributions().get("onnxruntime")
+    return importlib.metadata.version(distributions[0]) if distributions else "of an unknown version"
+
+
+class _Trial:
+    """The runs of a model on test pictures."""
+
+    def __init__(self, process: ModelProcess, config: CustomConfig, report: Any) -> None:
+        self.notes: list[str] = []
+        self.seconds = float("inf")
+        self.memory_bytes = 0
+        self._process = process
+        self._config = config
+        self._report = report
+        self._input = OnnxInput(config.preprocessing)
+        self._fixed_batch: int = report["shape"][0]
+
+    def verified(self) -> CustomConfig:
+        """Return the config with all that the runs have shown."""
+        config, recipe = self._config, self._config.onnx or OnnxRecipe()
+        pictures = list(islice(drawn_pictures(1, TRIAL_SIZE), 2))
+        own, embeddings = self._report["outputs"], self._report["embeddings"]
+        names = [name for name in own if name in recipe.output_names]
+        names = names if len(names) == len(recipe.output_names) > 0 else own
+        first = self._run(pictures[:1], [*dict.fromkeys([*names, *embeddings.values()])])
+        self.memory_bytes = self._process.host_bytes
+        layout = layout_of({name: first[name] for name in names}, recipe, config)
+        embedding = self._embedding(embeddings.get(layout.names[0], ""), first, recipe)
+        names = [*dict.fromkeys([*layout.names, *filter(None, [embedding])])]
+        for name in names:
+            if len(first[name]) != (count := self._fixed_batch or 1):
+                raise InvalidArgumentError(
+                    f"the output {name!r} is {tuple(first[name].shape)} for {count} images; accepted: the images along "
+                    "its first axis"
+                )
+        batch_size = self._batch_size(pictures, first, names)
+        if config.preprocessing.resize_mode == "shorter-side" or config.preprocessing.stride:
+            self._check_other_size(names)
+        if layout.classes and not config.categories:
+            self.notes.append("no categories were given, so the classes are numbered")
+        shape, report = self._report["shape"], self._report
+        return replace(
+            config,
+            categories=config.categories or tuple(f"class_{label}" for label in range(layout.classes)),
+            keypoint_names=_keypoint_names(config.keypoint_names, recipe),
+            activation="sigmoid" if config.activation == "sigmoid" else "",
+            onnx=replace(recipe, output_names=layout.names, embedding_name=embedding),
+            graph=OnnxGraph(batch_size, all(shape[2:]), layout.has_masks, report["parameter_count"], report["opset"]),
+        )
+
+    def _run(self, pictures: Sequence[Image.Image], names: Sequence[str]) -> dict[str, Tensor]:
+        given = self._config.preprocessing
+        pictures = [picture.convert("L").convert("RGB") if given.grayscale else picture for picture in pictures]
+        images, began = [self._input.pixels(picture) for picture in pictures], time.monotonic()
+        table, count = self._input.levels(), max(self._fixed_batch, len(images))
+        outputs = run_batch(self._process, images, table, names, bgr=given.bgr, batch_size=count)
+        if pictures[0].size == TRIAL_SIZE:
+            self.seconds = min(self.seconds, (time.monotonic() - began) / count)
+        return dict(zip(names, outputs, strict=True))
+
+    def _embedding(self, name: str, outputs: dict[str, Tensor], recipe: OnnxRecipe) -> str:
+        if name and is_vector(outputs[name]):
+            return name
+        if recipe.embedding_name:
+            raise InvalidArgumentError(
+                f"the embedding {name!r} is {tuple(outputs[name].shape)}; accepted: (N, D)", "embedding_name"
+            )
+        if recipe.outputs in ("logits", "probabilities"):
+            self.notes.append("the model does not end in a linear layer, so it has no embedding; set embedding_name")
+        return ""
+
+    def _batch_size(self, pictures: Sequence[Image.Image], first: dict[str, Tensor], names: Sequence[str]) -> int:
+        """Return `OnnxGraph.batch_size`, after comparing a batch of two pictures with their single runs."""
+        singles = first, self._run(pictures[1:], names)
+        if self._fixed_batch == 1:
+            return 1
+        if self._report["has_nms"] and not self._fixed_batch:
+            # Exporters unroll NMS for the batch that they trace, and test pictures have no objects to show that.
+            problem = "the model has NMS, which may cover only the batch size that it was exported with"
+        else:
+            try:
+                both = self._run(pictures, names)
+                if all(_agree(both[name], *(single[name] for single in singles)) for name in names):
+                    return self._fixed_batch
+                problem = "an image's outputs depend on the other images in its batch"
+            except (InvalidArgumentError, ResourceExhaustedError):
+                problem = "the model fails on a batch of two images"
+        if self._fixed_batch:
+            raise InvalidArgumentError(f"{problem}; export the model with a batch size of 1")
+        self.notes.append(f"{problem}, so it runs one image at a time")
+        return 1
+
+    def _check_other_size(self, names: Sequence[str]) -> None:
+        try:
+            self._run([next(drawn_pictures(1, _ODD_SIZE))], names)
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(
+                f"{error}. It does not take every size; use resize_mode squash, or letterbox without stride"
+            ) from None
+
+
+def _agree(both: Tensor, first: Tensor, second: Tensor) -> bool:
+    """Return whether the outputs of a batch of two pictures are those of their single runs, within rounding."""
+    if len(both) < 2 or not both.shape[1:] == first.shape[1:] == second.shape[1:]:
+        return False
+    batched, alone = both[:2], torch.cat([first[:1], second[:1]])
+    if batched.ndim == 3:  # rows with nearly equal scores may swap
+        batched, alone = batched.sort(dim=1).values, alone.sort(dim=1).values
+    batched, alone = batched.nan_to_num().double(), alone.nan_to_num().double()
+    return bool((batched - alone).norm() <= _BATCH_TOLERANCE * (alone[0] - alone[1]).norm() + _ROUNDING * alone.norm())
+
+
+def _keypoint_names(names: tuple[str, ...], recipe: OnnxRecipe) -> tuple[str, ...]:
+    count = recipe.keypoint_shape[0] if recipe.keypoint_shape else 0
+    if len(names) not in (0, count):
+        raise InvalidArgumentError(
+            f"{len(names)} keypoint names, but the model has {count} keypoints", "keypoint_names"
+        )
+    return names or tuple(f"keypoint_{index}" for index in range(count))

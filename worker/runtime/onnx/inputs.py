@@ -1,0 +1,130 @@
+"""Turns images into the input of an ONNX model, and maps positions in that input back to the image.
+
+Shapes: H x W pixels of the original image, h x w of the input.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import torch
+from PIL import Image
+from torch import Tensor
+from torch.nn import functional
+
+from zoofleet._catalog.custom import Preprocessing
+from zoofleet._media.image.array_image import pixels_of
+from zoofleet.errors import ItemTooLargeError
+from zoofleet.models.ops._bytes import resize_bytes
+from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS
+
+__all__ = ["OnnxInput", "Placement"]
+
+_PADDING_LEVEL: Final = 114
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where an image lies in a model's input.
+
+    Attributes:
+        image_size: (H, W) of the original image.
+        input_size: (h, w) of the input.
+        content_size: the height and width of the resized image.
+        offset: the row and column of the input at which the resized image begins. Negative for a crop.
+    """
+
+    image_size: tuple[int, int]
+    input_size: tuple[int, int]
+    content_size: tuple[int, int]
+    offset: tuple[int, int] = (0, 0)
+
+    def to_image(self, points: Tensor) -> Tensor:
+        """Map points (..., 2), as x and y in pixels of the input, to pixels of the original image. None is clipped."""
+        scale = points.new_tensor(self.image_size[::-1]) / points.new_tensor(self.content_size[::-1])
+        return (points - points.new_tensor(self.offset[::-1])) * scale
+
+
+@dataclass(frozen=True, slots=True)
+class OnnxInput:
+    """The preprocessing of an ONNX model. Its bytes are R, G, B: the runner applies `bgr` and `grayscale`.
+
+    Attributes:
+        preprocessing: with `input_size`, `mean` and `std` set.
+    """
+
+    preprocessing: Preprocessing
+
+    @property
+    def min_side(self) -> int:
+        """The shorter side in pixels that an image needs so that it is never enlarged."""
+        given = self.preprocessing
+        return max(given.input_size or 0, given.input_width or 0, given.resize_size or 0)
+
+    def levels(self) -> Tensor:
+        """Return what the model takes for each byte of each channel, float32 (3, 256)."""
+        mean, std = torch.tensor(self.preprocessing.mean), torch.tensor(self.preprocessing.std)
+        return (torch.arange(256) / 255 - mean[:, None]) / std[:, None]
+
+    def placement(self, height: int, width: int) -> Placement:
+        """Return where an image of this size lies in the input."""
+        given, image = self.preprocessing, (height, width)
+        side = given.input_size or 0
+        size = side, given.input_width or side
+        if given.resize_mode == "shorter-side":
+            content = _by_shorter_side(height, width, side, given.max_size)
+            return Placement(image, content, content)
+        if given.resize_mode == "letterbox":
+            scale = min(size[0] / height, size[1] / width)
+            content = max(round(height * scale), 1), max(round(width * scale), 1)
+            rows, columns = (size[0] - content[0], size[1] - content[1])
+            if given.stride:
+                rows, columns = rows % given.stride, columns % given.stride
+            return Placement(image, (content[0] + rows, content[1] + columns), content, (rows // 2, columns // 2))
+        if given.resize_mode == "squash":
+            content = (given.resize_size, given.resize_size) if given.resize_size else size
+        else:
+            content = _by_shorter_side(height, width, given.resize_size or max(size), None)
+        start = (lambda excess: excess // 2) if given.floor_crop else (lambda excess: round(excess / 2))
+        return Placement(image, size, content, (-start(content[0] - size[0]), -start(content[1] - size[1])))
+
+    def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
+        """Return the bytes of an RGB image's input, uint8 (3, h, w) with interleaved channels.
+
+        Raises:
+            ItemTooLargeError: the image is so narrow that the resized one would be too large.
+        """
+        placed = self.placement(image.height, image.width)
+        (height, width), (top, left), content = placed.input_size, placed.offset, placed.content_size
+        if content[0] * content[1] > max(MAX_INPUT_PIXELS, 4 * self.min_side**2):
+            raise ItemTooLargeError(
+                f"the image is too narrow ({image.width} x {image.height} pixels): resized for this model, it would "
+                f"have {content[1]} x {content[0]} pixels; crop it or split it"
+            )
+        crop = max(-top, 0), max(-left, 0), min(height, content[0]), min(width, content[1])
+        resized = self._resized(image, content, crop)
+        if crop[2:] == placed.input_size:
+            return resized
+        padded = np.full((height, width, 3), _PADDING_LEVEL, np.uint8)
+        padded[top : top + content[0], left : left + content[1]] = resized.permute(1, 2, 0).numpy()
+        return torch.from_numpy(padded).permute(2, 0, 1)
+
+    def _resized(self, image: Image.Image, size: tuple[int, int], crop: tuple[int, int, int, int]) -> Tensor:
+        pixels, interpolation = pixels_of(image), self.preprocessing.interpolation
+        if interpolation != "bilinear-opencv":
+            return resize_bytes(pixels, size, crop, bicubic=interpolation == "bicubic")
+        whole = torch.from_numpy(np.require(pixels, requirements=["C", "W"]))[None].permute(0, 3, 1, 2)
+        top, left, height, width = crop
+        return functional.interpolate(whole, size, mode="bilinear")[0, :, top : top + height, left : left + width]
+
+
+def _by_shorter_side(height: int, width: int, side: int, max_size: int | None) -> tuple[int, int]:
+    """Return the size whose shorter side is `side`, or less if the longer one would exceed `max_size`."""
+    short, long = sorted((height, width))
+    exact: float = side
+    if max_size is not None and long / short * side > max_size:
+        exact = max_size * short / long
+    new = (short, long) if round(exact) == short else (max(round(exact), 1), int(exact * long / short))
+    return new if height <= width else (new[1], new[0])

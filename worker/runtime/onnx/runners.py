@@ -1,0 +1,241 @@
+"""The runners of ONNX classifiers, segmentation models and detectors.
+
+Shapes: N items in a batch, C classes, D numbers in an embedding, h x w pixels of the input.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from PIL import Image
+from torch import Tensor, nn
+from torch.nn import functional
+
+from zoofleet._catalog import ModelName
+from zoofleet._catalog.labels import labels_of
+from zoofleet._catalog.spec import check_embedding
+from zoofleet._media.image.reduction import original_size
+from zoofleet._values.results import Detections, Outcome, categories_of
+from zoofleet._values.tasks import Precision
+from zoofleet._wire.kinds import TaskKind, kind_of
+from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ResourceExhaustedError
+from zoofleet.models.detection import Limits
+from zoofleet.models.ops import upsampled_argmax
+from zoofleet.models.ops._bytes import look_up
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.onnx import yolo_extras
+from zoofleet.worker.runtime.onnx.detections import decode
+from zoofleet.worker.runtime.onnx.inputs import OnnxInput, Placement
+from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.pictures import drawn_pictures
+from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
+from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS, Prepared, Raw, Runner
+from zoofleet.worker.runtime.task_runners import _ClassifyRunner, _DetectRunner, _SegmentRunner
+
+__all__ = ["TRIAL_SIZE", "onnx_runner", "run_batch"]
+
+_log: Final = logging.getLogger(__name__)
+
+TRIAL_SIZE: Final = (640, 480)
+"""The width and height of the drawn picture that every model runs on when it is added and loaded."""
+
+
+def run_batch(
+    process: ModelProcess,
+    images: Sequence[Tensor],
+    table: Tensor | None,
+    outputs: Sequence[str],
+    *,
+    bgr: bool,
+    batch_size: int,
+) -> list[Tensor]:
+    """Run images of one size, and return the named outputs.
+
+    Args:
+        process: the model.
+        images: uint8 (3, h, w) in R, G, B order, or without `table` float32 as the model takes them.
+        table: the value of each byte of each channel, float32 (3, 256).
+        outputs: names of the graph's outputs.
+        bgr: whether the model takes B, G, R.
+        batch_size: the batch is padded to this size with its last image.
+    """
+    padded = [*images, *[images[-1]] * (batch_size - len(images))]
+
+    def fill(batch: Tensor) -> None:
+        for place, image in zip(batch, padded, strict=True):
+            if table is not None:
+                image = look_up([image], table, torch.contiguous_format)[0]
+            place.copy_(image.flip(0) if bgr and table is not None else image)
+
+    return process.run((len(padded), *images[0].shape), fill, outputs)
+
+
+class _OnnxRunner(Runner[Any]):
+    """What the three kinds have in common. Their tensors stay on the host, also on a GPU worker."""
+
+    waits_for_device = True
+    can_offload = False
+    _preset: OnnxInput
+
+    def __init__(self, name: ModelName, process: ModelProcess, config: WorkerConfig) -> None:
+        custom = name.custom
+        assert custom and custom.onnx and custom.graph  # noqa: S101, PT018 - it was read from a stored file
+        super().__init__(name, nn.Identity(), OnnxInput(custom.preprocessing), torch.device("cpu"), config)
+        self._process = process
+        self._recipe = custom.onnx
+        self._fixed_batch = custom.graph.batch_size
+        self._batch_size = self._fixed_batch or self._batch_size
+        self._outputs = (*custom.onnx.output_names, *filter(None, [custom.onnx.embedding_name]))
+        engine = f"ONNX Runtime {'CUDA' if process.is_on_gpu else 'CPU'}{' fallback' if process.fallback else ''}"
+        for precision in (Precision.FAST, Precision.EXACT):  # so the planner searches for no other plan
+            status = PlanStatus(PlanState.READY, Plan(engine, precision), (), message=process.fallback)
+            self.plans_for(precision)[()] = status
+
+    @property
+    def min_side(self) -> int:
+        return self._preset.min_side
+
+    @property
+    def process_bytes(self) -> int:
+        return self._process.device_bytes
+
+    def close(self) -> None:
+        self._process.close()
+
+    def plan(self, precision: Precision, prepared: Prepared) -> Plan:
+        return EXACT
+
+    def prepare(self, images: Iterable[Image.Image], options: Any) -> Prepared:
+        (image,) = images
+        prepared = self._of(self._picture(image), options, self._table)
+        size, original = (image.height, image.width), original_size(image)
+        return replace(prepared, image_size=original, reduced_size=None if size == original else size)
+
+    def _taken(self, inputs: Sequence[Tensor], options: Any) -> Prepared:
+        (picture,) = inputs
+        if picture[0].numel() > max(MAX_INPUT_PIXELS, self.min_side**2):
+            raise ItemTooLargeError(
+                f"the input has {picture.shape[2]} x {picture.shape[1]} pixels, which exceeds the fixed limit of "
+                f"{MAX_INPUT_PIXELS} pixels"
+            )
+        return self._of(picture, options, None)
+
+    def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
+        size = picture.shape[1], picture.shape[2]
+        return Prepared((picture,), size, size, self._batch_size, table=table)
+
+    def _placement(self, prepared: Prepared) -> Placement:
+        size = prepared.image_size
+        if prepared.table is None:  # the client has preprocessed it
+            return Placement(size, size, size)
+        return replace(self._preset.placement(*prepared.reduced_size or size), image_size=size)
+
+    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> list[Tensor]:
+        images, bgr = [item.inputs[0] for item in batch], self._preset.preprocessing.bgr
+        count = max(len(batch), self._fixed_batch)
+        try:
+            outputs = run_batch(self._process, images, batch[0].table, self._outputs, bgr=bgr, batch_size=count)
+        except ResourceExhaustedError:
+            self._batch_size = max(min(self._batch_size, len(batch) // 2), 1) if len(batch) > 1 else self._batch_size
+            raise
+        for name, output in zip(self._outputs, outputs, strict=True):
+            if output.shape[:1] != (count,):
+                raise InvalidArgumentError(f"{self.name} gives {name!r} as {tuple(output.shape)} for {count} images")
+            if output.numel() and output.max().isnan():
+                raise InvalidArgumentError(f"{self.name} gives NaN in {name!r} for this image")
+        return [output[: len(batch)] for output in outputs]
+
+
+class _Classifier(_OnnxRunner, _ClassifyRunner):
+    def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
+        check_embedding(self.spec, str(self.name), embed=options.embed)
+        return super()._of(picture, options, table)
+
+    def default_options(self, **given: Any) -> Any:
+        return super().default_options(**{"embed": not self.categories} | given)
+
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+        outputs = [output.flatten(1) for output in self.outputs(batch, plan)]  # (N, C), (N, D)
+        scores = outputs[0]
+        if self._recipe.outputs == "logits":
+            scores = scores.sigmoid() if self.name.has_sigmoid else scores.softmax(dim=1)
+        elif self._recipe.outputs == "embedding":
+            scores = scores[:, :0]
+        return [{"scores": row, "embedding": embedding} for row, embedding in zip(scores, outputs[-1], strict=True)]
+
+
+class _Segmenter(_OnnxRunner, _SegmentRunner):
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+        (maps,) = self.outputs(batch, plan)  # (N, C, rows, columns)
+        return [{"label_map": self._label_map(logits, item)} for logits, item in zip(maps, batch, strict=True)]
+
+    def _label_map(self, logits: Tensor, prepared: Prepared) -> Tensor:
+        placed = self._placement(prepared)
+        if placed.content_size != placed.input_size:
+            (top, left), (height, width) = placed.offset, placed.content_size
+            logits = functional.interpolate(logits[None], placed.input_size, mode="bilinear")[0]
+            logits = logits[:, top : top + height, left : left + width]
+        return upsampled_argmax(logits, prepared.reduced_size or prepared.image_size)
+
+
+class _Detector(_OnnxRunner, _DetectRunner):
+    def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
+        labels = labels_of(options.categories, self.categories, str(self.name)) if options.categories else None
+        limits = Limits(options.score_threshold, options.max_detections, labels)
+        return replace(super()._of(picture, options, table), limits=limits)
+
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+        return [
+            dict(zip(("first", "second"), row, strict=False)) for row in zip(*self.outputs(batch, plan), strict=True)
+        ]
+
+    def finish(self, prepared: Prepared, raw: Raw, options: Any) -> Outcome:
+        placed = self._placement(prepared)
+        found = decode(self._recipe.outputs, [*raw.values()], len(self.categories), placed.input_size, prepared.limits)
+        corner = found.boxes.new_tensor(prepared.image_size[::-1])
+        boxes = placed.to_image(found.boxes.view(-1, 2, 2)).clamp(min=0).minimum(corner).view(-1, 4)
+        labels = found.labels.numpy()
+        names = categories_of(labels, self.categories)
+        detections = Detections(prepared.image_size, boxes.numpy(), found.scores.numpy(), labels, names)
+        if self.spec.has_masks:
+            return replace(detections, rles=yolo_extras.masks(found.extras, raw["second"], found.boxes, placed))
+        if shape := self._recipe.keypoint_shape:
+            points, scores = yolo_extras.keypoints(found.extras.reshape(len(labels), *shape), placed)
+            return replace(
+                detections,
+                keypoints=points.numpy(),
+                keypoint_scores=scores.numpy(),
+                keypoint_names=self.spec.keypoint_names,
+            )
+        return detections
+
+
+_RUNNERS: Final[dict[TaskKind, Any]] = {
+    TaskKind.CLASSIFY: _Classifier,
+    TaskKind.SEGMENT: _Segmenter,
+    TaskKind.DETECT: _Detector,
+}
+
+
+def onnx_runner(name: ModelName, path: Path, device: torch.device, config: WorkerConfig) -> Runner[Any]:
+    """Start the process of a stored model whose config has been looked up, and run it once to measure its memory.
+
+    Raises:
+        InvalidWeightsError: ONNX Runtime cannot load it.
+        ZoofleetError: that run fails, or exceeds a limit.
+    """
+    process = ModelProcess(str(name), path, device, config)
+    try:
+        runner: Runner[Any] = _RUNNERS[kind_of(name)](name, process, config)
+        runner.outputs([runner.prepare([next(drawn_pictures(1, TRIAL_SIZE))], runner.default_options())], EXACT)
+    except BaseException:
+        process.close()
+        raise
+    if process.fallback:
+        _log.warning("%s runs on the CPU: %s", name, process.fallback)
+    return runner

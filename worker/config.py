@@ -396,8 +396,7 @@ class WorkerConfig(LimitSettings):
     )
     onnx_timeout: float = setting(
         60.0,
-        "Timeout for loading an ONNX model, and for each of its batches. If it is exceeded, the model's process is "
-        "killed and the item fails.",
+        "Timeout for one batch of an ONNX model. If it is exceeded, the model's process is killed and the item fails.",
         unit="seconds",
         more_than=0,
         panel=_ENDING,

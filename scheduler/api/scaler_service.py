@@ -19,7 +19,7 @@ from zoofleet._serving.handlers import aborting
 from zoofleet._wire.names import DEFAULT_POOL, check_pool
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.backlog import count_backlog, device_of, item_costs
+from zoofleet.scheduler.fleet.backlog import added_costs, count_backlog, device_of, item_costs
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.store import keys
@@ -193,10 +193,12 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
     async def _work_seconds(self, trigger: _Trigger) -> float:
         costs = await item_costs(self._store, self._fleet.view.values())
         known = [item_seconds for device, item_seconds in costs.items() if trigger.device in ("", device)]
-        expected = [expected_item_seconds(item_seconds) for item_seconds in known or [{}]]
+        results = await self._results(trigger)
+        added = await added_costs(self._store, (model for model, _ in results))
+        expected = [expected_item_seconds(item_seconds, added) for item_seconds in known or [{}]]
         seconds = sum(
             count * min(each.get(model) or each[model.partition("@")[0]] for each in expected)
-            for model, count in await self._results(trigger)
+            for model, count in results
         )
         seconds += await self._is_wanted(trigger)  # any work at all asks for one worker
         loads = await self._stream_loads(trigger)

@@ -14,8 +14,9 @@ from zoofleet.errors import ResourceExhaustedError
 from zoofleet.scheduler.fleet.registry import WorkerRecord
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
+from zoofleet.v1 import models_pb2
 
-__all__ = ["count_backlog", "device_of", "item_costs"]
+__all__ = ["added_costs", "count_backlog", "device_of", "item_costs"]
 
 _MOST_JOBS: Final = 10_000
 """Jobs that are counted at most. So many are enough to want every worker that there may be."""
@@ -57,6 +58,20 @@ async def count_backlog(store: Store) -> dict[tuple[str, str], int]:
 def device_of(worker: WorkerRecord) -> str:
     """Return `cpu` or `cuda`."""
     return "cuda" if worker.message.device.startswith("cuda") else "cpu"
+
+
+async def added_costs(store: Store, models: Iterable[str]) -> dict[str, float]:
+    """Return the seconds per item on one CPU thread that were measured when ONNX models were added, by pinned name.
+
+    Raises:
+        UnavailableError: Redis does not answer.
+    """
+    names = [model for model in set(models) if model.partition("@")[0] in _catalog.ONNX_BUILDERS]
+    if not names:
+        return {}
+    rows = await store.call_many([("HGET", keys.weights(name.rpartition(":")[2]), "info") for name in names])
+    found = (models_pb2.CustomWeights.FromString(row) for row in rows if row)
+    return {weights.pinned_model: weights.item_milliseconds / 1000 for weights in found if weights.item_milliseconds}
 
 
 async def item_costs(store: Store, workers: Iterable[WorkerRecord]) -> Mapping[str, Mapping[str, float]]:

@@ -12,6 +12,12 @@ from zoofleet import _catalog
 _SECONDS_PER_GFLOP: Final = 0.01
 """What a worker is taken for that has measured nothing: a CPU with a few cores."""
 
+_ONNX_GFLOPS: Final = 10.0
+"""What an ONNX model is taken for while nothing is known of it."""
+
+_THREAD_SECONDS_PER_GFLOP: Final = 0.03
+"""What one CPU thread is taken for, on which an ONNX model is timed when it is added."""
+
 _LEAST_CHUNK: Final = 16
 """Items of a chunk while nothing is known of its model's cost, and for workers with small windows."""
 
@@ -72,17 +78,22 @@ class Pace:
         return unknown >= window or (seconds > self._chunk_seconds and sum(waiting.values()) >= 3)
 
 
-def expected_item_seconds(item_seconds: Mapping[str, float]) -> dict[str, float]:
+def expected_item_seconds(
+    item_seconds: Mapping[str, float], added: Mapping[str, float] | None = None
+) -> dict[str, float]:
     """Return the device time of an item by model where it was measured, and of every builder by its operations.
 
     Args:
         item_seconds: the device time of an item by model, as far as it was measured on one kind of device.
+        added: the time of an item on one CPU thread, for ONNX models. It stands in until they are measured.
     """
     measured = {model: seconds for model, seconds in item_seconds.items() if seconds > 0}
-    # A newer worker may have measured a builder that this catalog lacks.
-    ratios = [seconds / ops for model, seconds in measured.items() if (ops := _gflops().get(model.partition("@")[0]))]
+    # ONNX models have no known operations, and a newer worker may have measured a builder that this catalog lacks.
+    of_zoo = {model: builder for model in measured if (builder := model.partition("@")[0]) in _catalog.builders()}
+    ratios = [measured[model] / ops for model, builder in of_zoo.items() if (ops := _gflops()[builder])]
     speed = statistics.median(ratios) if ratios else _SECONDS_PER_GFLOP
-    return {**measured, **{builder: gflops * speed for builder, gflops in _gflops().items()}}
+    scaled = {model: seconds * speed / _THREAD_SECONDS_PER_GFLOP for model, seconds in (added or {}).items()}
+    return {**scaled, **measured, **{builder: gflops * speed for builder, gflops in _gflops().items()}}
 
 
 @cache
@@ -94,7 +105,7 @@ def _weight_bytes() -> Mapping[str, int]:
 @cache
 def _gflops() -> Mapping[str, float]:
     """Return the operations of a forward pass in units of 10^9 by builder, as published with its weights."""
-    found = {}
+    found = dict.fromkeys(_catalog.ONNX_BUILDERS, _ONNX_GFLOPS)
     for builder in _catalog.builders():
         published = _catalog.weights(builder)
         best = next((weights for weights in published if weights.default), None) or (published or (None,))[0]

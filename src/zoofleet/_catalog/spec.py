@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from zoofleet._catalog import ModelName, categories
+from zoofleet._catalog.labels import has_background
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["ModelSpec", "check_embedding", "spec_of"]
@@ -82,7 +83,7 @@ def _of_onnx(model: ModelName) -> ModelSpec:
         categories=config.categories,
         keypoint_names=config.keypoint_names,
         has_masks=config.graph.has_masks,
-        has_background=any(name.strip("_ ").casefold() in ("background", "bg") for name in config.categories[:1]),
+        has_background=has_background(config.categories),
         has_embedding=config.onnx.outputs == "embedding" or bool(config.onnx.embedding_name),
         input_size=size,
         parameter_count=config.graph.parameter_count,

@@ -6,7 +6,7 @@ import torch
 from torch.nn.functional import interpolate
 
 from zoofleet._values.results import Detections
-from zoofleet.worker.runtime.yolo_extras import with_extras
+from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
 
 
 def detections(size, boxes):

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
-from zoofleet._catalog.onnx_recipe import OnnxGraph, OnnxRecipe
+from zoofleet._catalog.onnx_recipe import YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ResourceExhaustedError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.child_main import UPLOAD
@@ -88,7 +88,8 @@ async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequenc
     if ids:
         rows = sorted(zip(ids, config.categories, strict=True))
         has_ids = model.info.task != "classification" and rows[-1][0] != len(rows) - 1
-        config = replace(config, categories=tuple(name for _, name in rows), category_ids=tuple(sorted(ids)) * has_ids)
+        ids, categories = zip(*rows, strict=True)
+        config = replace(config, categories=categories, category_ids=tuple(ids) if has_ids else ())
     config = replace(config, preprocessing=_with_input(config.preprocessing, report["shape"]))
     config.preprocessing.check_onnx(model.info.task)
     return await asyncio.to_thread(_prove, folder, model, config, report, worker)
@@ -162,7 +163,12 @@ class _Trial:
         names = names if len(names) == len(recipe.output_names) > 0 else own
         first = self._run(pictures[:1], [*dict.fromkeys([*names, *embeddings.values()])])
         self.memory_bytes = self._process.host_bytes
-        layout = layout_of({name: first[name] for name in names}, recipe, config)
+        outputs = {name: first[name] for name in names}
+        if config.category_ids and recipe.outputs not in YOLO_CONVENTIONS:
+            config = self._with_ids_as_labels(
+                config, layout_of(outputs, recipe, replace(config, categories=())).classes
+            )
+        layout = layout_of(outputs, recipe, config)
         embedding = self._embedding(embeddings.get(layout.names[0], ""), first, recipe)
         names = [*dict.fromkeys([*layout.names, *filter(None, [embedding])])]
         for name in names:
@@ -185,6 +191,14 @@ class _Trial:
             onnx=replace(recipe, output_names=layout.names, embedding_name=embedding),
             graph=OnnxGraph(batch_size, all(shape[2:]), layout.has_masks, report["parameter_count"], report["opset"]),
         )
+
+    def _with_ids_as_labels(self, config: CustomConfig, classes: int) -> CustomConfig:
+        """Name the unused labels of a model that was trained on ids with gaps, such as COCO's."""
+        if config.category_ids[-1] != classes - 1:
+            return config
+        self.notes.append("the category ids are the labels")
+        by_id = dict(zip(config.category_ids, config.categories, strict=True))
+        return replace(config, categories=tuple(by_id.get(label, "N/A") for label in range(classes)), category_ids=())
 
     def _run(self, pictures: Sequence[Image.Image], names: Sequence[str]) -> dict[str, Tensor]:
         given = self._config.preprocessing

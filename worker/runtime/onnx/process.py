@@ -67,8 +67,12 @@ _POLL_SECONDS: Final = 0.05
 _MARGIN_BYTES: Final = 256 << 20
 """A process that grows while the host has less free memory is killed: a container at its limit loses all processes."""
 
+_LOAD_SECONDS: Final = 120.0
+"""Minimum time limit for loading. ONNX Runtime computes a graph's constant parts then, which may never end."""
+
 _SUSPECT_FACTOR: Final = 20
-"""After a timeout, a run may take this many times the model's slowest good run, and this part of the timeout."""
+_SUSPECT_SECONDS: Final = 5.0
+"""After a timeout, a run may take that many times the model's slowest good run, and at least this long."""
 
 _SUSPECT_TIMEOUTS: Final = 10
 """How long that lasts, in timeouts. So a model that hangs on many items cannot occupy the worker."""
@@ -196,12 +200,13 @@ class ModelProcess:
         size = os.fstat(self._file.fileno()).st_size
         self._gpu_bytes = expected_bytes(size, device, config) if device.type == "cuda" else 0
         threads, memory = config.resolved_threads(), config.onnx_memory_bytes + _FILE_COPIES * size
+        self._load_seconds = max(config.onnx_timeout, _LOAD_SECONDS)
         self._settings = {
             "file": self._file.fileno(),
             "offset": graph_offset(self._file),
             "threads": threads if self._gpu_bytes else threads // transfer_for(device).lanes(threads),
             "memory": memory + (_CUDA_HOST_BYTES if self._gpu_bytes else 0),
-            "timeout": config.onnx_timeout,
+            "timeout": self._load_seconds,
             "gpu": device.index or 0 if self._gpu_bytes else None,
             "gpu_bytes": self._gpu_bytes - _CONTEXT_BYTES,
         }
@@ -215,6 +220,8 @@ class ModelProcess:
         try:
             self._child = self._start(math.inf)
         except _LostError as lost:
+            if lost.cause == "timeout":
+                raise InvalidWeightsError(f"loading {name} took more than {self._load_seconds:g} s") from None
             error = self._error(lost, "loading")
             raise error if lost.cause == "memory" else InvalidWeightsError(str(error)) from None
 
@@ -303,7 +310,7 @@ class ModelProcess:
         fill(channel.area[:values].view(*shape))
         began, timeout = time.monotonic(), self._config.onnx_timeout
         if began < self._suspect_until:
-            timeout = min(timeout, max(timeout / _SUSPECT_FACTOR, _SUSPECT_FACTOR * self._slowest * values))
+            timeout = min(timeout, max(_SUSPECT_SECONDS, _SUSPECT_FACTOR * self._slowest * values))
         with contextlib.suppress(OSError):  # the answer shows that the process has ended
             channel.end.send(json.dumps({"shape": shape, "outputs": outputs}).encode())
         try:
@@ -325,7 +332,7 @@ class ModelProcess:
             raise UnavailableError(f"{self._name} was unloaded")
         child = _Child(self._settings)
         try:
-            answer = child.answer(child.channels[0], min(time.monotonic() + self._config.onnx_timeout, limit))
+            answer = child.answer(child.channels[0], min(time.monotonic() + self._load_seconds, limit))
         except _LostError as lost:
             self._lose(child, lost.cause)
             raise

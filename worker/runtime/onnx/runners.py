@@ -28,10 +28,10 @@ from zoofleet.models.detection import Limits
 from zoofleet.models.ops import upsampled_argmax
 from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.onnx import yolo_extras
 from zoofleet.worker.runtime.onnx.detections import decode
 from zoofleet.worker.runtime.onnx.inputs import OnnxInput, Placement
 from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
 from zoofleet.worker.runtime.pictures import drawn_pictures
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS, Prepared, Raw, Runner
@@ -202,17 +202,9 @@ class _Detector(_OnnxRunner, _DetectRunner):
         labels = found.labels.numpy()
         names = categories_of(labels, self.categories)
         detections = Detections(prepared.image_size, boxes.numpy(), found.scores.numpy(), labels, names)
-        if self.spec.has_masks:
-            return replace(detections, rles=yolo_extras.masks(found.extras, raw["second"], found.boxes, placed))
-        if shape := self._recipe.keypoint_shape:
-            points, scores = yolo_extras.keypoints(found.extras.reshape(len(labels), *shape), placed)
-            return replace(
-                detections,
-                keypoints=points.numpy(),
-                keypoint_scores=scores.numpy(),
-                keypoint_names=self.spec.keypoint_names,
-            )
-        return detections
+        (top, left), (height, width) = placed.offset, placed.content_size
+        prototypes, content = raw["second"] if self.spec.has_masks else None, (left, top, left + width, top + height)
+        return with_extras(detections, found.extras, prototypes, self.spec.keypoint_names, placed.input_size, content)
 
 
 _RUNNERS: Final[dict[TaskKind, Any]] = {

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw
 
+from zoofleet._catalog.labels import has_background
 from zoofleet._media.drawing.palette import voc_palette
 from zoofleet._media.drawing.primitives import (
     ACCENT,
@@ -108,7 +109,7 @@ def draw_label_map(image: Image.Image, label_map: UInt8, categories: Sequence[st
 
     Args:
         image: the picture, W x H.
-        label_map: uint8 (H, W), category indices. 0, the background, is left unpainted.
+        label_map: uint8 (H, W), category indices. 0 is left unpainted unless it is named as a class.
         categories: category names by index.
 
     Raises:
@@ -121,8 +122,9 @@ def draw_label_map(image: Image.Image, label_map: UInt8, categories: Sequence[st
         )
     style = Style.of(image.size)
     pixels = np.asarray(to_rgb(image)).copy()
-    palette = voc_palette()
-    painted = label_map != 0
+    palette = voc_palette().copy()
+    palette[0] = palette[-1]  # black would only darken the picture
+    painted = (label_map != 0) | (bool(categories) and not has_background(categories))
     pixels[painted] = (0.4 * pixels[painted] + 0.6 * palette[label_map[painted]]).astype(np.uint8)
     pixels[borders_of(label_map)] = LIGHT
     present, counts = np.unique(label_map[painted], return_counts=True)

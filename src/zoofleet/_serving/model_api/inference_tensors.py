@@ -10,6 +10,7 @@ from typing import Final
 
 from zoofleet import _catalog
 from zoofleet._catalog import ModelName
+from zoofleet._catalog.spec import spec_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.limits import BATCH_ITEMS
 from zoofleet.errors import InvalidArgumentError
@@ -57,9 +58,7 @@ def model_of(name: str, version: str) -> ModelName:
 @lru_cache(1024)
 def inputs_of(model: ModelName) -> tuple[Tensor, ...]:
     """Return the tensors of which a request has exactly one: encoded media, pixels, or what the model itself takes."""
-    info = model.published
-    crop = info.transforms.get("crop_size", -1) if info else -1
-    height, width = crop if isinstance(crop, list) else (crop, crop)
+    height, width = spec_of(model).input_size or (-1, -1)
     before: tuple[int, ...] = ()
     after: tuple[int, ...] = (3, height, width)
     match kind_of(model):
@@ -87,9 +86,9 @@ def outputs_of(model: ModelName) -> tuple[Tensor, ...]:
         case TaskKind.ESTIMATE_FLOW:
             return Tensor("flow", "FP32", (2, -1, -1)), size
     found = [Tensor("num_detections", "INT64", (1,)), Tensor("boxes", "FP32", (-1, 4)), *ranking]
-    if model.info.function.startswith("maskrcnn"):
+    if spec_of(model).has_masks:
         found.append(Tensor("masks", "BYTES", (-1,)))
-    if points := len(_keypoint_names(model)):
+    if points := len(spec_of(model).keypoint_names):
         found += Tensor("keypoints", "FP32", (-1, points, 3)), Tensor("keypoint_scores", "FP32", (-1, points))
     return *found, size
 
@@ -121,7 +120,8 @@ def config_of(model: ModelName) -> pb.ModelConfig:
         output=[pb.ModelOutput(name=t.name, data_type=_type(t), dims=t.dims) for t in outputs_of(model)],
         dynamic_batching=pb.ModelDynamicBatching(),
     )
-    for name, values in (("categories", _catalog.categories(model)), ("keypoint_names", _keypoint_names(model))):
+    spec = spec_of(model)
+    for name, values in (("categories", spec.categories), ("keypoint_names", spec.keypoint_names)):
         if values:
             config.parameters[name].string_value = json.dumps(values)
     return config
@@ -129,8 +129,3 @@ def config_of(model: ModelName) -> pb.ModelConfig:
 
 def _type(tensor: Tensor) -> pb.DataType.ValueType:
     return pb.DataType.Value("TYPE_STRING" if tensor.datatype == "BYTES" else f"TYPE_{tensor.datatype}")
-
-
-def _keypoint_names(model: ModelName) -> tuple[str, ...]:
-    info = model.published
-    return tuple(info.meta.get("keypoint_names", ())) if info else ()

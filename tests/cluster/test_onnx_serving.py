@@ -1,5 +1,6 @@
 """Hand-written ONNX models on `zoofleet up`: each convention, wherever a model is named, and models that misbehave."""
 
+import contextlib
 import io
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -196,8 +197,12 @@ def test_refusals_reach_the_user_and_store_nothing(client, add):
         client.create_job([SCENE], [Detect("onnx_detector@wrong")])
 
 
-def processes(up):
-    return {child for child in up.child("worker").children() if "process_main" in " ".join(child.cmdline())}
+def processes(worker):
+    found = set()
+    for child in worker.children():
+        with contextlib.suppress(psutil.NoSuchProcess):  # killed ones
+            found |= {child} if "process_main" in " ".join(child.cmdline()) else set()
+    return found
 
 
 @pytest.mark.parametrize(("side", "error"), [(3000, DeadlineExceededError), (100_000, ResourceExhaustedError)])
@@ -215,11 +220,12 @@ def test_a_model_that_hangs_or_exhausts_memory_costs_only_the_item(up, client, a
 
 def test_a_killed_process_is_replaced_and_an_unloaded_one_ends(up, client, classifier, detector):
     job(client, [BLUE], Classify(classifier))
-    for process in (killed := processes(up)):
+    worker = up.child("worker")
+    for process in (killed := processes(worker)):
         assert not any(name.startswith("ZOOFLEET") for name in process.environ())
         process.kill()
     assert job(client, [BLUE], Classify(classifier))[0].categories[0] == "blue"
-    (process,) = [child for child in processes(up) - killed if child.status() != psutil.STATUS_ZOMBIE]
+    (process,) = processes(worker) - killed
     check_scenes(client, detector)
     client.unload_model(classifier)
     assert not process.is_running()

@@ -110,7 +110,9 @@ def segmenter(shape="N, 3, H, W"):
     return model("logits", "logits = AveragePool<kernel_shape = [2, 2], strides = [2, 2]>(x)", shape)
 
 
-def classifier(shape="N, 3, 16, 16", *, last="y = Identity(logits)", features="features = Identity(means)", kind="float"):
+def classifier(
+    shape="N, 3, 16, 16", *, last="y = Identity(logits)", features="features = Identity(means)", kind="float"
+):
     """The embedding is the mean of each channel, and the logits are ten times that."""
     body = f"""
         {_CONSTANTS}

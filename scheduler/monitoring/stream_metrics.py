@@ -14,7 +14,7 @@ from zoofleet.scheduler.streams.regions import regions_of, totals_of
 from zoofleet.v1.streams_pb2 import Stream, StreamStatus
 
 _MAX_STREAMS: Final = 500
-"""Maximum streams with series of their own. Those that are not running come first, so that alerts cover them."""
+"""Maximum streams with series of their own. Those that are not healthy come first, so that alerts cover them."""
 
 _MAX_REGIONS: Final = 2000
 """Maximum lines and zones with series of their own."""
@@ -32,13 +32,14 @@ def stream_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
     loads = [stream.status.load for stream in active if stream.status.state != StreamStatus.STATE_DOWN]
     workers = sum(min(load / DIRECT_LOAD, 1) for load in loads)
     yield gauge("zoofleet_streams_needed_workers", f"Estimated workers that camera streams need.{note}", workers)
-    shown = sorted(active, key=_is_running)[:_MAX_STREAMS]
+    shown = sorted(active, key=lambda s: (_is_running(s), not _is_degraded(s)))[:_MAX_STREAMS]
 
     def each(kind: Callable[..., Metric], name: str, text: str, value: Callable[[Stream], float]) -> Metric:
         values = {(stream.tenant, stream.name.removeprefix("streams/")): value(stream) for stream in shown}
         return kind(f"zoofleet_stream_{name}", text + note, values, "tenant", "stream")
 
     yield each(gauge, "up", "1 if the stream is running, otherwise 0. Paused streams have no series.", _is_running)
+    yield each(gauge, "degraded", "1 if it analyzes less than half of the wanted frames.", _is_degraded)
     yield each(gauge, "delay_seconds", "Latency of the latest frame.", lambda s: s.status.delay.ToMilliseconds() / 1000)
     yield each(counter, "frames_total", "Frames analyzed.", lambda s: s.status.frame_count)
     yield each(counter, "dropped_frames_total", "Frames dropped by overload.", lambda s: s.status.dropped_frame_count)
@@ -78,6 +79,10 @@ def _count_metrics(streams: Sequence[Stream], note: str) -> Iterator[Metric]:
     yield gauge("zoofleet_stream_occupancy", f"Objects in a zone, while frames arrive.{note}", occupancy, *names)
     omitted = max(len(found) - _MAX_REGIONS, 0)
     yield gauge("zoofleet_streams_omitted_regions", f"Lines and zones beyond the limit of series.{note}", omitted)
+
+
+def _is_degraded(stream: Stream) -> bool:
+    return bool(stream.status.degraded_reason)
 
 
 def _is_running(stream: Stream) -> bool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import suppress
 from typing import Any, Final
 
 import grpc.aio
 
-from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.levels import level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES
@@ -17,11 +17,8 @@ from zoofleet._wire.parts import Joiner
 from zoofleet._wire.status import DETAILS_KEY, from_rpc_error, from_status
 from zoofleet._wire.traffic import tenant_metadata
 from zoofleet.errors import (
-    InvalidMediaError,
-    ItemTooLargeError,
     LeaseLostError,
     SourceUnavailableError,
-    UnavailableError,
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
@@ -30,30 +27,21 @@ from zoofleet.scheduler.fleet.routing import WorkerLostError, losing
 from zoofleet.scheduler.streams.demand import Demand, Meter
 from zoofleet.scheduler.streams.placement import Costs, frame_rate, models_of, reachable_workers
 from zoofleet.scheduler.streams.recorder import Recorder
+from zoofleet.scheduler.streams.retries import FIRST_PAUSE, Retries, is_source_error
 from zoofleet.scheduler.streams.store import Lease, StreamStore
 from zoofleet.v1 import models_pb2, models_pb2_grpc, vision_pb2, vision_pb2_grpc
 from zoofleet.v1.streams_pb2 import Outage
 
-_FIRST_PAUSE: Final = 0.25
-_LONGEST_PAUSE: Final = 5.0
-"""Seconds between attempts after a failure."""
-
 _HEALTHY_SECONDS: Final = 10.0
 """Seconds of frames after which a call counts as a success, which resets the backoff."""
 
-_FREE_CRASHES: Final = 3
-_LONGEST_CRASH_PAUSE: Final = 300.0
-"""A stream may be what kills its workers. After so many have died under it in a row, its backoff grows to this."""
-
-_SILENCE_SECONDS: Final = 60.0
+_SILENCE_SECONDS: Final = 45.0
 """Time without a frame, beyond the expected interval, after which a camera that keeps its connection open is down."""
 
 _MOVE_RETRY_SECONDS: Final = 600.0
 """Minimum time between moves of a stream to the same worker, which may be unable to reach the camera."""
 
 _PREVIEW_SECONDS: Final = 3
-
-_SOURCE_ERRORS: Final = (SourceUnavailableError, InvalidMediaError, ItemTooLargeError)
 
 
 class Analysis:
@@ -81,8 +69,6 @@ class Analysis:
         self._demand = Demand.parse(saved) if saved and lease.stream.cause != Outage.CAUSE_UPDATED else None
         self._call: grpc.aio.StreamStreamCall[Any, Any] | None = None
         self._first_frame_at: float | None = None
-        self._refused: set[str] = set()
-        """The workers that have failed to run it. Others are tried first."""
         self._moving_to: WorkerRecord | None = None
         self._moved_at: dict[tuple[str, str], float] = {}
 
@@ -93,27 +79,22 @@ class Analysis:
             LeaseLostError: the lease has ended.
         """
         await self._recorder.take_over(self._load())
-        pauses, crashes = backoff(_FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5), 0
+        retries = Retries(has_secret=bool(self._settings.secret))
         while not self._lease.stream.is_paused:
-            worker = await self._place()
+            target, self._moving_to = self._moving_to, None
+            worker = await self._place(retries, target)
             error, has_crashed = await self._attempt(worker)
-            if self._first_frame_at is not None and time.monotonic() - self._first_frame_at >= _HEALTHY_SECONDS:
-                pauses, crashes = backoff(_FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5), 0
-                self._refused.clear()
+            if self._first_frame_at is None:
+                if target is not None and target.worker_id == worker.worker_id and is_source_error(error):
+                    self._moved_at[worker.process] = math.inf  # it cannot reach the camera, so never move there again
+            elif time.monotonic() - self._first_frame_at >= _HEALTHY_SECONDS:
+                retries = Retries(has_secret=bool(self._settings.secret))
             if self._moving_to is not None:
                 await self._recorder.interrupt(Outage.CAUSE_MOVED, None, self._load(worker))
                 continue
-            pause = next(pauses)
-            crashes += has_crashed
-            if has_crashed and crashes >= _FREE_CRASHES:
-                pause = min(pause * 2 ** min(crashes, 16), _LONGEST_CRASH_PAUSE)
-                error = UnavailableError(
-                    f"{crashes} workers in a row were lost while running it, the last one {worker.name}; retrying in "
-                    f"{pause:.0f} s"
-                )
-            cause = Outage.CAUSE_SOURCE if isinstance(error, _SOURCE_ERRORS) else Outage.CAUSE_WORKER
-            if cause == Outage.CAUSE_WORKER:
-                self._refused.add(worker.worker_id)
+            workers = [each.worker_id for each in reachable_workers(self._fleet, self._settings)]
+            pause, error = retries.failed(worker.worker_id, error, workers, has_crashed=has_crashed)
+            cause = Outage.CAUSE_SOURCE if is_source_error(error) else Outage.CAUSE_WORKER
             await self._recorder.interrupt(cause, error, self._load(worker))
             await asyncio.sleep(pause)
 
@@ -148,9 +129,8 @@ class Analysis:
     def _load(self, worker: WorkerRecord | None = None) -> float:
         return self._costs.load(self._settings, self._recorder.source_rate, worker, self._demand)
 
-    async def _place(self) -> WorkerRecord:
-        """Wait until a worker can run the stream, and place it on the least loaded one."""
-        target, self._moving_to = self._moving_to, None
+    async def _place(self, retries: Retries, target: WorkerRecord | None) -> WorkerRecord:
+        """Wait until a worker can run the stream, and place it on `target` or else on the least loaded one."""
         began, is_recorded = time.monotonic(), False
         while not (workers := reachable_workers(self._fleet, self._settings)):
             # A scheduler that has just started needs a moment to see and dial its workers.
@@ -159,12 +139,11 @@ class Analysis:
                 error = self._fleet.none_able(*models_of(settings), level=level_of(settings), pool=settings.pool)
                 await self._recorder.interrupt(Outage.CAUSE_WORKER, error, self._load())
                 is_recorded = True
-            await asyncio.sleep(_FIRST_PAUSE)
-        if all(worker.worker_id in self._refused for worker in workers):
-            self._refused.clear()
-        chosen = {worker.worker_id: worker for worker in workers if worker.worker_id not in self._refused}
+            await asyncio.sleep(FIRST_PAUSE)
+        chosen = {worker.worker_id: worker for worker in workers}
         if target is not None and target.worker_id in chosen:
             chosen = {target.worker_id: chosen[target.worker_id]}
+        chosen = {worker_id: chosen[worker_id] for worker_id in retries.preferred(chosen)}
         loads = {worker_id: self._load(worker) for worker_id, worker in chosen.items()}
         return chosen[await self._store.place(self._lease, loads)]
 
@@ -200,13 +179,8 @@ class Analysis:
         """
         joiner = Joiner(vision_pb2.FrameResults, MAX_RESULT_BYTES)
         meter = Meter()
-        patience = self._config.load_timeout + _SILENCE_SECONDS
         while True:
-            try:
-                async with asyncio.timeout(patience):
-                    response: Any = await call.read()
-            except TimeoutError:
-                return SourceUnavailableError(f"the source sent no frame for {patience:.0f} s")
+            response = await self._read(call, worker)
             if response is grpc.aio.EOF or response.HasField("summary"):
                 has_error = response is not grpc.aio.EOF and response.summary.HasField("error")
                 return from_status(response.summary.error) if has_error else SourceUnavailableError("the source ended")
@@ -219,8 +193,30 @@ class Analysis:
                 self._demand = demand
                 await self._store.save(self._lease, {"demand": str(demand)})
             await self._recorder.add(frame, worker.worker_id, self._load(worker))
-            rate = max(frame_rate(task.video, self._recorder.source_rate) for task in self._settings.tasks)
-            patience = _SILENCE_SECONDS + 2 / rate
+
+    async def _read(self, call: grpc.aio.StreamStreamCall[Any, Any], worker: WorkerRecord) -> Any:
+        """Return a call's next response.
+
+        Raises:
+            SourceUnavailableError: none came in time. The time in which the worker loads the models does not count.
+        """
+        tasks = self._settings.tasks
+        patience = _SILENCE_SECONDS + 2 / max(frame_rate(task.video, self._recorder.source_rate) for task in tasks)
+        if all(task.video.key_frames for task in tasks):
+            patience += _SILENCE_SECONDS  # a static scene may have one per minute
+        reading = asyncio.ensure_future(call.read())
+        try:
+            loaded_by = time.monotonic() + self._config.load_timeout
+            while self._first_frame_at is None and not reading.done() and time.monotonic() < loaded_by:
+                if all(task.model in self._fleet.view.get(worker.worker_id, worker).loaded for task in tasks):
+                    break
+                await asyncio.wait([reading], timeout=self._config.heartbeat_interval)
+            async with asyncio.timeout(patience):
+                return await reading
+        except TimeoutError:
+            raise SourceUnavailableError(f"the source sent no frame for {patience:.0f} s") from None
+        finally:
+            reading.cancel()
 
     def _header(self) -> vision_pb2.VideoHeader:
         settings = self._settings
@@ -229,6 +225,7 @@ class Analysis:
             resume_from=self._recorder.checkpoint,
             end_on_loss=True,
             secret=settings.secret,
+            tls_fingerprint=settings.tls_fingerprint,
             snapshots=settings.HasField("pictures"),
         )
         live.preview_interval.seconds = _PREVIEW_SECONDS

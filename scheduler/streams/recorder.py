@@ -13,7 +13,8 @@ from google.rpc import status_pb2
 from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.names import worker_name
 from zoofleet._wire.status import to_status
-from zoofleet.errors import ZoofleetError
+from zoofleet.errors import SourceUnavailableError, ZoofleetError
+from zoofleet.scheduler.streams.cadence import Cadence
 from zoofleet.scheduler.streams.history import History
 from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures, detach_pictures
 from zoofleet.scheduler.streams.store import Lease, Placement, StreamStore
@@ -52,6 +53,7 @@ class Recorder:
         self._index_shift = self._pts_shift = 0
         self._recent: deque[tuple[int, int]] = deque(maxlen=_RATE_FRAMES)
         """The microseconds and index of the current connection's latest frames."""
+        self._cadence = Cadence(self._settings)
         self.source_rate = 25.0
         """The camera's frames per second; a guess until it is measured."""
 
@@ -110,6 +112,7 @@ class Recorder:
         status.state = states.get(cause, StreamStatus.STATE_STARTING)
         self._worker_id = ""
         self._recent.clear()
+        self._cadence = Cadence(self._settings)
         await self._commit(records, load)
 
     async def add(self, frame: vision_pb2.FrameResults, worker_id: str, load: float) -> None:
@@ -120,13 +123,18 @@ class Recorder:
         microseconds = max(min(frame.time.ToMicroseconds(), time.time_ns() // 1000), latest.time.ToMicroseconds() + 1)
         record.time.FromMicroseconds(microseconds)
         records = [record]
+        if (gap := self._cadence.add(frame)) is not None:
+            self._note(failure := to_status(gap))
+            cause = Outage.CAUSE_SOURCE if isinstance(gap, SourceUnavailableError) else Outage.CAUSE_WORKER
+            records.insert(0, self._outage(cause, failure))
+            records[0].time.CopyFrom(record.time)
+        if status.HasField("outage"):
+            status.outage.end_time.CopyFrom(record.time)
+            records.insert(-1, StreamRecord(stream=record.stream, time=record.time, outage=status.outage))
+            status.ClearField("outage")
         if not self._worker_id:
             self._worker_id = worker_id
             self._continue(frame, microseconds)
-            if status.HasField("outage"):
-                status.outage.end_time.CopyFrom(record.time)
-                records.insert(0, StreamRecord(stream=record.stream, time=record.time, outage=status.outage))
-                status.ClearField("outage")
             _log.info("%s of tenant %s runs on %s", record.stream, self._settings.tenant, worker_name(worker_id))
         frame.frame_index += self._index_shift
         frame.pts.FromMicroseconds(frame.pts.ToMicroseconds() + self._pts_shift)
@@ -199,6 +207,7 @@ class Recorder:
     ) -> None:
         status = self._status
         status.load = load
+        status.degraded_reason = self._cadence.shortfall()
         placement = None
         if status.state != StreamStatus.STATE_PAUSED:
             needed = IDLE_LOAD if status.state == StreamStatus.STATE_DOWN else load

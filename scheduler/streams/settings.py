@@ -12,6 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet._wire import kinds
+from zoofleet._wire.fingerprints import checked_fingerprint
 from zoofleet._wire.levels import check_known
 from zoofleet._wire.names import STREAM_ID_RULE, check_pool, is_stream_id
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
@@ -49,6 +50,7 @@ def checked_settings(asked: Stream, tenant: str, stored: Stream | None, config: 
         tenant=tenant,
         source=source,
         secret=asked.secret,
+        tls_fingerprint=checked_fingerprint(asked.tls_fingerprint, source),
         tasks=[task for task, _, _ in resolved],
         max_delay=_duration(asked, "max_delay", 1.0, 0.05, 60.0),
         retention=_duration(asked, "retention", config.default_ttl, 1.0, config.max_ttl),

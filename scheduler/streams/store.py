@@ -26,6 +26,7 @@ from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.log import Page, Position
 from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures
+from zoofleet.scheduler.streams.retries import is_refused_login
 from zoofleet.scheduler.streams.settings import hide_secrets
 from zoofleet.v1.streams_pb2 import ApplyStreamsResponse, Outage, Stream, StreamRecord, StreamStatus
 
@@ -129,7 +130,7 @@ class StoredStream:
         elif self.cause or status.state in (StreamStatus.STATE_UNSPECIFIED, StreamStatus.STATE_PAUSED):
             status.state = StreamStatus.STATE_STARTING
         if status.state != StreamStatus.STATE_RUNNING:
-            status.worker, status.frame_rate = "", 0.0
+            status.worker, status.frame_rate, status.degraded_reason = "", 0.0, ""
         return stream
 
 
@@ -248,6 +249,9 @@ class StreamStore:
         cause = Outage.CAUSE_UPDATED if update else ""
         reply = await self._store.run("put_stream", *rows, cause=cause, max_streams=limit, dry_run=int(dry_run))
         if not reply or not isinstance(reply[0], bytes):
+            for change, fields in reply:
+                if change == b"UNCHANGED" and update and not dry_run:
+                    await self._retry_login(StoredStream.parse(fields))
             return reply
         refusal, refused = reply[0], streams[reply[1]]
         name = refused.name.removeprefix("streams/")
@@ -295,7 +299,14 @@ class StreamStore:
     async def set_paused(self, tenant: str, name: str, *, paused: bool) -> StoredStream:
         """Pause or resume a stream."""
         reply = await self._store.run("pause_stream", f"{tenant}:{name}", Outage.CAUSE_PAUSED if paused else "")
-        return _found(reply, name)
+        await self._retry_login(stream := _found(reply, name))
+        return stream
+
+    async def _retry_login(self, stream: StoredStream) -> None:
+        """End the pause after a refused login. The password may have been corrected elsewhere, as in the camera."""
+        status, token = stream.status, stream.fields.get(b"token")
+        if token and status.state == StreamStatus.STATE_DOWN and is_refused_login(status.last_error.message):
+            await self.release([Lease(stream, token)])
 
     async def delete(self, stream: StoredStream) -> None:
         """Delete a stream with its records, if it still exists."""

@@ -23,6 +23,7 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet._tracking.checkpoints import places_in
 from zoofleet._wire import kinds
+from zoofleet._wire.fingerprints import checked_fingerprint
 from zoofleet._wire.levels import LEVEL, check_known
 from zoofleet._wire.parts import cut
 from zoofleet._wire.status import to_status
@@ -138,6 +139,7 @@ class VideoCall:
         self._snapshots = Snapshots() if live.snapshots else None
         self._item_counts: Counter[str] = Counter()
         self._uri = header.uri
+        self._fingerprint = checked_fingerprint(live.tls_fingerprint, header.uri)
         self._reconnects = not live.end_on_loss
         self._max_frames = header.max_frames or None
         self._counted_drops = 0
@@ -179,6 +181,7 @@ class VideoCall:
                 is_remote=self._storage.is_live(self._uri),
                 is_camera=bool(self._uri),
                 reconnects=self._reconnects,
+                fingerprint=self._fingerprint,
                 min_side=min_side,
             )
         )

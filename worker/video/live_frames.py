@@ -46,6 +46,7 @@ class LiveFrames(VideoFrames):
         is_remote: whether FFmpeg connects to the source (RTSP), instead of being given its bytes.
         is_camera: whether the source is a camera, and not a client.
         reconnects: whether to connect again when an RTSP source is lost.
+        fingerprint: the SHA-256 of an `rtsps` source's certificate; empty to verify it.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
 
     Attributes:
@@ -61,10 +62,12 @@ class LiveFrames(VideoFrames):
         is_remote: bool,
         is_camera: bool,
         reconnects: bool = True,
+        fingerprint: str = "",
         min_side: int | None = None,
     ) -> None:
         self._max_delay = max_delay
         self._reconnects = reconnects
+        self._fingerprint = fingerprint
         self._lost: asyncio.Future[ZoofleetError]
         self._skipped_count = 0
         """Frames that the decoder dropped."""
@@ -117,7 +120,7 @@ class LiveFrames(VideoFrames):
         while True:
             count = self.decoded_count
             try:
-                async with storage.relay(uri) as url:
+                async with storage.relay(uri, self._fingerprint) as url:
                     self._lost = self._loop.create_future()
                     await self._process.put(url.encode())
                     error = await self._lost

@@ -24,16 +24,16 @@ def stream_table(streams: Sequence[Stream]) -> Table:
     )
     result.columns[0].no_wrap = result.columns[1].no_wrap = True
     for stream in streams:
-        is_failing = stream.state.name in _FAILING
+        problem = str(stream.last_error) if stream.state.name in _FAILING else stream.degraded_reason
         result.add_row(
             escape(stream.name),
-            state(stream.state.name),
+            _state(stream),
             escape(stream.tenant),
             f"{stream.frame_rate:.1f}",
             f"{stream.frame_count:,}",
             f"{stream.dropped_frame_count:,}",
             ago(stream.last_frame_time),
-            f"[red]{escape(str(stream.last_error))}[/]" if is_failing else escape(stream.source),
+            f"[red]{escape(problem)}[/]" if problem else escape(stream.source),
         )
     return result
 
@@ -43,8 +43,10 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
     yield "camera", escape(stream.name)
     yield "tenant", escape(stream.tenant)
     since = f", no frames since {ago(stream.outage.start_time)}" if stream.outage else ""
-    yield "state", state(stream.state.name) + (escape(f" on {stream.worker}") if stream.worker else since)
+    yield "state", _state(stream) + (escape(f" on {stream.worker}") if stream.worker else since)
     yield "source", escape(stream.source + (f" with secret {stream.secret}" if stream.secret else ""))
+    if stream.tls_fingerprint:
+        yield "fingerprint", escape(stream.tls_fingerprint)
     if stream.pool:
         yield "pool", escape(stream.pool)
     for task in stream.tasks:
@@ -53,6 +55,8 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
     yield "frames", f"{frames}, {counted(stream.outage_count, 'outage')}"
     if stream.worker:
         yield "rate", f"{stream.frame_rate:.1f} frames/s, {stream.delay:.2f} s delay, {stream.load:.0%} of a worker"
+    if stream.degraded_reason:
+        yield "degraded", f"[yellow]{escape(stream.degraded_reason)}[/]"
     yield "retention", str(stream.retention)
     if (output := stream.output) is not None:
         expired = f", [red]{output.expired_count:,} records expired unwritten[/]" if output.expired_count else ""
@@ -77,6 +81,10 @@ def describe(stream: Stream) -> Iterator[tuple[str, str]]:
     if stream.last_error is not None:
         style = "red" if stream.state.name in _FAILING else "dim"
         yield "last error", f"[{style}]{ago(stream.last_error_time)}: {escape(str(stream.last_error))}[/]"
+
+
+def _state(stream: Stream) -> str:
+    return "[yellow]degraded[/]" if stream.degraded_reason else state(stream.state.name)
 
 
 def _task(task: VideoTask) -> str:

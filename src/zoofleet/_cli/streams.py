@@ -64,6 +64,9 @@ def add(
     secret: Annotated[
         str, typer.Option(metavar="NAME", help="Log in with this secret from the workers' --camera-secrets-file.")
     ] = "",
+    tls_fingerprint: Annotated[
+        str, typer.Option(metavar="SHA256", help="Trust only this certificate of an rtsps camera, even if self-signed.")
+    ] = "",
     max_delay: Annotated[
         float, duration_option(minimum=0.05, maximum=60, help="Latency target. Frames are dropped to meet it.")
     ] = 1.0,
@@ -121,6 +124,7 @@ def add(
         "source": source,
         "tasks": tasks,
         "secret": secret,
+        "tls_fingerprint": tls_fingerprint,
         "max_delay": max_delay,
         "retention": _timedelta(retention),
         "output": output,
@@ -305,7 +309,7 @@ def pause(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADD
 
 @app.command()
 def resume(name: Name, tenant: Tenant = "", address: shared.Address = DEFAULT_ADDRESS) -> None:
-    """Resume a paused camera."""
+    """Resume a paused camera, or retry one that has refused its login."""
     with connect(address) as client:
         stdout().print(stream_table([client.resume_stream(name, tenant=tenant)]))
 

@@ -43,6 +43,7 @@ class StreamsCalls(Connection):
         tasks: Task | VideoTask | Sequence[Task | VideoTask],
         *,
         secret: str = "",
+        tls_fingerprint: str = "",
         max_delay: float = 1.0,
         retention: timedelta | None = None,
         output: StreamOutput | None = None,
@@ -64,6 +65,8 @@ class StreamsCalls(Connection):
                 login in it is stored in Redis, and never returned.
             tasks: 1 to 8 tasks. A `VideoTask` selects frames, tracks and counts; a plain task takes every frame.
             secret: the name of a login in the workers' `camera_secrets_file`, in place of a login in `source`.
+            tls_fingerprint: the SHA-256 of an `rtsps` camera's certificate. Only that one is then accepted, even if it
+                is self-signed.
             max_delay: the latency target in seconds, 0.05 to 60. Frames that would miss it are dropped.
             retention: how long records are kept. None for the server's default, 24 hours.
             output: where records are written as files.
@@ -88,6 +91,7 @@ class StreamsCalls(Connection):
             source,
             tasks,
             secret=secret,
+            tls_fingerprint=tls_fingerprint,
             max_delay=max_delay,
             retention=retention,
             output=output,
@@ -130,6 +134,7 @@ class StreamsCalls(Connection):
         tasks: Task | VideoTask | Sequence[Task | VideoTask],
         *,
         secret: str = "",
+        tls_fingerprint: str = "",
         max_delay: float = 1.0,
         retention: timedelta | None = None,
         output: StreamOutput | None = None,
@@ -142,6 +147,7 @@ class StreamsCalls(Connection):
         try:
             uri = source.uri if isinstance(source, Uri) else source
             stream = streams_pb2.Stream(name=full_name, tenant=tenant, source=uri, secret=secret)
+            stream.tls_fingerprint = tls_fingerprint
             stream.pool = pool or self._pool
             for given in [tasks] if isinstance(tasks, Task | VideoTask) else tasks:
                 task = given if isinstance(given, VideoTask) else VideoTask(given)
@@ -189,7 +195,7 @@ class StreamsCalls(Connection):
         return Stream.from_proto(await self._call(self._cameras.PauseStream, request))
 
     async def resume_stream(self, name: str, *, tenant: str = "") -> Stream:
-        """Resume a paused stream. Arguments and errors are those of `get_stream`."""
+        """Resume a paused stream, or retry a refused login. Arguments and errors are those of `get_stream`."""
         request = streams_pb2.ResumeStreamRequest(name=_full(name), tenant=tenant)
         return Stream.from_proto(await self._call(self._cameras.ResumeStream, request))
 

@@ -135,7 +135,7 @@ class Stream:
         outage: the outage in progress, if any.
         worker: `workers/{worker}` while it is running, otherwise empty.
         frame_count: number of frames analyzed.
-        dropped_frame_count: number of frames dropped because the worker could not keep up.
+        dropped_frame_count: number of wanted frames that the worker has dropped.
         outage_count: number of outages.
         last_frame_time: the time of the latest frame. None before the first.
         frame_rate: frames analyzed per second, recently. 0 unless it is running.
@@ -144,6 +144,8 @@ class Stream:
             `last_frame_time`.
         load: the share of one worker that its models and its decoder need.
         pictures: the pictures of its events, if it keeps any.
+        tls_fingerprint: the SHA-256 of the only certificate that the camera may have. Empty if there is none.
+        degraded_reason: why a running stream analyzes less than half of the wanted frames. Empty if it does not.
     """
 
     name: str
@@ -173,6 +175,8 @@ class Stream:
     counts: tuple[Counts, ...]
     load: float
     pictures: StreamPictures | None = None
+    tls_fingerprint: str = ""
+    degraded_reason: str = ""
 
     @classmethod
     def from_proto(cls, proto: streams_pb2.Stream) -> Stream:
@@ -210,4 +214,6 @@ class Stream:
             counts=tuple(map(Counts.from_proto, status.counts)),
             load=status.load,
             pictures=StreamPictures.from_proto(proto.pictures) if proto.HasField("pictures") else None,
+            tls_fingerprint=proto.tls_fingerprint,
+            degraded_reason=status.degraded_reason,
         )

@@ -45,6 +45,7 @@ class Stream(message.Message):
     UPDATE_TIME_FIELD_NUMBER: builtins.int
     STATUS_FIELD_NUMBER: builtins.int
     PICTURES_FIELD_NUMBER: builtins.int
+    TLS_FINGERPRINT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """`streams/{stream}`: 1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit."""
     tenant: builtins.str
@@ -59,6 +60,10 @@ class Stream(message.Message):
     """The pool of workers that run it. Any worker if empty."""
     uid: builtins.str
     """Output only. Differs between streams that had the same name at different times."""
+    tls_fingerprint: builtins.str
+    """The SHA-256 of an `rtsps` camera's certificate, in hexadecimal. If set, only that certificate is accepted, whoever
+    signed it. Otherwise workers verify the certificate by their system's authorities.
+    """
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Task]:
         """1 to 8 tasks. `Task.video` selects frames, tracking, lines and zones; every frame is analyzed if it is unset."""
@@ -113,10 +118,11 @@ class Stream(message.Message):
         update_time: timestamp_pb2.Timestamp | None = ...,
         status: StreamStatus | None = ...,
         pictures: StreamPictures | None = ...,
+        tls_fingerprint: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "output", b"output", "pictures", b"pictures", "retention", b"retention", "status", b"status", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "name", b"name", "output", b"output", "pictures", b"pictures", "pool", b"pool", "retention", b"retention", "secret", b"secret", "source", b"source", "status", b"status", "tasks", b"tasks", "tenant", b"tenant", "uid", b"uid", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["create_time", b"create_time", "max_delay", b"max_delay", "name", b"name", "output", b"output", "pictures", b"pictures", "pool", b"pool", "retention", b"retention", "secret", b"secret", "source", b"source", "status", b"status", "tasks", b"tasks", "tenant", b"tenant", "tls_fingerprint", b"tls_fingerprint", "uid", b"uid", "update_time", b"update_time", "webhook", b"webhook"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -174,6 +180,7 @@ class StreamStatus(message.Message):
     DELAY_FIELD_NUMBER: builtins.int
     COUNTS_FIELD_NUMBER: builtins.int
     LOAD_FIELD_NUMBER: builtins.int
+    DEGRADED_REASON_FIELD_NUMBER: builtins.int
     state: StreamStatus.State.ValueType
     """The current state."""
     worker: builtins.str
@@ -181,13 +188,17 @@ class StreamStatus(message.Message):
     frame_count: builtins.int
     """Frames committed in total."""
     dropped_frame_count: builtins.int
-    """Frames dropped in total because the worker could not keep up. Frames during outages are not counted."""
+    """Wanted frames that the worker has dropped, in total. Frames during outages are not counted."""
     outage_count: builtins.int
     """Outages in total."""
     frame_rate: builtins.float
     """Frames analyzed per second, recently. 0 unless it is running."""
     load: builtins.float
     """The share of one worker that its models and its decoder need. Above 1, frames are dropped on any worker."""
+    degraded_reason: builtins.str
+    """Set while it is running, but has analyzed less than half of the wanted frames in the last 30 s: the rates, the cause
+    and the remedy. It is not a `State`, because clients of 0.3 reject unknown states.
+    """
     @builtins.property
     def last_error(self) -> status_pb2.Status:
         """The latest error of the camera, a worker or a task. It stays set after recovery."""
@@ -230,10 +241,11 @@ class StreamStatus(message.Message):
         delay: duration_pb2.Duration | None = ...,
         counts: abc.Iterable[vision_pb2.Counts] | None = ...,
         load: builtins.float = ...,
+        degraded_reason: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["delay", b"delay", "last_error", b"last_error", "last_error_time", b"last_error_time", "last_frame_time", b"last_frame_time", "outage", b"outage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "delay", b"delay", "dropped_frame_count", b"dropped_frame_count", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "last_error", b"last_error", "last_error_time", b"last_error_time", "last_frame_time", b"last_frame_time", "load", b"load", "outage", b"outage", "outage_count", b"outage_count", "state", b"state", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["counts", b"counts", "degraded_reason", b"degraded_reason", "delay", b"delay", "dropped_frame_count", b"dropped_frame_count", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "last_error", b"last_error", "last_error_time", b"last_error_time", "last_frame_time", b"last_frame_time", "load", b"load", "outage", b"outage", "outage_count", b"outage_count", "state", b"state", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -433,7 +445,7 @@ class StoredPictures(message.Message):
 
 @typing.final
 class Outage(message.Message):
-    """A time in which a stream analyzed no frames."""
+    """A time in which a stream analyzed no frames. Within a connection, that is over 2 s and three frame intervals."""
 
     DESCRIPTOR: descriptor.Descriptor
 
@@ -448,7 +460,7 @@ class Outage(message.Message):
         CAUSE_SOURCE: Outage._Cause.ValueType  # 1
         """The camera was unreachable, refused, or sent no video."""
         CAUSE_WORKER: Outage._Cause.ValueType  # 2
-        """The worker was lost or stopped, or none could run the stream."""
+        """The worker was lost, stopped or overloaded, or none could run the stream."""
         CAUSE_SCHEDULER: Outage._Cause.ValueType  # 3
         """The scheduler was lost or stopped, or Redis was unavailable."""
         CAUSE_PAUSED: Outage._Cause.ValueType  # 4
@@ -466,7 +478,7 @@ class Outage(message.Message):
     CAUSE_SOURCE: Outage.Cause.ValueType  # 1
     """The camera was unreachable, refused, or sent no video."""
     CAUSE_WORKER: Outage.Cause.ValueType  # 2
-    """The worker was lost or stopped, or none could run the stream."""
+    """The worker was lost, stopped or overloaded, or none could run the stream."""
     CAUSE_SCHEDULER: Outage.Cause.ValueType  # 3
     """The scheduler was lost or stopped, or Redis was unavailable."""
     CAUSE_PAUSED: Outage.Cause.ValueType  # 4

@@ -196,7 +196,7 @@ class StreamsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResumeStream(self, request, context):
-        """Resumes a paused stream. Other streams are unchanged.
+        """Resumes a paused stream. One that waits after a refused login retries at once. Other streams are unchanged.
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """

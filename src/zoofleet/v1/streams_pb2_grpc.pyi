@@ -94,7 +94,7 @@ class StreamsStub:
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ResumeStream: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ResumeStreamRequest, _streams_pb2.Stream]
-    """Resumes a paused stream. Other streams are unchanged.
+    """Resumes a paused stream. One that waits after a refused login retries at once. Other streams are unchanged.
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
@@ -202,7 +202,7 @@ class StreamsAsyncStub(StreamsStub):
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ResumeStream: _aio.UnaryUnaryMultiCallable[_streams_pb2.ResumeStreamRequest, _streams_pb2.Stream]  # type: ignore[assignment]
-    """Resumes a paused stream. Other streams are unchanged.
+    """Resumes a paused stream. One that waits after a refused login retries at once. Other streams are unchanged.
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
@@ -349,7 +349,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         request: _streams_pb2.ResumeStreamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.Stream, _abc.Awaitable[_streams_pb2.Stream]]:
-        """Resumes a paused stream. Other streams are unchanged.
+        """Resumes a paused stream. One that waits after a refused login retries at once. Other streams are unchanged.
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """

@@ -1801,11 +1801,14 @@ class LiveOptions(message.Message):
     PREVIEW_INTERVAL_FIELD_NUMBER: builtins.int
     END_ON_LOSS_FIELD_NUMBER: builtins.int
     SECRET_FIELD_NUMBER: builtins.int
+    TLS_FINGERPRINT_FIELD_NUMBER: builtins.int
     SNAPSHOTS_FIELD_NUMBER: builtins.int
     end_on_loss: builtins.bool
     """Ends the call with the reason when the source at `VideoHeader.uri` is lost, instead of reconnecting."""
     secret: builtins.str
     """The name of a login in the worker's `camera_secrets_file`, in place of a login in `VideoHeader.uri`."""
+    tls_fingerprint: builtins.str
+    """As `Stream.tls_fingerprint`."""
     snapshots: builtins.bool
     """Requests `FrameResults.snapshots`."""
     @builtins.property
@@ -1832,11 +1835,12 @@ class LiveOptions(message.Message):
         preview_interval: duration_pb2.Duration | None = ...,
         end_on_loss: builtins.bool = ...,
         secret: builtins.str = ...,
+        tls_fingerprint: builtins.str = ...,
         snapshots: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["end_on_loss", b"end_on_loss", "max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from", "secret", b"secret", "snapshots", b"snapshots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["end_on_loss", b"end_on_loss", "max_delay", b"max_delay", "preview_interval", b"preview_interval", "resume_from", b"resume_from", "secret", b"secret", "snapshots", b"snapshots", "tls_fingerprint", b"tls_fingerprint"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2573,7 +2577,7 @@ class FrameResults(message.Message):
     key_frame: builtins.bool
     """Whether the frame can be decoded without others."""
     dropped_frame_count: builtins.int
-    """Of a live source: frames dropped between the results before these and this frame."""
+    """Of a live source: frames that a task would have taken, but that were dropped since the previous results."""
     reconnection_count: builtins.int
     """Of a live source: the number of reconnections before this frame. `frame_index` and `pts` continue."""
     preview: builtins.bytes

@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, OutageCause, StreamOutput, StreamState, VideoTask
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
-from zoofleet.scheduler.streams import analysis
+from zoofleet.scheduler.streams import analysis, retries
 
 TASK = VideoTask(Classify("resnet50"), frames_per_second=7)
 """Unmeasured, it is estimated at 0.3 of a worker."""
@@ -191,7 +191,7 @@ async def test_a_silent_camera_is_down_and_a_stopping_scheduler_hands_over(clust
 
 @pytest.mark.slow
 async def test_a_camera_that_kills_its_workers_backs_off(cluster, client, monkeypatch, caplog):
-    monkeypatch.setattr(analysis, "_FREE_CRASHES", 2)
+    monkeypatch.setattr(retries, "_FREE_CRASHES", 2)
     workers = [await cluster.start_worker(name, "--extended") for name in "ab"]
     await client.add_stream("door", "rtsp://camera/poison", TASK)
     await until(lambda: "2 workers in a row were lost" in caplog.text)

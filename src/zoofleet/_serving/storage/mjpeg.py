@@ -62,7 +62,7 @@ class WebCameras:
             with self._connections.get(origin, target, headers, math.inf) as response:
                 if response.status != _UNAUTHORIZED or headers or parts.username is None:
                     _check_response(response)
-                    for jpeg in split_jpegs(iter(lambda: response.read1(_BLOCK_BYTES), b"")):
+                    for jpeg in _frames(response):
                         consume(_PART % (len(jpeg), jpeg))
                     return
                 challenges = response.headers.getlist("WWW-Authenticate")
@@ -99,6 +99,20 @@ def split_jpegs(blocks: Iterable[bytes]) -> Iterator[bytes]:
             position = max(position, len(buffer) - 1)
         if len(buffer) > _MAX_FRAME_BYTES:
             raise InvalidMediaError(f"the source sent {_MAX_FRAME_BYTES} bytes without a JPEG; accepted: Motion JPEG")
+
+
+def _frames(response: urllib3.HTTPResponse) -> Iterator[bytes]:
+    """Yield the JPEGs of a response, unless it is a snapshot that has no Content-Length to say so."""
+    jpegs = split_jpegs(iter(lambda: response.read1(_BLOCK_BYTES), b""))
+    if not response.headers.get("Content-Type", "").lower().startswith("multipart/"):
+        first, second = next(jpegs, None), next(jpegs, None)
+        if first is not None and second is None:
+            raise InvalidMediaError(
+                "the source sends one snapshot, not a live stream of JPEGs; use the camera's RTSP or Motion JPEG URL"
+            )
+        if second is not None:
+            yield second  # the first one is outdated by now
+    yield from jpegs
 
 
 def _check_response(response: urllib3.HTTPResponse) -> None:

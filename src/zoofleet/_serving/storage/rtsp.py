@@ -7,6 +7,7 @@ it connects to this process, which passes the bytes on, to and from an address t
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import re
 import ssl
 from collections.abc import AsyncIterator, Sequence
@@ -17,7 +18,8 @@ from urllib.parse import SplitResult
 from zoofleet._serving.storage.hosts import Hosts
 from zoofleet._serving.storage.schemes import LIVE_PORTS
 from zoofleet._serving.storage.uris import denied, shown, split
-from zoofleet.errors import PermissionDeniedError, UnavailableError
+from zoofleet._wire.fingerprints import checked_fingerprint
+from zoofleet.errors import InvalidMediaError, MediaPermissionError, PermissionDeniedError, UnavailableError
 
 __all__ = ["LiveSources"]
 
@@ -32,6 +34,11 @@ _MAX_ANSWERS: Final = 64 * 1024
 
 _LEADS_AWAY: Final = re.compile(rb"^(location:|\$)", re.IGNORECASE | re.MULTILINE)
 """A redirect as FFmpeg reads it, or a packet before its time, behind which one could hide."""
+
+_STATUS: Final = re.compile(rb"RTSP/1\.0 (\d{3})")
+_ALGORITHM: Final = re.compile(
+    rb'^www-authenticate: *digest(?:.*?algorithm *= *"?([\w-]{1,20}))?', re.IGNORECASE | re.MULTILINE
+)
 
 
 class LiveSources:
@@ -51,15 +58,23 @@ class LiveSources:
             raise denied(uri)
 
     @asynccontextmanager
-    async def relay(self, uri: str) -> AsyncIterator[str]:
+    async def relay(self, uri: str, fingerprint: str = "") -> AsyncIterator[str]:
         """Connect to a source, and give the block the URL on this machine at which FFmpeg finds it, once.
 
         The connection ends with the block, or where the source is silent for too long.
+
+        Args:
+            uri: the source.
+            fingerprint: the SHA-256 of the only certificate that an `rtsps` source may have. Empty to verify it by the
+                system's authorities.
+
+        Raises:
+            InvalidMediaError: the certificate is not trusted, or the source requires what FFmpeg does not support.
         """
         self.check(uri)
         parts = split(uri)
         async with asyncio.timeout(_CONNECT_SECONDS):
-            source = await self._connect(parts)
+            source = await self._connect(parts, checked_fingerprint(fingerprint, uri))
         relay = _Relay(uri, *source)
         try:
             # Not listening yet: who is cancelled as it begins to would leave it behind.
@@ -74,8 +89,31 @@ class LiveSources:
         finally:
             await relay.close()
 
-    async def _connect(self, parts: SplitResult) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        tls = await asyncio.to_thread(ssl.create_default_context) if parts.scheme == "rtsps" else None
+    async def _connect(self, parts: SplitResult, fingerprint: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        if parts.scheme != "rtsps":
+            return await self._open(parts, None)
+        problem = f"does not have the fingerprint {fingerprint}"
+        if not fingerprint:
+            try:
+                return await self._open(parts, await asyncio.to_thread(ssl.create_default_context))
+            except ssl.SSLCertVerificationError as error:
+                problem = f"is not trusted ({error.verify_message})"
+        # Nothing is sent on this connection unless the certificate is the pinned one.
+        unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+        reader, writer = await self._open(parts, unverified)
+        found = hashlib.sha256(writer.get_extra_info("ssl_object").getpeercert(binary_form=True)).hexdigest()
+        if found == fingerprint:
+            return reader, writer
+        writer.transport.abort()
+        raise InvalidMediaError(
+            f"the source's certificate {problem}; if it is the camera's own, add the camera with --tls-fingerprint "
+            f"{found}"
+        )
+
+    async def _open(
+        self, parts: SplitResult, tls: ssl.SSLContext | None
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         failure: OSError | None = None
         port = self._hosts.port(parts)
         for address in await asyncio.to_thread(self._hosts.addresses, parts.hostname or "", port):
@@ -105,9 +143,21 @@ class _Relay:
         """The connection to FFmpeg."""
 
     def check(self) -> None:
-        """Raise what has ended the connection, if it was not FFmpeg."""
+        """Raise what has ended the connection, if it was not FFmpeg or if FFmpeg's error would not name the remedy."""
         if self._error is not None:
             raise self._error
+        *_, status, answer = [b"", *_STATUS.split(self._answers or b"")]
+        if status == b"461":
+            raise InvalidMediaError(
+                "the source does not send video over TCP (RTSP status 461), and UDP is not supported; enable RTP over "
+                "RTSP (TCP) in the camera, or put a relay such as MediaMTX in front of it"
+            )
+        algorithm = [b"", *_ALGORITHM.findall(answer)][-1].decode()  # FFmpeg answers the last challenge
+        if status == b"401" and algorithm and not algorithm.upper().startswith("MD5"):
+            raise InvalidMediaError(
+                f"the source refused the request: RTSP status 401, and its Digest algorithm {algorithm} is not "
+                "supported; set the camera to MD5"
+            )
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve FFmpeg until one side ends, and nobody else on this machine."""
@@ -159,7 +209,8 @@ class _Relay:
         if self._answers is not None:
             self._answers += data.replace(b"\r", b"")  # which FFmpeg leaves out wherever it stands
             if _LEADS_AWAY.search(self._answers) or len(self._answers) > _MAX_ANSWERS:
-                raise PermissionDeniedError(
-                    f"{shown(self._uri)} redirects to another address; camera redirects are not followed"
+                raise MediaPermissionError(
+                    f"{shown(self._uri)} redirects to another address; camera redirects are not followed, so use that "
+                    "address"
                 )
         return data

@@ -126,13 +126,14 @@ class Storage:
         return split(uri).scheme in LIVE_PORTS
 
     @asynccontextmanager
-    async def relay(self, uri: str) -> AsyncIterator[str]:
+    async def relay(self, uri: str, fingerprint: str = "") -> AsyncIterator[str]:
         """Connect to a live source, and give the block the URL on this machine at which FFmpeg finds it, once.
 
-        The connection ends with the block, or where the source is silent for too long.
+        The connection ends with the block, or where the source is silent for too long. A `fingerprint` pins the
+        certificate of an `rtsps` source.
         """
         with _errors(uri):
-            async with self._live.relay(uri) as url:
+            async with self._live.relay(uri, fingerprint) as url:
                 yield url
 
     def watch(self, uri: str, consume: Callable[[bytes], None]) -> None:

@@ -1,0 +1,78 @@
+"""Compares the frames that a stream delivers with those that its tasks ask for."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median_low
+from typing import Final
+
+from zoofleet.errors import SourceUnavailableError, UnavailableError, ZoofleetError
+from zoofleet.v1 import vision_pb2
+from zoofleet.v1.streams_pb2 import Stream
+
+_GAP_SECONDS: Final = 2.0
+_GAP_INTERVALS: Final = 3
+"""Frames that are further apart than both have a gap between them. Every pause that ends moving tracks is one."""
+
+_WINDOW_SECONDS: Final = 30.0
+_MIN_SECONDS: Final = 10.0
+_MIN_SHARE: Final = 0.5
+"""A stream is degraded if it has analyzed less than this share of the wanted frames in the window."""
+
+
+class Cadence:
+    """Follows the frames of one connection.
+
+    Args:
+        settings: the stream's settings.
+    """
+
+    def __init__(self, settings: Stream) -> None:
+        rules = [task.video for task in settings.tasks]
+        self._rate = max((rule.frames_per_second for rule in rules), default=0.0)
+        self._steps = [rule.frame_step or 1 for rule in rules if not (rule.frames_per_second or rule.key_frames)]
+        self._intervals: deque[float] = deque(maxlen=16)
+        self._window: deque[tuple[float, int]] = deque()
+        """Each recent frame's presentation time, and how many frames were wanted up to it."""
+
+    def add(self, frame: vision_pb2.FrameResults) -> ZoofleetError | None:
+        """Take the next frame, and return the reason for a gap before it. The camera's is a SourceUnavailableError."""
+        window, pts, dropped = self._window, frame.pts.ToMicroseconds() / 1e6, frame.dropped_frame_count
+        before, wanted = window[-1] if window else (pts, 0)
+        window.append((pts, wanted + 1 + dropped))
+        while len(window) > 2 and window[1][0] <= pts - _WINDOW_SECONDS:
+            window.popleft()
+        if (elapsed := pts - before) <= 0:
+            return None
+        interval = self._interval()
+        self._intervals.append(elapsed / (1 + dropped))
+        if interval is None or elapsed <= max(_GAP_SECONDS, _GAP_INTERVALS * interval):
+            return None
+        if dropped * interval > elapsed / 2:
+            return UnavailableError(f"the worker fell behind, and dropped {dropped} frames in {elapsed:.1f} s")
+        return SourceUnavailableError(f"the source sent no frame for {elapsed:.1f} s")
+
+    def shortfall(self) -> str:
+        """Return by how much and why the stream is degraded, or an empty string if it is not."""
+        if not self._window:
+            return ""
+        (start, first), (end, last) = self._window[0], self._window[-1]
+        if (seconds := end - start) < _MIN_SECONDS:
+            return ""
+        analyzed, offered = (len(self._window) - 1) / seconds, (last - first) / seconds
+        wanted = max(self._rate, offered)
+        if analyzed >= _MIN_SHARE * wanted:
+            return ""
+        if analyzed / offered < offered / wanted:
+            reason = "the worker drops the others; add workers, lower the frame rate or raise --max-delay"
+        else:
+            reason = f"the camera delivers {offered:.3g}; check it and its network, or lower --frames-per-second"
+        return f"{analyzed:.3g} of {wanted:.3g} frames/s are analyzed: {reason}"
+
+    def _interval(self) -> float | None:
+        """Return the expected seconds between frames. None if they are not known yet."""
+        expected = [1 / self._rate] if self._rate else []
+        if self._steps:
+            expected.append(median_low(self._intervals) if self._intervals else min(self._steps) / 25)
+        # Key frames come at irregular intervals.
+        return min(expected, default=max(self._intervals, default=None))

@@ -1,0 +1,105 @@
+"""Decides when, and on which worker, a stream tries its camera again."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection
+from typing import Final
+
+from zoofleet._wire.backoff import backoff
+from zoofleet.errors import (
+    InvalidMediaError,
+    ItemTooLargeError,
+    SourceUnavailableError,
+    UnavailableError,
+    ZoofleetError,
+)
+
+FIRST_PAUSE: Final = 0.25
+_LONGEST_PAUSE: Final = 5.0
+"""Seconds between attempts after a failure."""
+
+_SOURCE_ATTEMPTS: Final = 2
+"""Attempts without a frame after which another worker is tried, which may have another route to the camera."""
+
+_FREE_CRASHES: Final = 3
+_LONGEST_CRASH_PAUSE: Final = 300.0
+"""A stream may be what kills its workers. After so many have died under it in a row, its backoff grows to this."""
+
+_LOGIN_MINUTES: Final = (2, 5, 15, 30)
+"""The pauses after refused logins. Cameras lock out an address after about five of them."""
+
+_QUICK_LOGINS: Final = 2
+"""How many other workers are tried without such a pause, if their logins may fare differently."""
+
+_SOURCE_ERRORS: Final = (SourceUnavailableError, InvalidMediaError, ItemTooLargeError)
+
+# A class of its own would reach schedulers and clients of 0.3 as an InvalidArgumentError, and their workers lack it.
+_REFUSED_LOGIN: Final = re.compile(r"the source refused the request: (?:Server returned|\w+ status) (401|403)\b")
+
+
+def is_source_error(error: ZoofleetError) -> bool:
+    """Return whether an error is the camera's, and not the worker's."""
+    return isinstance(error, _SOURCE_ERRORS)
+
+
+def is_refused_login(message: str) -> bool:
+    """Return whether an error message says that a camera has refused a login."""
+    return _REFUSED_LOGIN.match(message) is not None
+
+
+class Retries:
+    """The failures of a stream since it was last healthy.
+
+    Args:
+        has_secret: whether each worker has its own copy of the login.
+    """
+
+    def __init__(self, *, has_secret: bool) -> None:
+        self._has_secret = has_secret
+        self._pauses = backoff(FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5)
+        self._failures: Counter[str] = Counter()
+        self._crashes = self._quick_logins = self._slow_logins = 0
+
+    def preferred(self, workers: Collection[str]) -> list[str]:
+        """Return the ids of the workers to choose from. Those that have failed get another turn after all others."""
+        if not self._untried(workers):
+            self._failures.clear()
+        untried = self._untried(workers)
+        return [worker for worker in untried if self._failures[worker]] or untried
+
+    def failed(
+        self, worker: str, error: ZoofleetError, workers: Collection[str], *, has_crashed: bool
+    ) -> tuple[float, ZoofleetError]:
+        """Note a failed attempt. Return the seconds until the next one, and the error to report.
+
+        Args:
+            worker: the id of the worker that made it.
+            error: why it ended.
+            workers: the ids of the workers that could run the stream.
+            has_crashed: whether the worker was lost without a word.
+        """
+        refusal = _REFUSED_LOGIN.match(str(error))
+        self._failures[worker] += 1 if is_source_error(error) and not refusal else _SOURCE_ATTEMPTS
+        self._crashes += has_crashed
+        pause = next(self._pauses)
+        if has_crashed and self._crashes >= _FREE_CRASHES:
+            pause = min(pause * 2 ** min(self._crashes, 16), _LONGEST_CRASH_PAUSE)
+            return pause, UnavailableError(
+                f"{self._crashes} workers in a row were lost while running it, the last one workers/{worker}; "
+                f"retrying in {pause:.0f} s"
+            )
+        if refusal is None:
+            return pause, error
+        may_differ = self._has_secret or refusal[1] == "403"  # a camera may admit only some addresses
+        if may_differ and self._quick_logins < _QUICK_LOGINS and self._untried(workers):
+            self._quick_logins += 1
+            return pause, error
+        minutes = _LOGIN_MINUTES[min(self._slow_logins, len(_LOGIN_MINUTES) - 1)]
+        self._slow_logins += 1
+        advice = f"to avoid a lockout, the next attempt is in {minutes} minutes, or after 'zoofleet cameras resume'"
+        return 60.0 * minutes, InvalidMediaError(f"{error}; {advice}")
+
+    def _untried(self, workers: Collection[str]) -> list[str]:
+        return [worker for worker in workers if self._failures[worker] < _SOURCE_ATTEMPTS]

@@ -18,12 +18,13 @@ set(CMAKE_VISIBILITY_INLINES_HIDDEN ON)
 set(ZOOFLEET_INSTALL_DIR zoofleet/models/ops)
 
 find_package(Threads REQUIRED)
+set(convolution convolution.cpp depthwise.cpp matrix_product.cpp winograd.cpp)
 add_library(zoofleet_ops SHARED correlation.cpp launchers.cpp nms.cpp paste_masks.cpp resize.cpp rle.cpp roi_align.cpp
-            upsampled_argmax.cpp winograd.cpp)
+            upsampled_argmax.cpp ${convolution})
 # Contraction to fused multiply-add would round differently from one instruction set to the next.
 target_compile_options(zoofleet_ops PRIVATE -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wall -Wextra)
 # The convolution is held to a tolerance, not to the bit, and is twice as fast with it.
-set_source_files_properties(winograd.cpp PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
+set_source_files_properties(${convolution} PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
 # The C++ runtime is linked in and hidden: the library must load beside whichever one torch or conda brought along.
 set(link_options -static-libstdc++ -static-libgcc -Wl,-s -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/exports.map)
 target_link_options(zoofleet_ops PRIVATE ${link_options})

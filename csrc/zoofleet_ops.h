@@ -14,8 +14,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-// Raised with every change below, so that a stale library is refused instead of called with the wrong
-// arguments.
+// Raised with every change of a function below, so that a stale library is refused instead of called with
+// the wrong arguments. A library that lacks a function is refused too.
 #define ZOOFLEET_OPS_ABI 10
 
 #ifdef __CUDACC_RTC__
@@ -102,14 +102,25 @@ typedef struct {
     double threshold;
 } zoofleet_paste_params;
 
-// One convolution in float32: 3x3 with stride 1 and a padding equal to its dilation, or 1x1 without padding.
+typedef enum {
+    ZOOFLEET_IDENTITY = 0,
+    ZOOFLEET_RELU = 1,
+    ZOOFLEET_RELU6 = 2,
+    ZOOFLEET_HARDSWISH = 3,
+} zoofleet_activation;
+
+// One square convolution in float32, padded with zeros. `groups` is 1, or equal to both numbers of channels.
+// With one group, a dilation above 1 needs a 3x3 kernel, stride 1 and a padding equal to the dilation.
 typedef struct {
-    int64_t in_channels, out_channels, kernel_size;
-    int64_t batch, height, width;  // of the input; not read where weights are packed
-    int64_t step;                  // the dilation of a 3x3 convolution, the stride of a 1x1 one
-    int32_t lanes;                 // floats in a vector: 4, 8 or 16
-    int32_t relu;                  // 1: negative outputs become 0
-} zoofleet_winograd_params;
+    int64_t in_channels, out_channels, kernel_size, stride, padding, dilation, groups;
+    int32_t lanes;  // floats in a vector: 4, 8 or 16
+    // Packed weights do not depend on the remaining fields.
+    int32_t activation;            // a zoofleet_activation
+    int32_t accumulate;            // 1: the output's old values are added before the activation
+    int32_t pool;                  // 1: a 3x3 max pooling with stride 2 and padding 1 follows the activation;
+                                   // needs one group, a stride above 1 and no `accumulate`
+    int64_t batch, height, width;  // of the input, which must be large enough for one output
+} zoofleet_conv_params;
 
 // Returns the ZOOFLEET_OPS_ABI that the library was built with. The CUDA kernels have a symbol that ends in
 // it.
@@ -139,20 +150,20 @@ ZOOFLEET_API int32_t zoofleet_roi_align_backward(const zoofleet_roi_align_params
                                                  void* grad_input);
 
 // Returns the fastest `lanes` on this CPU. The others work too.
-ZOOFLEET_API int32_t zoofleet_winograd_lanes(void);
+ZOOFLEET_API int32_t zoofleet_conv_lanes(void);
 
-// Returns the number of floats in packed weights, or -1 if the channels, kernel size or lanes are invalid.
-ZOOFLEET_API int64_t zoofleet_winograd_packed_size(const zoofleet_winograd_params* params);
+// Returns the number of floats in packed weights, or -1 if the convolution is not supported.
+ZOOFLEET_API int64_t zoofleet_conv_packed_size(const zoofleet_conv_params* params);
 
-// Transforms weight (out_channels, in_channels, kernel_size, kernel_size) and bias (out_channels), which may
-// be NULL.
-ZOOFLEET_API int32_t zoofleet_winograd_pack(const zoofleet_winograd_params* params, const float* weight,
-                                            const float* bias, float* packed);
+// Packs weight (out_channels, kernel_size, kernel_size, in_channels / groups) and bias (out_channels), which
+// may be NULL.
+ZOOFLEET_API int32_t zoofleet_conv_pack(const zoofleet_conv_params* params, const float* weight,
+                                        const float* bias, float* packed);
 
-// Convolves input (batch, height, width, in_channels) into output (batch, rows, columns, out_channels). The
-// result does not depend on the number of threads or on the other images of the batch.
-ZOOFLEET_API int32_t zoofleet_winograd(const zoofleet_winograd_params* params, const float* input,
-                                       const float* packed, int32_t threads, float* output);
+// Convolves input (batch, height, width, in_channels) into output (batch, rows, columns, out_channels), which
+// must not overlap. The result does not depend on the number of threads or on the other images of the batch.
+ZOOFLEET_API int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input,
+                                   const float* packed, int32_t threads, float* output);
 
 // The next two functions write COCO's compressed run lengths (`counts` of pycocotools) of several masks, one
 // after the other: those of mask i are counts[offsets[i]] to counts[offsets[i + 1]]. `capacity` is the size

@@ -18,6 +18,7 @@ __all__ = [
     "ABI",
     "ArgmaxParams",
     "ArgmaxTaps",
+    "ConvParams",
     "CorrelationParams",
     "Cuda",
     "PasteParams",
@@ -25,7 +26,6 @@ __all__ = [
     "ResizeParams",
     "ResizeTaps",
     "RoIAlignParams",
-    "WinogradParams",
     "built",
     "check",
     "cpu",
@@ -145,19 +145,24 @@ class ArgmaxTaps(ctypes.Structure):
     )
 
 
-class WinogradParams(ctypes.Structure):
-    """The C structure `zoofleet_winograd_params`."""
+class ConvParams(ctypes.Structure):
+    """The C structure `zoofleet_conv_params`."""
 
     _fields_ = (
         ("in_channels", c_int64),
         ("out_channels", c_int64),
         ("kernel_size", c_int64),
+        ("stride", c_int64),
+        ("padding", c_int64),
+        ("dilation", c_int64),
+        ("groups", c_int64),
+        ("lanes", c_int32),
+        ("activation", c_int32),
+        ("accumulate", c_int32),
+        ("pool", c_int32),
         ("batch", c_int64),
         ("height", c_int64),
         ("width", c_int64),
-        ("step", c_int64),
-        ("lanes", c_int32),
-        ("relu", c_int32),
     )
 
 
@@ -175,7 +180,7 @@ _GRADIENTS = (c_void_p, c_void_p, c_void_p)
 _RESIZE = (ctypes.POINTER(ResizeParams), ctypes.POINTER(ResizeTaps), c_void_p, c_void_p)
 _AXIS = ctypes.POINTER(ResizeAxis)
 _ARGMAX = (ctypes.POINTER(ArgmaxParams), ctypes.POINTER(ArgmaxTaps), c_void_p)
-_WINOGRAD = ctypes.POINTER(WinogradParams)
+_CONV = ctypes.POINTER(ConvParams)
 _ENCODED = (c_int32, c_void_p, c_int64, c_void_p)
 _NMS = (c_void_p, c_void_p, c_void_p, c_int64, c_double, c_int32)
 _SIGNATURES: Final = {
@@ -191,10 +196,10 @@ _SIGNATURES: Final = {
     "zoofleet_look_up": (None, (c_void_p, c_int64, c_int64, c_void_p, c_int32, c_void_p)),
     "zoofleet_upsampled_argmax": (c_int32, (*_ARGMAX, c_int32, c_void_p)),
     "zoofleet_compress_runs": (c_int32, (c_void_p, c_void_p, c_int64, *_ENCODED)),
-    "zoofleet_winograd_lanes": (c_int32, ()),
-    "zoofleet_winograd_packed_size": (c_int64, (_WINOGRAD,)),
-    "zoofleet_winograd_pack": (c_int32, (_WINOGRAD, c_void_p, c_void_p, c_void_p)),
-    "zoofleet_winograd": (c_int32, (_WINOGRAD, c_void_p, c_void_p, c_int32, c_void_p)),
+    "zoofleet_conv_lanes": (c_int32, ()),
+    "zoofleet_conv_packed_size": (c_int64, (_CONV,)),
+    "zoofleet_conv_pack": (c_int32, (_CONV, c_void_p, c_void_p, c_void_p)),
+    "zoofleet_conv": (c_int32, (_CONV, c_void_p, c_void_p, c_int32, c_void_p)),
     "zoofleet_nms_cuda_workspace": (c_int64, (c_int64, c_int32)),
     "zoofleet_nms_cuda": (c_int32, (_CUDA, *_NMS, c_void_p, c_void_p, c_void_p, c_void_p)),
     "zoofleet_roi_align_cuda": (c_int32, (_CUDA, _PARAMS, c_void_p, c_void_p, c_void_p, c_void_p)),

@@ -11,6 +11,7 @@ from torch import nn
 
 from zoofleet._catalog import ModelName
 from zoofleet._wire.kinds import TaskKind
+from zoofleet.models.ops._convolution import LANES
 from zoofleet.models.swin_transformer import SwinTransformer
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import Folds, Part, assemble, memory_bytes
@@ -68,7 +69,7 @@ def test_winograd_replaces_what_it_supports_and_leaves_the_model_unchanged(tmp_p
         expected = model(images)
     form = assemble(model, FLOAT32, [Part("", folds.within(""), engine="winograd")], tmp_path)
     torch.testing.assert_close(form(images), expected, rtol=1e-4, atol=1e-5)
-    assert sum(isinstance(child, nn.Conv2d) for child in form.modules()) == 5
+    assert sum(isinstance(child, nn.Conv2d) for child in form.modules()) == (2 if LANES > 4 else 5)
     assert memory_bytes(form, model, []) > 3 * 36 * 16 * 16 * 4
     assert torch.equal(model(images), expected)
 

@@ -1,81 +1,237 @@
-"""Eager torch, with dense 3x3 and 1x1 convolutions replaced by the kernel of `csrc/winograd.cpp`."""
+"""Eager torch, with convolutions replaced by those of `csrc/` and fused with the layers that follow them.
+
+A fusion removes an intermediate result, so it needs proof that nothing else reads that result. The proof is a known
+`forward` method. Modules with hooks, such as the one that takes a classifier's embedding, stay as they are.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, TypeGuard
 
+import torch
 from torch import Tensor, nn
+from torch.nn.functional import interpolate
 
-from zoofleet.models.ops._winograd import pack_weights, winograd_conv2d
+from zoofleet.models import mobilenetv2, mobilenetv3
+from zoofleet.models._utils import IntermediateLayerGetter
+from zoofleet.models.ops import FeaturePyramidNetwork
+from zoofleet.models.ops._convolution import (
+    LANES,
+    Activation,
+    Geometry,
+    add_conv2d_,
+    conv2d,
+    is_supported,
+    pack_weights,
+)
+from zoofleet.models.resnet import BasicBlock, Bottleneck, ResNet
 from zoofleet.worker.plans.engines.base import Engine, Run
 
 __all__ = ["WinogradEngine"]
 
 _MIN_CHANNELS: Final = 16
-"""With fewer input or output channels, the transforms cost more than the multiplications that they save."""
+"""With fewer channels, most of each vector is padding."""
 
 _MAX_DILATION: Final = 4
-"""A larger dilation splits a feature map into grids so small that most of each tile is padding."""
+"""A larger dilation splits a feature map into grids so small that most of each Winograd tile is padding."""
+
+_ACTIVATIONS: Final[Mapping[type[nn.Module], Activation]] = {
+    nn.ReLU: Activation.RELU,
+    nn.ReLU6: Activation.RELU6,
+    nn.Hardswish: Activation.HARDSWISH,
+}
 
 
 class WinogradEngine(Engine):
-    """Replaces each convolution that the kernel supports; torch runs the others."""
+    """Replaces each convolution that the kernels support; torch runs the others."""
 
     def applies(self, module: nn.Module) -> bool:
-        """Return whether the region has such a convolution."""
-        return any(map(_is_supported, module.modules()))
+        """Return whether the region has such a convolution, other than a transformer's patch embedding."""
+        return any(_is_replaceable(conv) and conv.in_channels >= _MIN_CHANNELS for conv in module.modules())
 
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
         """Return the region with its convolutions replaced."""
         holder = nn.Sequential(module())  # the region may itself be a convolution
-        for parent in list(holder.modules()):
-            # Unlike `named_children`, this lists a shared child at each of its places.
-            names = [name for name, _ in parent.named_modules(remove_duplicate=False) if name and "." not in name]
-            for index, name in enumerate(names):
-                conv = parent.get_submodule(name)
-                if _is_supported(conv):
-                    relu = _take_relu(parent, names[index + 1 :])
-                    setattr(parent, name, _Convolution(conv, relu=relu))
+        _rewrite(holder)
         return holder[0]
 
 
 class _Convolution(nn.Module):
     packed: Tensor
 
-    def __init__(self, conv: nn.Conv2d, *, relu: bool) -> None:
+    def __init__(self, conv: nn.Conv2d) -> None:
         super().__init__()
-        self.register_buffer("packed", pack_weights(conv.weight, conv.bias))
-        self._arguments = (conv.out_channels, conv.kernel_size[0], max(*conv.dilation, *conv.stride), relu)
+        self.geometry = _geometry(conv)
+        self.activation = Activation.IDENTITY
+        self.pool = False
+        self.register_buffer("packed", pack_weights(conv.weight, conv.bias, self.geometry))
+
+    def absorb(self, layer: nn.Module) -> bool:
+        """Take over the work of the next layer if possible, and return whether it did."""
+        if _has_hooks(layer) or self.pool:
+            return False
+        if type(layer) in _ACTIVATIONS and self.activation is Activation.IDENTITY:
+            self.activation = _ACTIVATIONS[type(layer)]
+            return True
+        if type(layer) is nn.MaxPool2d and self.geometry.groups == 1 and self.geometry.stride > 1:
+            options = (layer.kernel_size, layer.stride, layer.padding, layer.dilation)
+            self.pool = options == (3, 2, 1, 1) and not layer.ceil_mode and not layer.return_indices
+            return self.pool
+        return type(layer) is nn.Identity  # a folded batch norm
 
     def forward(self, images: Tensor) -> Tensor:
-        return winograd_conv2d(images, self.packed, *self._arguments)
+        return conv2d(images, self.packed, self.geometry, self.activation, self.pool)
+
+    def add_to(self, total: Tensor, images: Tensor) -> Tensor:
+        """Add the convolution to `total` in place, before the activation, and return `total`."""
+        add_conv2d_(total, images, self.packed, self.geometry, self.activation)
+        return total
 
 
-def _is_supported(module: nn.Module) -> TypeGuard[nn.Conv2d]:
-    if type(module) is not nn.Conv2d or module.groups != 1 or module.padding_mode != "zeros":
-        return False
-    if min(module.in_channels, module.out_channels) < _MIN_CHANNELS:
-        return False
-    if module.kernel_size == (1, 1):
-        return (module.padding, module.dilation) == ((0, 0), (1, 1)) and module.stride[0] == module.stride[1]
-    is_same = (module.kernel_size, module.stride, module.padding) == ((3, 3), (1, 1), module.dilation)
-    return is_same and module.dilation[0] == module.dilation[1] <= _MAX_DILATION
+class _Residual(nn.Module):
+    """A residual block whose last convolution adds to the shortcut in place.
 
-
-def _take_relu(parent: nn.Module, following: list[str]) -> bool:
-    """Remove the ReLU that follows a convolution, and return whether there was one.
-
-    Only a plain sequence proves that nothing else reads the convolution's output.
+    Attributes:
+        owns_input: whether nothing else reads the block's input, so that it need not be copied.
     """
-    if type(parent).forward is not nn.Sequential.forward:
-        return False
-    for name in following:
-        child = parent.get_submodule(name)
-        if type(child) is nn.ReLU:
+
+    def __init__(self, body: list[nn.Module], last: _Convolution, shortcut: _Convolution | None) -> None:
+        super().__init__()
+        self.body, self.last, self.shortcut = nn.Sequential(*body), last, shortcut
+        self.owns_input = False
+        _rewrite(self.body)
+        self.body = nn.Sequential(*(layer for layer in self.body if not _is_identity(layer)))
+
+    def forward(self, x: Tensor) -> Tensor:
+        hidden = self.body(x)
+        if self.shortcut is not None:
+            x = self.shortcut(x)
+        elif not self.owns_input:
+            x = x.clone(memory_format=torch.channels_last)
+        return self.last.add_to(x, hidden)
+
+
+class _Pyramid(nn.Module):
+    """A `FeaturePyramidNetwork` whose lateral convolutions add to the upsampled level above in place."""
+
+    def __init__(self, pyramid: FeaturePyramidNetwork, laterals: list[_Convolution]) -> None:
+        super().__init__()
+        self.laterals, self.layers, self.coarser = nn.ModuleList(laterals), pyramid.layer_blocks, pyramid.extra_blocks
+        self._stages = list(zip(laterals, self.layers, strict=True))
+
+    def forward(self, x: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        levels: dict[str, Tensor] = {}
+        merged: Tensor | None = None
+        for (name, level), (lateral, layer) in reversed(list(zip(x.items(), self._stages, strict=True))):
+            if merged is None:
+                merged = lateral(level)
+            else:
+                above = interpolate(merged, size=level.shape[-2:]).contiguous(memory_format=torch.channels_last)
+                merged = lateral.add_to(above, level)
+            levels[name] = layer(merged)
+        levels = dict(reversed(levels.items()))
+        return levels if self.coarser is None else self.coarser(levels, x)
+
+
+def _rewrite(parent: nn.Module) -> None:
+    """Replace the convolutions and residual blocks below a module."""
+    previous: nn.Module | None = None  # the replaced child whose output only the current child reads
+    for name, child in list(parent._modules.items()):
+        if child is None:
+            continue
+        if isinstance(previous, _Convolution) and previous.absorb(child):
             setattr(parent, name, nn.Identity())
-            return True
-        if not isinstance(child, nn.Identity):  # a folded batch norm
-            break
-    return False
+        elif _is_replaceable(child):
+            setattr(parent, name, previous := _Convolution(child))
+        elif (block := _fused_block(child)) is not None:
+            block.owns_input = previous is not None
+            setattr(parent, name, previous := block)
+        else:
+            _rewrite(child)
+            previous = None
+            if type(child) is FeaturePyramidNetwork and (pyramid := _fused_pyramid(child)) is not None:
+                setattr(parent, name, pyramid)
+        if not _feeds_only_next(parent, name):
+            previous = None
+
+
+def _feeds_only_next(parent: nn.Module, name: str) -> bool:
+    """Return whether a child's output goes to the next child and nowhere else."""
+    if type(parent) is IntermediateLayerGetter:
+        return name not in parent.return_layers
+    if type(parent) is ResNet:
+        return name in ("conv1", "bn1", "relu")
+    return type(parent).forward is nn.Sequential.forward
+
+
+def _fused_block(block: nn.Module) -> _Residual | None:
+    """Return the replacement of a residual block. None for other modules, and where the addition cannot be fused."""
+    shortcut: nn.Module | None = None
+    activation: nn.Module
+    if type(block) is BasicBlock or type(block) is Bottleneck:
+        layers = [block.conv1, block.bn1, block.relu, block.conv2, block.bn2]
+        if isinstance(block, Bottleneck):
+            layers += [block.relu, block.conv3, block.bn3]
+        shortcut, activation = block.downsample, block.relu
+    elif type(block) in (mobilenetv2.InvertedResidual, mobilenetv3.InvertedResidual) and block.use_shortcut:
+        layers, activation = list(block.children()), nn.Identity()
+    else:
+        return None
+    *body, last = _flattened(*layers)
+    projection = [] if shortcut is None else list(_flattened(shortcut))
+    if any(map(_has_hooks, block.modules())) or len(projection) > 1:
+        return None
+    if not _is_replaceable(last) or not all(map(_is_replaceable, projection)):
+        return None
+    fused = _Convolution(last)
+    if not fused.absorb(activation):
+        return None
+    return _Residual(body, fused, next((_Convolution(conv) for conv in projection if _is_replaceable(conv)), None))
+
+
+def _fused_pyramid(pyramid: FeaturePyramidNetwork) -> _Pyramid | None:
+    """Return the replacement of a rewritten pyramid. None if a lateral is more than a convolution."""
+    layers = list(_flattened(*pyramid.inner_blocks))
+    laterals = [layer for layer in layers if isinstance(layer, _Convolution)]
+    return None if laterals != layers or any(map(_has_hooks, pyramid.modules())) else _Pyramid(pyramid, laterals)
+
+
+def _flattened(*layers: nn.Module) -> Iterator[nn.Module]:
+    """Yield the layers of nested sequences, without identities."""
+    for layer in layers:
+        if isinstance(layer, nn.Sequential) and type(layer).forward is nn.Sequential.forward:
+            yield from _flattened(*layer)
+        elif not _is_identity(layer):
+            yield layer
+
+
+def _is_identity(module: nn.Module) -> bool:
+    return type(module) is nn.Identity
+
+
+def _has_hooks(module: nn.Module) -> bool:
+    return bool(module._forward_hooks or module._forward_pre_hooks)
+
+
+def _geometry(conv: nn.Conv2d) -> Geometry:
+    options = (conv.kernel_size, conv.stride, conv.padding, conv.dilation)
+    size, stride, padding, dilation = (int(pair[0]) for pair in options)
+    return Geometry(conv.in_channels, conv.out_channels, size, stride, padding, dilation, conv.groups)
+
+
+def _is_replaceable(module: nn.Module) -> TypeGuard[nn.Conv2d]:
+    if type(module) is not nn.Conv2d or module.padding_mode != "zeros" or _has_hooks(module):
+        return False
+    options = (module.kernel_size, module.stride, module.padding, module.dilation)
+    if any(isinstance(pair, str) or pair[0] != pair[1] for pair in options):
+        return False
+    conv = _geometry(module)
+    if conv.out_channels < _MIN_CHANNELS or conv.dilation > _MAX_DILATION or not is_supported(conv):
+        return False
+    # On Arm, the remaining kinds have not been measured against torch's.
+    is_winograd = (conv.kernel_size, conv.stride, conv.padding) == (3, 1, conv.dilation)
+    return LANES > 4 or (
+        conv.groups == 1 and conv.in_channels >= _MIN_CHANNELS and (conv.kernel_size == 1 or is_winograd)
+    )

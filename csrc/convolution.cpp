@@ -1,0 +1,258 @@
+// The entry points of the convolutions, and the direct method.
+//
+// A direct convolution is a matrix product with a row for each output pixel. With channels last, the inputs
+// under one row of the kernel are adjacent, so the product reads these segments in place. Only those that
+// cross the left or right edge are copied.
+
+#include "convolution.h"
+
+#include <vector>
+
+namespace zoofleet::conv {
+namespace {
+
+constexpr int64_t kBlock = 96;  // pixels that share one pass over the weights
+
+class Direct {
+  public:
+    // `count` is the most pixels that one call of `convolve` takes.
+    Direct(const Call& call, int64_t count)
+        : call_(call),
+          p_(call.p),
+          packing_(p_),
+          height_(output_side(p_, p_.height)),
+          width_(output_side(p_, p_.width)),
+          segment_(p_.kernel_size * p_.in_channels),
+          block_(block_size(count, kBlock)),
+          sums_(allocate(block_ * packing_.panel)),
+          edges_(allocate(p_.padding ? block_ * packing_.depth : 0)),
+          zeros_(p_.padding ? segment_ : 0),
+          segments_(p_.kernel_size * block_) {}
+
+    // Writes the output pixels from `begin` to `end`, which are counted through all images, to `output`.
+    void convolve(int64_t begin, int64_t end, float* output) {
+        // One product takes `together` segments whole, or `step` terms of one.
+        const int64_t together = packing_.depth <= kDepth ? p_.kernel_size : 1;
+        const int64_t step = round_up(ceil_div(segment_, ceil_div(segment_, kDepth)), kLine);
+        const int64_t products =
+            packing_.outputs / packing_.panel * (p_.kernel_size / together) * ceil_div(segment_, step);
+        for (int64_t first = begin; first < end; first += block_, output += block_ * p_.out_channels) {
+            const int64_t rows = std::min(block_, end - first);
+            locate(first, rows);
+            // Each product prefetches a part of the next block's input, and of its output or the next
+            // weights.
+            const int64_t next = lowest_input(first + rows);
+            const int64_t in_part = ceil_div(lowest_input(first + 2 * rows) - next, products);
+            const int64_t out_part = p_.pool ? 0 : ceil_div(rows * p_.out_channels, products);
+            Product m{nullptr,     block_,         0,     rows, together, 0, call_.packed, packing_.panel,
+                      sums_.get(), packing_.panel, false, {},   {}};
+            m.prefetch_output = !packing_.is_small();
+            for (int64_t k = 0, done = 0; k < packing_.outputs; k += packing_.panel) {
+                m.bias = call_.packed + packing_.bias() + k;
+                m.channels = std::min(packing_.panel, p_.out_channels - k);
+                for (int64_t i = 0; i < p_.kernel_size; i += together) {
+                    m.inputs = &segments_[i * block_];
+                    for (m.offset = 0; m.offset < segment_; m.offset += step, ++done) {
+                        m.depth = std::min(step, segment_ - m.offset);
+                        m.resume = i > 0 || m.offset > 0;
+                        const bool is_last = i + together == p_.kernel_size && m.offset + step >= segment_;
+                        m.output = is_last ? output + k : nullptr;
+                        const int64_t size = together * m.depth * m.panel;
+                        m.large = packing_.is_small()
+                                      ? Ahead(output, rows * p_.out_channels + done * out_part, out_part)
+                                      : Ahead(m.weights, size, size);
+                        m.small = Ahead(call_.input, next + done * in_part, in_part);
+                        multiply(p_, m);
+                        m.weights += size;
+                    }
+                }
+            }
+        }
+    }
+
+  private:
+    // About where the input under the last kernel row of an output pixel begins.
+    int64_t lowest_input(int64_t pixel) const {
+        const int64_t row = pixel / width_, y = row % height_ * p_.stride + p_.kernel_size - 1 - p_.padding;
+        return ((row / height_ * p_.height + y) * p_.width + pixel % width_ * p_.stride) * p_.in_channels;
+    }
+
+    // Finds the segments of `count` output pixels.
+    void locate(int64_t first, int64_t count) {
+        const Params p = p_;  // a copy stays in registers
+        const int64_t channels = p.in_channels, size = p.kernel_size;
+        int64_t image = first / (height_ * width_), row = first / width_ % height_, column = first % width_;
+        float* edge = edges_.get();
+        for (int64_t r = 0; r < count; ++r) {
+            const int64_t left = column * p.stride - p.padding;
+            const int64_t from = std::max<int64_t>(left, 0), to = std::min(left + size, p.width);
+            for (int64_t i = 0; i < size; ++i) {
+                const int64_t y = row * p.stride - p.padding + i;
+                const float* segment = zeros_.data();
+                if (y >= 0 && y < p.height && from < to) {
+                    segment = call_.input + ((image * p.height + y) * p.width + from) * channels;
+                    if (to - from < size) {
+                        std::fill_n(edge, segment_, 0.0f);
+                        std::copy_n(segment, (to - from) * channels, edge + (from - left) * channels);
+                        segment = edge;
+                        edge += segment_;
+                    }
+                }
+                segments_[i * block_ + r] = segment;
+            }
+            if (++column < width_) continue;
+            column = 0;
+            if (++row == height_) row = 0, ++image;
+        }
+        // The product takes rows in pairs.
+        for (int64_t i = 0; count % 2 && i < size; ++i) segments_[i * block_ + count] = segments_[i * block_];
+    }
+
+    const Call& call_;
+    const Params& p_;
+    const Packing packing_;
+    const int64_t height_, width_, segment_, block_;
+    const std::unique_ptr<float[], AlignedDelete> sums_, edges_;
+    const std::vector<float> zeros_;
+    std::vector<const float*> segments_;  // (kernel_size, block)
+};
+
+// One output row of a 3x3 max pooling with stride 2 and padding 1. NaN wins, as in torch.
+struct PoolRow {
+    const float* lines[3];
+    int64_t width, channels;
+    float* output;
+
+    template <int W>
+    ZOOFLEET_INLINE void pool(int64_t x, int64_t c) const {
+        using V = typename Lanes<W>::Vector;
+        const int64_t columns[] = {std::max<int64_t>(x - 1, 0), x, std::min(x + 1, width - 1)};
+        V most = *reinterpret_cast<const V*>(lines[1] + x * channels + c), nan = most;
+        for (const float* line : lines) {
+            for (const int64_t column : columns) {
+                const V value = *reinterpret_cast<const V*>(line + column * channels + c);
+                // GCC does not vectorize one selection with both conditions.
+                most = value > most ? value : most;
+                nan = value == value ? nan : value;
+            }
+        }
+        *reinterpret_cast<V*>(output + x / 2 * channels + c) = nan == nan ? most : nan;
+    }
+
+    template <int W>
+    ZOOFLEET_INLINE void run() const {
+        for (int64_t x = 0; x < width; x += 2) {
+            int64_t c = 0;
+            for (; c + W <= channels; c += W) pool<W>(x, c);
+            for (; c < channels; ++c) pool<1>(x, c);
+        }
+    }
+};
+
+// Computes pooled rows, counted through all images. Only three rows of the convolution exist at a time.
+void convolve_and_pool(const Call& call, int64_t first_row, int64_t end_row) {
+    const Params& p = call.p;
+    const int64_t height = output_side(p, p.height), width = output_side(p, p.width);
+    const int64_t pooled_height = ceil_div(height, 2), line = width * p.out_channels;
+    Direct direct(call, width);
+    const auto lines = allocate(3 * line);
+    int64_t newest = -1;
+    for (int64_t row = first_row; row < end_row; ++row) {
+        PoolRow step{{}, width, p.out_channels, call.output + row * ceil_div(width, 2) * p.out_channels};
+        for (int i = 0; i < 3; ++i) {
+            const int64_t y = std::clamp<int64_t>(row % pooled_height * 2 - 1 + i, 0, height - 1);
+            const int64_t source = row / pooled_height * height + y;
+            float* place = lines.get() + source % 3 * line;
+            if (source > newest) direct.convolve(source * width, (source + 1) * width, place);
+            newest = std::max(newest, source);
+            step.lines[i] = place;
+        }
+        run(p.lanes, step);
+    }
+}
+
+void convolve_directly(const Call& call, int64_t begin, int64_t end) {
+    Direct(call, end - begin).convolve(begin, end, call.output + begin * call.p.out_channels);
+}
+
+void pack_directly(const Params& p, const float* weight, float* packed) {
+    const Packing packing(p);
+    for (int64_t first = 0; first < packing.outputs; first += packing.panel) {
+        for (int64_t from = 0; from < packing.depth; from += kLine) {
+            for (int64_t k = 0; k < packing.panel; ++k) {
+                for (int64_t c = from; c < std::min(from + kLine, packing.depth); ++c) {
+                    packed[first * packing.depth + c * packing.panel + k] =
+                        first + k < p.out_channels ? weight[(first + k) * packing.depth + c] : 0.0f;
+                }
+            }
+        }
+    }
+}
+
+bool is_supported(const Params& p) {
+    if (std::min({p.in_channels, p.out_channels, p.kernel_size, p.stride, p.dilation}) < 1 || p.padding < 0) {
+        return false;
+    }
+    if (p.lanes != 4 && p.lanes != 8 && p.lanes != 16) return false;
+    if (p.pool && (p.groups != 1 || p.stride == 1 || p.accumulate)) return false;
+    if (p.groups == 1) return p.dilation == 1 || is_winograd(p);
+    return p.groups == p.in_channels && p.groups == p.out_channels;
+}
+
+bool is_valid_call(const Params& p) {
+    const int64_t side = std::min(p.height, p.width);
+    return is_supported(p) && p.activation >= ZOOFLEET_IDENTITY && p.activation <= ZOOFLEET_HARDSWISH &&
+           p.batch >= 0 && side > 0 && side + 2 * p.padding > p.dilation * (p.kernel_size - 1);
+}
+
+void convolve(const Call& call, int64_t threads) {
+    const Params& p = call.p;
+    const auto split = [&](auto method, int64_t count, int64_t least) {
+        parallel_for(std::min(threads, count / least), count, [&](int64_t begin, int64_t end) {
+            if (begin < end) method(call, begin, end);
+        });
+    };
+    const int64_t height = output_side(p, p.height);
+    if (is_winograd(p)) return split(winograd, winograd_tiles(p), 2 * kRows);
+    if (p.groups > 1) return split(depthwise, p.batch * height, 32);
+    if (p.pool) return split(convolve_and_pool, p.batch * ceil_div(height, 2), 4);
+    split(convolve_directly, p.batch * height * output_side(p, p.width), 2 * kRows);
+}
+
+}  // namespace
+}  // namespace zoofleet::conv
+
+int32_t zoofleet_conv_lanes(void) {
+#ifdef __x86_64__
+    if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma")) {
+        return __builtin_cpu_supports("avx512f") ? 16 : 8;
+    }
+#endif
+    return 4;
+}
+
+int64_t zoofleet_conv_packed_size(const zoofleet_conv_params* params) {
+    return zoofleet::conv::is_supported(*params) ? zoofleet::conv::Packing(*params).size() : -1;
+}
+
+int32_t zoofleet_conv_pack(const zoofleet_conv_params* params, const float* weight, const float* bias,
+                           float* packed) {
+    using namespace zoofleet::conv;
+    if (!is_supported(*params)) return ZOOFLEET_INVALID_ARGUMENT;
+    return zoofleet::guarded([&]() -> int32_t {
+        const Packing packing(*params);
+        (is_winograd(*params) ? winograd_pack : pack_directly)(*params, weight, packed);
+        std::fill_n(packed + packing.bias(), packing.outputs, 0.0f);
+        if (bias) std::copy_n(bias, params->out_channels, packed + packing.bias());
+        return ZOOFLEET_OK;
+    });
+}
+
+int32_t zoofleet_conv(const zoofleet_conv_params* params, const float* input, const float* packed,
+                      int32_t threads, float* output) {
+    if (!zoofleet::conv::is_valid_call(*params)) return ZOOFLEET_INVALID_ARGUMENT;
+    return zoofleet::guarded([&]() -> int32_t {
+        zoofleet::conv::convolve({*params, input, packed, output}, threads);
+        return ZOOFLEET_OK;
+    });
+}

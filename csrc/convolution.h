@@ -1,0 +1,184 @@
+// What the three methods of convolution share: direct (convolution.cpp), Winograd's (winograd.cpp) and
+// depthwise (depthwise.cpp).
+//
+// Vector code is written once over W, the floats in a vector. The compiler splits vectors that are wider than
+// the CPU's, so every W runs on every CPU.
+
+#ifndef ZOOFLEET_CONVOLUTION_H_
+#define ZOOFLEET_CONVOLUTION_H_
+
+#include <algorithm>
+#include <cstdint>
+#include <memory>
+#include <new>
+
+#include "parallel.h"
+#include "zoofleet_ops.h"
+
+namespace zoofleet::conv {
+
+using Params = zoofleet_conv_params;
+
+constexpr int64_t kRows = 6;     // rows of the matrix kernel
+constexpr int64_t kLine = 16;    // floats in a cache line
+constexpr int64_t kDepth = 256;  // most terms of one product, so that its weights stay in the cache
+constexpr int64_t kPlanes = 36;  // of a Winograd tile
+
+constexpr int64_t ceil_div(int64_t a, int64_t b) { return (a + b - 1) / b; }
+constexpr int64_t round_up(int64_t a, int64_t b) { return ceil_div(a, b) * b; }
+
+// Splits `count` rows into equal blocks of about `most`, and returns their size, a multiple of kRows.
+constexpr int64_t block_size(int64_t count, int64_t most) {
+    return round_up(ceil_div(count, ceil_div(count, most)), kRows);
+}
+
+// The output's height or width before pooling.
+inline int64_t output_side(const Params& p, int64_t side) {
+    return (side + 2 * p.padding - p.dilation * (p.kernel_size - 1) - 1) / p.stride + 1;
+}
+
+// With fewer than 16 channels, Winograd's transforms cost more than the multiplications that they save.
+inline bool is_winograd(const Params& p) {
+    return p.groups == 1 && p.kernel_size == 3 && p.stride == 1 && p.padding == p.dilation &&
+           (p.dilation > 1 || std::min(p.in_channels, p.out_channels) >= 16);
+}
+
+// The packed weights: planes of panels (depth, panel), then the bias. Outputs are padded with zeros.
+struct Packing {
+    explicit Packing(const Params& p)
+        : planes(is_winograd(p) ? kPlanes : 1),
+          depth(p.in_channels / p.groups * (is_winograd(p) ? 1 : p.kernel_size * p.kernel_size)),
+          panel(p.groups > 1 ? p.out_channels : p.lanes * vectors(p)),
+          outputs(round_up(p.out_channels, panel)) {}
+    // Sums take 12 of AVX2's 16 registers, or 24 of AVX-512's 32 unless that adds much padding.
+    static int64_t vectors(const Params& p) {
+        return p.lanes == 16 && 8 * round_up(p.out_channels, 64) <= 9 * round_up(p.out_channels, 32) ? 4 : 2;
+    }
+    int64_t bias() const { return planes * outputs * depth; }
+    int64_t size() const { return bias() + outputs; }
+    // Small weights stay in the L2 cache, so it is the images that need prefetching.
+    bool is_small() const { return size() <= 160000; }
+    int64_t planes, depth, panel, outputs;
+};
+
+// One call of zoofleet_conv.
+struct Call {
+    const Params& p;
+    const float *input, *packed;
+    float* output;
+};
+
+struct AlignedDelete {
+    void operator()(float* floats) const { ::operator delete[](floats, std::align_val_t{4 * kLine}); }
+};
+
+inline std::unique_ptr<float[], AlignedDelete> allocate(int64_t floats) {
+    return std::unique_ptr<float[], AlignedDelete>(new (std::align_val_t{4 * kLine}) float[floats]);
+}
+
+template <int W>
+struct Lanes {
+    typedef float Vector __attribute__((vector_size(4 * W), aligned(4), may_alias));
+};
+
+// Adds the bias and, if asked, what `out` holds, and stores the activation. NaN stays NaN, as in torch.
+template <int W>
+ZOOFLEET_INLINE void finish_vector(int32_t activation, bool accumulate, const float* sums, const float* bias,
+                                   float* out) {
+    using V = typename Lanes<W>::Vector;
+    const V zero = {}, six = zero + 6.0f;
+    V value = *reinterpret_cast<const V*>(sums) + *reinterpret_cast<const V*>(bias);
+    if (accumulate) value += *reinterpret_cast<const V*>(out);
+    if (activation == ZOOFLEET_RELU) {
+        value = value < zero ? zero : value;
+    } else if (activation != ZOOFLEET_IDENTITY) {
+        V clamped = activation == ZOOFLEET_HARDSWISH ? value + 3.0f : value;
+        clamped = clamped < zero ? zero : clamped;
+        clamped = clamped > six ? six : clamped;
+        value = activation == ZOOFLEET_HARDSWISH ? value * clamped * (1.0f / 6) : clamped;
+    }
+    *reinterpret_cast<V*>(out) = value;
+}
+
+// `finish_vector` for any number of channels.
+template <int W>
+ZOOFLEET_INLINE void finish(const Params& p, const float* sums, const float* bias, int64_t count,
+                            float* out) {
+    const int32_t activation = p.activation;
+    const bool accumulate = p.accumulate;
+    int64_t k = 0;
+    for (; k + W <= count; k += W) finish_vector<W>(activation, accumulate, sums + k, bias + k, out + k);
+    for (; k + 4 <= count; k += 4) finish_vector<4>(activation, accumulate, sums + k, bias + k, out + k);
+    for (; k < count; ++k) finish_vector<1>(activation, accumulate, sums + k, bias + k, out + k);
+}
+
+#ifdef __x86_64__
+template <typename Step>
+__attribute__((target("avx512f,avx2,fma"))) void run_avx512(const Step& step) {
+    step.template run<16>();
+}
+
+template <typename Step>
+__attribute__((target("avx2,fma"))) void run_avx2(const Step& step) {
+    step.template run<8>();
+}
+#endif
+
+// Only tests use vectors that are wider than the CPU's, so compile time matters more here than speed.
+template <typename Step>
+__attribute__((cold, noinline)) void run_split(int32_t lanes, const Step& step) {
+    lanes == 8 ? step.template run<8>() : step.template run<16>();
+}
+
+// Calls step.run<lanes>(), compiled for the instruction set of that width.
+template <typename Step>
+void run(int32_t lanes, const Step& step) {
+    if (lanes == 4) return step.template run<4>();  // NEON or SSE
+#ifdef __x86_64__
+    if (lanes <= zoofleet_conv_lanes()) return lanes == 16 ? run_avx512(step) : run_avx2(step);
+#endif
+    run_split(lanes, step);
+}
+
+// Memory to prefetch during a product. An integer, because it may lie outside any array.
+struct Ahead {
+    Ahead() = default;
+    Ahead(const float* base, int64_t offset, int64_t floats)
+        : address(reinterpret_cast<uintptr_t>(base) + 4 * offset), bytes(4 * floats) {}
+    uintptr_t address = 0;
+    int64_t bytes = 0;
+};
+
+// sums (rows, panel) = inputs (rows, segments * depth) x weights (segments * depth, panel).
+struct Product {
+    const float* const* inputs;  // (segments, pitch): where each segment of each row begins
+    int64_t pitch;               // at least `rows` rounded up to even; these rows are all read and written
+    int64_t offset;              // added to each pointer of `inputs`
+    int64_t rows, segments, depth;
+    const float* weights;
+    int64_t panel;
+    float* sums;
+    int64_t sums_row;
+    bool resume;  // add to `sums`
+    // Prefetched meanwhile. For each kRows rows: as much as `weights` at most, and a line for every four
+    // terms.
+    Ahead large, small;
+    // If `output` is set, `channels` of each row's sums are finished into it.
+    const float* bias = nullptr;
+    float* output = nullptr;
+    int64_t channels = 0;
+    bool prefetch_output = false;
+};
+
+void multiply(const Params& p, const Product& product);
+
+int64_t winograd_tiles(const Params& p);
+void winograd_pack(const Params& p, const float* weight, float* packed);
+void winograd(const Call& call, int64_t first_tile, int64_t end_tile);
+
+// Output rows are counted through all images.
+void depthwise(const Call& call, int64_t first_row, int64_t end_row);
+
+}  // namespace zoofleet::conv
+
+#endif  // ZOOFLEET_CONVOLUTION_H_

@@ -1,0 +1,115 @@
+// The matrix kernel of the direct and the Winograd convolution.
+
+#include "convolution.h"
+
+namespace zoofleet::conv {
+namespace {
+
+constexpr int kUnroll = 4;
+
+// Spreads the prefetches of a range evenly over a product.
+struct Prefetcher {
+    Prefetcher(const Ahead& ahead, int64_t calls)
+        : address(ahead.address), step(std::min(ceil_div(ahead.bytes, calls), 4 * kLine)) {}
+    ZOOFLEET_INLINE void next() {
+        __builtin_prefetch(reinterpret_cast<const void*>(address), 0, 2);
+        address += step;
+    }
+    uintptr_t address;
+    int64_t step;
+};
+
+template <int W, int N, int R>
+ZOOFLEET_INLINE void add_products(const float* const* inputs, int64_t c, const float* weights,
+                                  typename Lanes<W>::Vector (*sums)[N]) {
+    using V = typename Lanes<W>::Vector;
+    V factors[N];
+#pragma GCC unroll 4
+    for (int n = 0; n < N; ++n) factors[n] = *reinterpret_cast<const V*>(weights + n * W);
+#pragma GCC unroll 6
+    for (int r = 0; r < R; ++r) {
+        const float value = inputs[r][c];
+#pragma GCC unroll 4
+        for (int n = 0; n < N; ++n) sums[r][n] += value * factors[n];
+    }
+}
+
+// R rows of the product from `first` on, with a panel of N vectors. The sums stay in registers.
+template <int W, int N, int R>
+ZOOFLEET_INLINE void multiply_rows(const Product& m, int64_t first, Prefetcher& large, Prefetcher& small) {
+    using V = typename Lanes<W>::Vector;
+    float* const out = m.sums + first * m.sums_row;
+    const int64_t out_row = m.sums_row, depth = m.depth;
+    V sums[R][N];
+#pragma GCC unroll 24
+    for (int i = 0; i < R * N; ++i) sums[i / N][i % N] = V{};
+    const float* weights = m.weights;
+    for (int64_t segment = 0; segment < m.segments; ++segment) {
+        const float* inputs[R];
+#pragma GCC unroll 6
+        for (int r = 0; r < R; ++r) inputs[r] = m.inputs[segment * m.pitch + first + r] + m.offset;
+        int64_t c = 0;
+        for (; c + kUnroll <= depth; c += kUnroll) {
+            small.next();
+#pragma GCC unroll 4
+            for (int i = 0; i < kUnroll; ++i, weights += N * W) {
+                if (i < ceil_div(N * W, kLine)) large.next();
+                add_products<W, N, R>(inputs, c + i, weights, sums);
+            }
+        }
+#pragma GCC unroll 1
+        for (; c < depth; ++c, weights += N * W) add_products<W, N, R>(inputs, c, weights, sums);
+    }
+    if (m.resume) {
+#pragma GCC unroll 24
+        for (int i = 0; i < R * N; ++i) {
+            sums[i / N][i % N] += *reinterpret_cast<const V*>(out + i / N * out_row + i % N * W);
+        }
+    }
+#pragma GCC unroll 24
+    for (int i = 0; i < R * N; ++i) {
+        *reinterpret_cast<V*>(out + i / N * out_row + i % N * W) = sums[i / N][i % N];
+    }
+}
+
+template <int N>
+struct Multiply {
+    const Params& p;
+    const Product& m;
+
+    template <int W>
+    ZOOFLEET_INLINE void run() const {
+        if constexpr (N == 2 || W == 16) {
+            const int64_t groups =
+                std::max<int64_t>(1, ceil_div(m.rows, kRows) * m.segments * (m.depth / kUnroll));
+            Prefetcher large(m.large, groups * ceil_div(N * W, kLine));
+            Prefetcher small(m.small, groups);
+            for (int64_t first = 0; first < m.rows; first += kRows) {
+                const int64_t end = std::min(first + kRows, m.rows);
+                for (int64_t r = first; m.output && m.prefetch_output && r < end; ++r) {
+                    const float* pixel = m.output + r * p.out_channels;
+                    for (int64_t k = 0; k < m.channels; k += kLine) __builtin_prefetch(pixel + k, 1, 2);
+                }
+                if (end - first > 4) {
+                    multiply_rows<W, N, kRows>(m, first, large, small);
+                } else if (end - first > 2) {
+                    multiply_rows<W, N, 4>(m, first, large, small);
+                } else {
+                    multiply_rows<W, N, 2>(m, first, large, small);
+                }
+                for (int64_t r = first; m.output && r < end; ++r) {
+                    finish<W>(p, m.sums + r * m.sums_row, m.bias, m.channels, m.output + r * p.out_channels);
+                }
+            }
+        }
+    }
+};
+
+}  // namespace
+
+void multiply(const Params& p, const Product& product) {
+    if (product.panel == 4 * p.lanes) return run(p.lanes, Multiply<4>{p, product});
+    run(p.lanes, Multiply<2>{p, product});
+}
+
+}  // namespace zoofleet::conv

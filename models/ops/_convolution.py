@@ -1,0 +1,168 @@
+"""Convolutions in float32 on the CPU, for inference.
+
+Weights are packed once, whereas torch reorders them at every call. The activation, a residual addition and a max
+pooling run while the convolution's outputs are in the cache. Dense 3x3 convolutions of stride 1 use Winograd's method,
+which spreads a NaN or an infinite input as NaN over each 4x4 tile of outputs that reads it.
+
+These are not torch operators: they are never exported, and the dispatcher would cost more than a small convolution.
+
+Letters in shapes: N images, C input channels, K output channels, H and W pixels.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.models.ops import _library
+
+__all__ = ["LANES", "Activation", "Geometry", "add_conv2d_", "conv2d", "is_supported", "pack_weights"]
+
+LANES: Final[int] = _library.cpu.zoofleet_conv_lanes()
+"""Floats in this CPU's vectors: 16 with AVX-512, 8 with AVX2, otherwise 4."""
+
+
+class Activation(enum.IntEnum):
+    """The C enumeration `zoofleet_activation`."""
+
+    IDENTITY = 0
+    RELU = 1
+    RELU6 = 2
+    HARDSWISH = 3
+
+
+class Geometry(NamedTuple):
+    """A square convolution with zero padding. The arguments are those of `nn.Conv2d`.
+
+    `lanes` is the vector width: 4, 8 or 16. Each works on every CPU; the default is the fastest.
+    """
+
+    in_channels: int
+    out_channels: int
+    kernel_size: int
+    stride: int = 1
+    padding: int = 0
+    dilation: int = 1
+    groups: int = 1
+    lanes: int = LANES
+
+
+def is_supported(geometry: Geometry) -> bool:
+    """Return whether a convolution is depthwise, or dense and either undilated or 3x3 with an unchanged size."""
+    return bool(_library.cpu.zoofleet_conv_packed_size(ctypes.byref(_library.ConvParams(*geometry))) >= 0)
+
+
+def pack_weights(weight: Tensor, bias: Tensor | None, geometry: Geometry) -> Tensor:
+    """Pack the weights of a convolution for `conv2d` and `add_conv2d_`.
+
+    Args:
+        weight: float32 (K, C / groups, kernel_size, kernel_size) on the CPU.
+        bias: float32 (K,) on the CPU, or None.
+        geometry: a supported convolution.
+
+    Returns:
+        A flat tensor; for Winograd's method, about four times the size of `weight`.
+
+    Raises:
+        InvalidArgumentError: an argument is not as above.
+    """
+    params = _library.ConvParams(*geometry)
+    packed = torch.empty(_packed_size(params, geometry), dtype=torch.float32)
+    side = geometry.kernel_size
+    _check("weight", weight, (geometry.out_channels, geometry.in_channels // geometry.groups, side, side))
+    if bias is not None:
+        _check("bias", bias, (geometry.out_channels,))
+    weight, bias = weight.permute(0, 2, 3, 1).contiguous(), None if bias is None else bias.contiguous()
+    pointers = (weight.data_ptr(), None if bias is None else bias.data_ptr(), packed.data_ptr())
+    _library.check(_library.cpu.zoofleet_conv_pack(ctypes.byref(params), *pointers))
+    return packed
+
+
+def conv2d(
+    images: Tensor, packed: Tensor, geometry: Geometry, activation: Activation = Activation.IDENTITY, pool: bool = False
+) -> Tensor:
+    """Convolve images, apply an activation and optionally pool the result. No gradient.
+
+    Args:
+        images: float32 (N, C, H, W) on the CPU, large enough for one output; copied unless it is channels-last.
+        packed: the result of `pack_weights` for the same geometry.
+        geometry: the convolution.
+        activation: applied to the convolution's outputs.
+        pool: whether `MaxPool2d(3, 2, 1)` follows. Only for dense convolutions with a stride above 1.
+
+    Returns:
+        float32 (N, K, H', W'), channels-last.
+
+    Raises:
+        InvalidArgumentError: an argument is not as above.
+    """
+    shape = _output_shape(images, geometry, pool)
+    output = torch.empty(shape, dtype=torch.float32, device="cpu", memory_format=torch.channels_last)
+    _run(images, packed, geometry, (activation, False, pool), output)
+    return output
+
+
+def add_conv2d_(
+    total: Tensor, images: Tensor, packed: Tensor, geometry: Geometry, activation: Activation = Activation.IDENTITY
+) -> None:
+    """Replace `total` with `activation(total + convolution)`. The other arguments are those of `conv2d`.
+
+    `total` is float32 (N, K, H', W') on the CPU, channels-last, and shares no memory with `images`.
+
+    Raises:
+        InvalidArgumentError: an argument is not as described.
+    """
+    _check("total", total, _output_shape(images, geometry, pool=False))
+    if not total.is_contiguous(memory_format=torch.channels_last):
+        raise InvalidArgumentError(f"total has the strides {total.stride()}; accepted: channels-last")
+    if abs(total.data_ptr() - images.data_ptr()) < min(total, images, key=Tensor.data_ptr).nbytes:
+        raise InvalidArgumentError("total shares its memory with images; accepted: separate tensors")
+    _run(images, packed, geometry, (activation, True, False), total)
+
+
+def _check(name: str, tensor: Tensor, shape: tuple[int, ...]) -> None:
+    if tensor.shape != shape or tensor.dtype != torch.float32 or not tensor.is_cpu:
+        raise InvalidArgumentError(
+            f"{name} is {tensor.dtype} {tuple(tensor.shape)} on {tensor.device}; accepted: float32 {shape} on the CPU"
+        )
+
+
+def _packed_size(params: _library.ConvParams, geometry: Geometry) -> int:
+    size: int = _library.cpu.zoofleet_conv_packed_size(ctypes.byref(params))
+    if size < 0:
+        raise InvalidArgumentError(
+            f"{geometry}{' with pooling' if params.pool else ''} is not supported; accepted: 4, 8 or 16 "
+            "lanes, dense or depthwise, dense dilation only for 3x3 with an unchanged size, and pooling only after a "
+            "dense convolution with a stride"
+        )
+    return size
+
+
+def _output_shape(images: Tensor, geometry: Geometry, pool: bool) -> tuple[int, int, int, int]:
+    channels, outputs, size, stride, padding, dilation, _, _ = geometry
+    least = max(dilation * (size - 1) + 1 - 2 * padding, 1)
+    if images.ndim != 4 or images.shape[2] < least or images.shape[3] < least or stride < 1:
+        raise InvalidArgumentError(
+            f"images are {tuple(images.shape)} and the stride is {stride}; accepted: (N, C, H, W) with sides of at "
+            f"least {least}, and a stride of at least 1"
+        )
+    count, _, height, width = images.shape
+    _check("images", images, (count, channels, height, width))
+    extra, step = 2 * padding - dilation * (size - 1) - 1, 2 * stride if pool else stride
+    return count, outputs, (height + extra) // step + 1, (width + extra) // step + 1
+
+
+def _run(images: Tensor, packed: Tensor, geometry: Geometry, options: tuple[int, ...], output: Tensor) -> None:
+    count, _, height, width = images.shape
+    params = _library.ConvParams(*geometry, *options, count, height, width)
+    _check("packed", packed, (_packed_size(params, geometry),))
+    images, packed = images.contiguous(memory_format=torch.channels_last), packed.contiguous()
+    status = _library.cpu.zoofleet_conv(
+        ctypes.byref(params), images.data_ptr(), packed.data_ptr(), torch.get_num_threads(), output.data_ptr()
+    )
+    _library.check(status)

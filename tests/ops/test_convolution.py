@@ -1,0 +1,162 @@
+"""The convolution kernels equal torch's at every vector width, also under the sanitizers."""
+
+import random
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from tests.ops import emulated
+from torch.nn import functional
+
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.models.ops import _library
+from zoofleet.models.ops._convolution import Activation, Geometry, add_conv2d_, conv2d, pack_weights
+
+ACTIVATIONS = {
+    Activation.IDENTITY: lambda x: x,
+    Activation.RELU: functional.relu,
+    Activation.RELU6: functional.relu6,
+    Activation.HARDSWISH: functional.hardswish,
+}
+METHODS = ["winograd", "direct", "pooled", "depthwise"]
+every_width = pytest.mark.parametrize("lanes", [4, 8, 16])
+
+
+def random_geometry(method, lanes, rng):
+    channels, outputs = (rng.choice([1, 3, 7, 16, 17, 33, 64, 70, 125]) for _ in range(2))
+    if method == "winograd":
+        dilation = rng.choice([1, 1, 2, 3, 5])
+        least = 16 if dilation == 1 else 1
+        return Geometry(max(channels, least), max(outputs, least), 3, 1, dilation, dilation, 1, lanes)
+    size, stride = rng.choice([1, 1, 2, 3, 3, 5, 7]), rng.randint(2 if method == "pooled" else 1, 3)
+    padding = rng.choice([size // 2, size // 2, 0, size])
+    if method == "depthwise":
+        channels = max(channels, 2)
+        return Geometry(channels, channels, size, stride, padding, rng.choice([1, 1, 2]), channels, lanes)
+    if (size, stride, padding) == (3, 1, 1):
+        channels = min(channels, 7)
+    return Geometry(channels, outputs, size, stride, padding, 1, 1, lanes)
+
+
+def random_tensors(geometry, rng, sides=(1, 2, 3, 4, 5, 7, 13, 22, 37)):
+    generator = torch.Generator().manual_seed(rng.getrandbits(32))
+    channels, outputs, size, _, padding, dilation, groups, _ = geometry
+    height, width = (max(rng.choice(sides), dilation * (size - 1) + 1 - 2 * padding) for _ in range(2))
+    images = torch.randn(rng.randint(1, 3), channels, height, width, generator=generator)
+    weight = torch.randn(outputs, channels // groups, size, size, generator=generator)
+    weight *= 4 / weight[0].numel() ** 0.5  # outputs on both sides of every activation's bends
+    if rng.random() < 0.5:
+        images, weight = (tensor.contiguous(memory_format=torch.channels_last) for tensor in (images, weight))
+    return images, weight, torch.randn(outputs, generator=generator) if rng.random() < 0.7 else None
+
+
+def both_results(images, weight, bias, geometry, activation, *, pool=False, add=False):
+    """Return the kernel's result and torch's."""
+    packed = pack_weights(weight, bias, geometry)
+    expected = torch.conv2d(images.double(), weight.double(), bias if bias is None else bias.double(), *geometry[3:7])
+    if add:
+        shortcut = torch.linspace(-3, 3, expected[0].numel()).view_as(expected[0]).expand_as(expected)
+        expected, output = expected + shortcut, shortcut.clone(memory_format=torch.channels_last)
+        add_conv2d_(output, images, packed, geometry, activation)
+    else:
+        output = conv2d(images, packed, geometry, activation, pool)
+    expected = ACTIVATIONS[activation](expected).float()
+    return output, functional.max_pool2d(expected, 3, 2, 1) if pool else expected
+
+
+@every_width
+@pytest.mark.parametrize("method", METHODS)
+def test_equals_torch_on_odd_shapes(method, lanes, monkeypatch):
+    rng = random.Random(f"{method} {lanes}")
+    monkeypatch.setattr(torch, "get_num_threads", lambda: rng.randint(1, 4))
+    for _ in range(40):
+        geometry = random_geometry(method, lanes, rng)
+        images, *rest = *random_tensors(geometry, rng), geometry, rng.choice(list(Activation))
+        options = {"pool": True} if method == "pooled" else {"add": rng.random() < 0.5}
+        output, expected = both_results(images, *rest, **options)
+        torch.testing.assert_close(output, expected, rtol=0, atol=3e-4, msg=lambda text: f"{geometry}: {text}")  # noqa: B023
+        # Neither threads nor the other images of a batch change a bit.
+        assert torch.equal(both_results(images[-1:], *rest, **options)[0], output[-1:])
+
+
+@every_width
+@pytest.mark.parametrize("shape", [(531, 131, 3, 1, 1), (531, 131, 3, 2, 1), (1100, 250, 1, 1, 0), (3, 96, 16, 16, 0)])
+def test_equals_torch_on_sums_that_are_split(shape, lanes):
+    geometry = Geometry(*shape, lanes=lanes)
+    tensors = random_tensors(geometry, random.Random(0), sides=[11])
+    torch.testing.assert_close(*both_results(*tensors, geometry, Activation.RELU, add=True), rtol=0, atol=3e-4)
+
+
+@every_width
+@pytest.mark.parametrize("method", METHODS)
+def test_equals_torch_on_nan_and_infinity(method, lanes):
+    rng = random.Random(f"{method} {lanes}")
+    for activation in Activation:
+        for value in (torch.nan, torch.inf, -torch.inf):
+            geometry = random_geometry(method, lanes, rng)
+            images, weight, bias = random_tensors(geometry, rng, sides=[9, 14])
+            images[(0, *(rng.randrange(length) for length in images.shape[1:]))] = value
+            options = {"pool": True} if method == "pooled" else {"add": rng.random() < 0.5}
+            output, expected = both_results(images, weight, bias, geometry, activation, **options)
+            if method == "winograd":
+                # NaN may spread over the tiles that read the value, but never to another image.
+                spread = output.isnan()
+                assert not spread[1:].any() and spread[0].any(0).sum() <= 8 * 8
+                expected = expected.masked_fill(spread, torch.nan)
+            torch.testing.assert_close(output, expected, rtol=0, atol=3e-4, equal_nan=True)
+
+
+@pytest.mark.slow
+def test_sanitizers_find_nothing(tmp_path, monkeypatch):
+    names = ("convolution", "depthwise", "matrix_product", "winograd")
+    sources = [emulated.ROOT / "csrc" / f"{name}.cpp" for name in names]
+    options = ["-std=c++17", "-O1", "-g1", "-fPIC", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    # The other kernels come from the installed library.
+    library = tmp_path / "watched.so"
+    command = ["g++", *options, "-shared", *sources, "-Wl,--no-as-needed", _library.cpu._name]
+    subprocess.run([*command, f"-Wl,-rpath,{Path(_library.cpu._name).parent}", "-o", library], check=True)
+    monkeypatch.setenv(_library.OVERRIDE, str(library))
+    result = emulated.run_watched(library, __file__, "-k", "equals_torch")
+    assert result.returncode == 0 and "36 passed" in result.stdout, result.stdout[-5000:] + result.stderr[-5000:]
+
+
+SMALL = Geometry(3, 2, 3, 2)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_empty_batch(method):
+    rng = random.Random(0)
+    geometry = random_geometry(method, 4, rng)
+    images, weight, bias = random_tensors(geometry, rng)
+    output, expected = both_results(images[:0], weight, bias, geometry, Activation.RELU, pool=method == "pooled")
+    assert output.shape == expected.shape
+
+
+def add_to_itself(_):
+    images, geometry = torch.ones(1, 2, 1, 1), Geometry(2, 2, 1)
+    add_conv2d_(images, images, pack_weights(torch.ones(2, 2, 1, 1), None, geometry), geometry)
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda _: pack_weights(torch.ones(2, 3, 5, 5), None, SMALL), "weight is"),
+        (lambda _: pack_weights(torch.ones(2, 3, 3, 3), torch.ones(3), SMALL), "bias is"),
+        (lambda _: pack_weights(torch.ones(2, 3, 3, 3), None, SMALL._replace(lanes=5)), "lanes=5"),
+        (lambda _: pack_weights(torch.ones(2, 3, 3, 3), None, SMALL._replace(dilation=2)), "dilation=2"),
+        (lambda _: pack_weights(torch.ones(4, 2, 1, 1), None, Geometry(4, 4, 1, groups=2)), "groups=2"),
+        (lambda packed: conv2d(torch.ones(1, 3, 4, 4).double(), packed, SMALL), "images is torch.float64"),
+        (lambda packed: conv2d(torch.ones(1, 9, 4, 4), packed, SMALL), r"accepted: float32 \(1, 3, 4, 4\)"),
+        (lambda packed: conv2d(torch.ones(1, 3, 2, 4), packed, SMALL), "sides of at least 3"),
+        (lambda packed: conv2d(torch.ones(1, 3, 4, 4), packed[1:], SMALL), "packed is"),
+        (lambda packed: conv2d(torch.ones(1, 3, 4, 4), packed, SMALL._replace(stride=0)), "stride is 0"),
+        (lambda packed: conv2d(torch.ones(1, 3, 4, 4), packed, SMALL._replace(stride=1), pool=True), "with pooling"),
+        (lambda packed: add_conv2d_(torch.ones(1, 2, 3, 3), torch.ones(1, 3, 5, 5), packed, SMALL), "total is"),
+        (lambda packed: add_conv2d_(torch.ones(1, 2, 2, 2), torch.ones(1, 3, 5, 5), packed, SMALL), "channels-last"),
+        (add_to_itself, "shares its memory"),
+    ],
+)
+def test_invalid_arguments(call, message):
+    with pytest.raises(InvalidArgumentError, match=message):
+        call(pack_weights(torch.ones(2, 3, 3, 3), None, SMALL))

@@ -26,7 +26,7 @@ from zoofleet.models.detection import Detector
 
 __all__ = ["VERSION", "Call", "Range", "Region", "Shape", "arranged", "calls", "region_paths", "regions"]
 
-VERSION: Final = 5
+VERSION: Final = 6
 """Raised with each change of what is compiled, so that no older package is taken from a cache."""
 
 Range: TypeAlias = tuple[int, int]

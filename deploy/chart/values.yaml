@@ -11,6 +11,7 @@ scheduler:
   # Environment variables: any of docs/settings.md that the chart does not manage, or those of libraries, such as OTEL_*.
   settings:
     ZOOFLEET_SHUTDOWN_GRACE: 10
+    # ZOOFLEET_ONNX_MODELS: "yes" # ONNX models are off while tls is enabled; see docs/security.md#onnx-models
   envFromSecrets: [] # names of Secrets with more variables, such as bucket credentials
   resources:
     requests: {cpu: 500m, memory: 512Mi}

@@ -133,8 +133,8 @@ class WeightsRegistry:
 
     def check_allowed(self, model: ModelName) -> None:
         """Raise FailedPreconditionError for an ONNX model, unless this scheduler allows them."""
-        allowed = self._config.onnx_models
-        if model.is_onnx and (allowed == "no" or (allowed == "auto" and self._config.authenticates)):
+        allowed, has_callers = self._config.onnx_models, self._config.authenticates or self._config.tls_client_ca
+        if model.is_onnx and (allowed == "no" or (allowed == "auto" and has_callers)):
             raise FailedPreconditionError(
                 f"{model} is an ONNX model, and those are turned off on this cluster; an operator can allow them with "
                 "the scheduler setting --onnx-models yes"

@@ -187,9 +187,10 @@ def _result_keys(task: Task) -> list[str]:
     keys = ["model", *(["model_name"] if model.is_custom else []), "task", "duration", *_OUTCOME_KEYS[kind].split()]
     if resolved.classify.embed or resolved.classify_clip.embed:
         keys.append("embedding")
-    if model.builder.startswith("maskrcnn"):
+    # An ONNX detector's name does not show whether it has masks or keypoints.
+    if model.builder.startswith(("maskrcnn", "onnx_detector")):
         keys += ["masks", "areas"]
-    if model.builder.startswith("keypointrcnn"):
+    if model.builder.startswith(("keypointrcnn", "onnx_detector")):
         keys += ["keypoints", "keypoint_scores", "keypoint_names"]
     if resolved.detect.HasField("crop_task"):
         keys += ["crop_model", "crop_labels", "crop_categories", "crop_scores"]

@@ -185,7 +185,7 @@ def test_a_model_that_mixes_its_batch_runs_one_image_at_a_time(add):
 def test_refusals_reach_the_user_and_store_nothing(client, add):
     with pytest.raises(InvalidArgumentError, match="rotated boxes"):
         add("onnx_detector@wrong", graphs.yolo(), "yolo", LETTERBOX, categories=["red"])
-    with pytest.raises(InvalidWeightsError, match="opset 99 and IR version 8, and the worker has ONNX Runtime 1"):
+    with pytest.raises(InvalidWeightsError, match=r"ONNX Runtime 1\.\d+.* opset 99 and IR version 8"):
         add(
             "onnx_detector@wrong",
             graphs.yolo().replace(b"\x0a\x00\x10\x12", b"\x0a\x00\x10\x63"),
@@ -227,5 +227,7 @@ def test_a_killed_process_is_replaced_and_an_unloaded_one_ends(up, client, class
     assert job(client, [BLUE], Classify(classifier))[0].categories[0] == "blue"
     (process,) = processes(worker) - killed
     check_scenes(client, detector)
+    loaded = [one for model in client.list_models() for one in model.loaded_models if one.model.startswith("onnx_")]
+    assert {plan.name for one in loaded for plan in one.plans} == {"ONNX Runtime CPU"}
     client.unload_model(classifier)
     assert not process.is_running()

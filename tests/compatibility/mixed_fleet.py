@@ -14,10 +14,11 @@ import redis
 import torch
 from PIL import Image
 from tests.compatibility.releases import build_kernels
+from tests.support import onnx_graphs
 from tests.support.drawn_cameras import MjpegCamera, pictures
 from tests.system.rolling.run import PATIENCE, Programs, Server
 
-from zoofleet import Classify, Client, JobState, StreamState
+from zoofleet import Classify, Client, JobState, OnnxRecipe, StreamState
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.levels import LEVEL
 from zoofleet._wire.names import parse_job_name
@@ -115,6 +116,7 @@ def check(folder, tree):
         records, files = list(fleet.old.read_records("door")), fleet.files()
 
         _check_old_servers_leave_new_work(fleet)
+        _check_onnx_model(fleet)
         for client, scheduler in (("old", "new"), ("new", "old"), ("new", "new"), ("old", "old")):
             _check_same(fleet.use(client, scheduler, "run", f"{client}-{scheduler}"), first)
         for client in (fleet.old, fleet.new):
@@ -172,6 +174,34 @@ def _check_old_servers_leave_new_work(fleet):
     assert new.get_job(job.name).state is JobState.SUCCEEDED
     _runs(new, "sky", "workers/new")
     new.remove_stream("sky")
+
+
+def _check_onnx_model(fleet):
+    """Old servers must leave an ONNX model alone, and still feed the worker that reports what it costs."""
+    old, new, photos = fleet.old, fleet.new, sorted(fleet.folder.glob("photos/*"))
+    (path := fleet.folder / "colors.onnx").write_bytes(onnx_graphs.classifier())
+    recipe = {"onnx": OnnxRecipe("logits"), "preprocessing": onnx_graphs.SQUASH}
+    with pytest.raises(UnimplementedError, match="too old"):
+        old.add_weights("onnx_classifier@colors", path, **recipe)
+    model = new.add_weights("onnx_classifier@colors", path, **recipe).model
+    job = new.create_job(photos * 4, [Classify(model), Classify(_MODEL)])
+    assert [result.error for result in new.read_results(job.name)] == [None] * 8 * _PHOTOS
+    new.add_stream("colors", fleet.url, Classify(model), max_delay=10)
+    _runs(new, "colors", "workers/new")
+    waiting = new.create_job(photos * 50, [Classify(model)])
+    new.pause_job(waiting.name)
+
+    fleet.schedulers["new"].stop()
+    fleet.workers["old"].stop()
+    job = old.create_job(photos, [Classify(_MODEL)])
+    assert [result.error for result in old.read_results(job.name)] == [None] * _PHOTOS
+    _runs(old, "door", "workers/new")
+    fleet.workers["old"].start(fleet.programs["old"])
+    fleet.schedulers["new"].start(fleet.programs["new"])
+    new.resume_job(waiting.name)
+    assert [result.error for result in new.read_results(waiting.name)] == [None] * 50 * _PHOTOS
+    _runs(new, "colors", "workers/new")
+    new.remove_stream("colors")
 
 
 def _create_leveled_manifest_job(fleet):

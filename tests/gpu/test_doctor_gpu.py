@@ -39,7 +39,10 @@ def doctor(setup, folder, *options):
 def test_all_checks_pass_and_are_in_the_report(tmp_path):
     run, report = doctor(QUICKLY, tmp_path, "--device", "cuda:1")
     assert run.returncode == 0, report
-    subjects = [line.partition("] GOOD ")[2].partition(":")[0] for line in report.splitlines() if line.startswith("[")]
+    lines = [line for line in report.splitlines() if line.startswith("[")]
+    # The stand-in has no CUDA provider for ONNX Runtime.
+    assert "RISK ONNX models: they run on the CPU" in lines.pop(3) and "onnxruntime-gpu" in report
+    subjects = [line.partition("] GOOD ")[2].partition(":")[0] for line in lines]
     tasks = ["classify", "segment", "detect", "classify clip", "estimate flow"]
     assert subjects == ["machine", "CUDA", "kernels", *tasks, "eviction", "full device", "throughput"], report
     assert run.stdout.count("images/s") == 3

@@ -126,7 +126,7 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
                 for place in model.loaded_models:
                     task = _Kind[model.task.name].value
                     pinned = "pinned" if place.pinned else ""
-                    fast = "\n".join(_plan(plan) for plan in place.plans)
+                    fast = "\n".join(dict.fromkeys(_plan(plan) for plan in place.plans))
                     listing.add_row(
                         escape(place.model), task, gib(place.memory_bytes), escape(place.worker), pinned, escape(fast)
                     )
@@ -163,6 +163,8 @@ def _plan(plan: Plan) -> str:
     frames = f"{plan.shape_class[0]} frames: " if plan.shape_class else ""
     if plan.state is not PlanState.READY:
         return f"{frames}{plan.state.name.lower()}" + (f": {plan.message}" if plan.message else "")
+    if not plan.milliseconds:  # the model's only plan, which was not compared with another
+        return f"{frames}{plan.name}" + (f": {plan.message}" if plan.message else "")
     times = f"{plan.milliseconds:.3g} ms ({plan.exact_milliseconds:.3g} exact)"
     return f"{frames}{plan.name}, {times}, deviation {plan.deviation:.1g}"
 

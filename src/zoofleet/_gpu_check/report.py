@@ -20,6 +20,7 @@ from typing import Final, TextIO
 import psutil
 import torch
 
+from zoofleet._gpu_check import onnx_provider
 from zoofleet._gpu_check.kernels import check_kernels
 from zoofleet._gpu_check.workers import Check, worker_checks
 from zoofleet._serving.findings import Finding, Verdict
@@ -84,6 +85,7 @@ def _findings(index: int, report: TextIO) -> Iterator[Finding]:
         return
     device = torch.device("cuda", index)
     yield _guarded("kernels", partial(check_kernels, device), report)
+    yield _guarded(onnx_provider.SUBJECT, partial(onnx_provider.check_onnx_provider, device), report)
     for subject, check in worker_checks(device).items():
         yield _guarded(subject, partial(_run, subject, check), report)
 

@@ -113,7 +113,7 @@ async def test_the_catalog_is_listed_with_what_is_loaded(cluster: Cluster) -> No
         token = page.next_page_token
         if not token:
             break
-    assert names == sorted(f"models/{name}" for name in _catalog.builders())
+    assert names == sorted(f"models/{name}" for name in _catalog.all_builders())
     flows = await models.ListModels(models_pb2.ListModelsRequest(task_kind=models_pb2.TASK_KIND_ESTIMATE_FLOW))
     assert "models/raft_small" in {model.name for model in flows.models}
     assert {model.task_kind for model in flows.models} == {models_pb2.TASK_KIND_ESTIMATE_FLOW}

@@ -57,7 +57,7 @@ async def test_the_catalog_is_listed_in_pages(models: models_pb2_grpc.ModelsAsyn
             break
         assert len(page.models) == 3
         request.page_token = page.next_page_token
-    assert names == sorted(f"models/{name}" for name in _catalog.builders())
+    assert names == sorted(f"models/{name}" for name in _catalog.all_builders())
     flow = await models.ListModels(models_pb2.ListModelsRequest(task_kind=models_pb2.TASK_KIND_ESTIMATE_FLOW))
     assert "models/raft_small" in [model.name for model in flow.models]
     assert all(model.task_kind == models_pb2.TASK_KIND_ESTIMATE_FLOW for model in flow.models)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.metadata
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -126,19 +125,15 @@ def _prove(folder: Path, model: ModelName, config: CustomConfig, report: Any, wo
         process = ModelProcess(str(model), folder / CHECKED, torch.device("cpu"), replace(worker, threads=1))
     except InvalidWeightsError as error:
         raise InvalidWeightsError(
-            f"{error}. The file has opset {report['opset']} and IR version {report['ir_version']}, and the worker has "
-            f"ONNX Runtime {_runtime_version()}"
+            f"{error}. The file has opset {report['opset']} and IR version {report['ir_version']}"
         ) from None
     with contextlib.closing(process):
         trial = _Trial(process, config, report)
         config = trial.verified()
+    if worker.on_cuda and not process.has_cuda:
+        trial.notes.append("this GPU worker runs ONNX models on its CPU, because it lacks the package onnxruntime-gpu")
     copy_graph(folder / CHECKED, folder / FILE, {METADATA_KEY: config.to_json()})
     return Added(trial.notes, trial.memory_bytes, 1000 * trial.seconds)
-
-
-def _runtime_version() -> str:
-    distributions = importlib.metadata.packages_distributions().get("onnxruntime")
-    return importlib.metadata.version(distributions[0]) if distributions else "of an unknown version"
 
 
 class _Trial:

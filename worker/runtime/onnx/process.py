@@ -185,6 +185,7 @@ class ModelProcess:
 
     Attributes:
         fallback: why the model runs on the CPU although the device is a GPU. Otherwise empty.
+        has_cuda: whether the installed ONNX Runtime has the CUDA provider.
 
     Raises:
         InvalidWeightsError: ONNX Runtime cannot load the model, or not in time.
@@ -193,6 +194,7 @@ class ModelProcess:
 
     def __init__(self, name: str, path: Path, device: torch.device, config: WorkerConfig) -> None:
         self.fallback = ""
+        self.has_cuda = False
         self._name = name
         self._config = config
         self._file = path.open("rb")  # a new process needs it even if the cache has evicted it
@@ -338,8 +340,8 @@ class ModelProcess:
             raise
         if "error" in answer:
             child.kill()
-            raise InvalidWeightsError(f"ONNX Runtime cannot load {self._name}: {answer['error']!r}")
-        self.fallback = answer["fallback"]
+            raise InvalidWeightsError(f"ONNX Runtime {answer['version']} cannot load {self._name}: {answer['error']!r}")
+        self.fallback, self.has_cuda = answer["fallback"], answer["has_cuda"]
         return child
 
     def _lose(self, child: _Child, cause: _Cause) -> None:

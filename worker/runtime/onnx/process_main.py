@@ -23,13 +23,13 @@ import numpy as np
 
 from zoofleet.worker.runtime.child_main import limit_memory
 
-__all__ = ["AREA_BYTES", "CUDA", "MESSAGE_BYTES"]
+__all__ = ["AREA_BYTES", "MESSAGE_BYTES"]
 
 AREA_BYTES: Final = 1024**3
 """The size of a channel's shared memory. Only the pages that were written take memory."""
 
 MESSAGE_BYTES: Final = 64 * 1024
-CUDA: Final = "CUDAExecutionProvider"
+_CUDA: Final = "CUDAExecutionProvider"
 
 _CPU: Final = "CPUExecutionProvider"
 _LOG_FATAL_ONLY: Final = 4
@@ -38,10 +38,8 @@ _OUT_OF_MEMORY: Final = re.compile(
 )
 
 
-def _open(settings: dict[str, Any]) -> tuple[Any, str]:
+def _open(onnxruntime: Any, settings: dict[str, Any]) -> tuple[Any, str]:
     """Return the model's session, and why it is not on the GPU that was asked for."""
-    import onnxruntime
-
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = settings["threads"]
     options.log_severity_level = _LOG_FATAL_ONLY  # errors are raised as well
@@ -57,16 +55,16 @@ def _open(settings: dict[str, Any]) -> tuple[Any, str]:
 
     if (gpu := settings["gpu"]) is None:
         return session_on(_CPU), ""
-    if CUDA not in onnxruntime.get_available_providers():
+    if _CUDA not in onnxruntime.get_available_providers():
         return session_on(_CPU), "this ONNX Runtime has no CUDA provider; install onnxruntime-gpu in its place"
     cuda = {"device_id": gpu, "gpu_mem_limit": settings["gpu_bytes"], "arena_extend_strategy": "kSameAsRequested"}
     cuda |= {"use_tf32": 0, "cudnn_conv_algo_search": "HEURISTIC"}  # true float32, and no search for each new shape
     try:
         onnxruntime.preload_dlls()  # finds the libraries that were installed with torch
-        session = session_on((CUDA, cuda), _CPU)
+        session = session_on((_CUDA, cuda), _CPU)
     except Exception as error:  # noqa: BLE001 - its errors have no common class
         return session_on(_CPU), f"the CUDA provider failed: {error}"[:500]
-    return session, "" if CUDA in session.get_providers() else "the CUDA provider cannot load CUDA or cuDNN"
+    return session, "" if _CUDA in session.get_providers() else "the CUDA provider cannot load CUDA or cuDNN"
 
 
 def _run(session: Any, area: mmap.mmap, request: dict[str, Any]) -> dict[str, Any]:
@@ -108,15 +106,18 @@ def _main() -> None:
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")  # the kernel then kills this process before the worker
     channels = [(socket.socket(fileno=end), mmap.mmap(area, AREA_BYTES)) for end, area in settings["channels"]]
+    import onnxruntime  # not at the top, since the worker imports this module with telemetry still on
+
+    runtime = {"version": onnxruntime.__version__, "has_cuda": _CUDA in onnxruntime.get_available_providers()}
     try:
-        session, fallback = _open(settings)
+        session, fallback = _open(onnxruntime, settings)
     except Exception as error:  # noqa: BLE001 - the worker reports it
-        channels[0][0].send(json.dumps(_failure(error)).encode())
+        channels[0][0].send(json.dumps(runtime | _failure(error)).encode())
         return
     signal.alarm(0)
     for channel in channels:
         threading.Thread(target=_serve, args=(session, *channel), daemon=True).start()
-    channels[0][0].send(json.dumps({"fallback": fallback}).encode())
+    channels[0][0].send(json.dumps(runtime | {"fallback": fallback}).encode())
     os.read(0, 1)  # returns when the worker has died
     os._exit(0)  # a run may never end
 

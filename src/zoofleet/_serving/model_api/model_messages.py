@@ -45,7 +45,7 @@ def list_models(
     kind = request.task_kind
     if kind not in models_pb2.TaskKind.values():
         raise InvalidArgumentError(f"task_kind is {kind}; accepted: {', '.join(models_pb2.TaskKind.keys())}")
-    builders = [name for name in _catalog.builders() if kind in (models_pb2.TASK_KIND_UNSPECIFIED, _kind(name))]
+    builders = [name for name in _catalog.all_builders() if kind in (models_pb2.TASK_KIND_UNSPECIFIED, _kind(name))]
     names, token = pages.page(f"models {kind}", builders, request.page_size, request.page_token, _DEFAULT_PAGE)
     return models_pb2.ListModelsResponse(models=[_model(name, loaded) for name in names], next_page_token=token)
 
@@ -62,7 +62,7 @@ def get_model(request: models_pb2.GetModelRequest, loaded: Iterable[models_pb2.L
         UnknownModelError: the catalog has no such builder.
     """
     builder = parse_model_name(request.name)
-    if builder not in _catalog.builders():
+    if builder not in _catalog.all_builders():
         raise UnknownModelError(f"no model is named {request.name[:80]!r}", request.name[:80])
     return _model(builder, loaded)
 
@@ -77,7 +77,7 @@ def _model(builder: str, loaded: Iterable[models_pb2.LoadedModel]) -> models_pb2
     model = models_pb2.Model(
         name=model_name(builder),
         task_kind=models_pb2.TaskKind.ValueType(_kind(builder)),
-        parameter_count=_catalog.builders()[builder].num_params,
+        parameter_count=_catalog.all_builders()[builder].num_params,
     )
     for weights in _catalog.weights(builder):
         weight_set = model.weight_sets.add(

@@ -1,0 +1,54 @@
+"""Compares ONNX Runtime's CUDA provider with its CPU provider, in the processes that serve ONNX models."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import torch
+from onnx import TensorProto, helper, numpy_helper
+
+from zoofleet._serving.findings import Finding, Verdict
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.onnx.stored import write_graph
+
+__all__ = ["SUBJECT", "check_onnx_provider"]
+
+SUBJECT: Final = "ONNX models"
+
+_SHAPE: Final = (2, 3, 32, 32)
+_REMEDY: Final = "pip uninstall onnxruntime, then pip install onnxruntime-gpu for torch's version of CUDA"
+
+
+def check_onnx_provider(device: torch.device) -> Finding:
+    """Run a convolution and a matrix product, which need cuDNN and cuBLAS, on the device and on the CPU."""
+    batch, outputs = torch.rand(_SHAPE, generator=torch.Generator().manual_seed(0), device="cpu"), []
+    with tempfile.TemporaryDirectory() as folder:
+        write_graph(path := Path(folder, "model"), _graph())
+        for each in (device, torch.device("cpu")):
+            with contextlib.closing(ModelProcess("the test model", path, each, WorkerConfig())) as process:
+                if process.fallback:
+                    return Finding(SUBJECT, Verdict.RISK, f"they run on the CPU: {process.fallback}", _REMEDY)
+                outputs += process.run(_SHAPE, lambda area: area.copy_(batch), ["y"])
+    if not torch.allclose(outputs[0], outputs[1], rtol=1e-4):
+        return Finding(SUBJECT, Verdict.BROKEN, "the results of the CUDA provider differ from the CPU's")
+    return Finding(SUBJECT, Verdict.GOOD, "the results of the CUDA provider match the CPU's")
+
+
+def _graph() -> bytes:
+    generator = np.random.default_rng(0)
+    shapes = {"kernel": (4, 3, 3, 3), "matrix": (30, 8)}
+    graph = helper.make_graph(
+        [helper.make_node("Conv", ["x", "kernel"], ["maps"]), helper.make_node("MatMul", ["maps", "matrix"], ["y"])],
+        "check",
+        [helper.make_tensor_value_info("x", TensorProto.FLOAT, _SHAPE)],
+        [helper.make_tensor_value_info("y", TensorProto.FLOAT, None)],
+        [numpy_helper.from_array(generator.random(shape, np.float32), name) for name, shape in shapes.items()],
+    )
+    return bytes(
+        helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 18)]).SerializeToString()
+    )

@@ -16,7 +16,7 @@ from zoofleet.worker.api.video_preview import as_jpeg, shrunk
 
 __all__ = ["Snapshots"]
 
-_PATH_POINTS: Final = 48
+_PATH_POINTS: Final = 12
 _PATH_STEP: Final = 0.2
 """A path gains a point when its object has moved by this fraction of its box's shorter side."""
 

@@ -21,6 +21,7 @@ import numpy.typing as npt
 
 from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.hardware import cuda_decoder
+from zoofleet._media.video.references import is_disposable
 from zoofleet._media.video.segments import Codec, EncodedPacket, decode
 from zoofleet._media.video.videos import Frame, VideoReader, sampled
 from zoofleet._wire.sampling import FrameTimes, every, key, rule
@@ -296,10 +297,19 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
     for run in _needed(segment, taken, places):
         # Frames that are shown before the first key frame need packets that were left out.
         first = places.get(run.start, 0) if run.start else 0
-        expected_count += sum(places.get(packet, -1) >= first for packet in run)
-        for position, decoded in decode(codec, map(_encoded, segment.packets[run.start : run.stop]), max_pixels):
+        skipped = {
+            packet - run.start
+            for packet in run
+            # A packet without a frame of its own may be its neighbor's other field.
+            if all(each in places for each in (packet - 1, packet, packet + 1))
+            and places[packet] not in taken
+            and is_disposable(codec.name, codec.extradata, segment.packets[packet].data)
+        }
+        expected_count += sum(places.get(packet, -1) >= first for packet in run if packet - run.start not in skipped)
+        packets = map(_encoded, segment.packets[run.start : run.stop])
+        for position, decoded in decode(codec, packets, max_pixels, skipped):
             place = places.get(run.start + position, -1)
-            if place < first:
+            if place < first or position in skipped:
                 continue
             output.count()
             if place in taken:

@@ -14,6 +14,7 @@ from av.packet import Packet
 from av.video.frame import VideoFrame
 
 from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.references import is_disposable
 from zoofleet._media.video.segments import CHECKED_KEYS, Codec, is_predictable, stands_alone
 from zoofleet._media.video.videos import VideoReader
 from zoofleet._wire.sampling import FrameTimes, Times
@@ -28,7 +29,8 @@ class SparseReader(VideoReader):
     """Decodes a video as `VideoReader` does, and gives equal frames, but may leave out those that nobody wants.
 
     Packets wait until it is known which frames they give. They are decoded once one of these is wanted, and dropped
-    where a key frame comes first, at which the decoder can begin anew.
+    where a key frame comes first, at which the decoder can begin anew. Unwanted B-frames that no other frame refers to
+    are skipped.
 
     That a packet gives a frame, and which one, follows from its times, counted on from a key frame that has come out of
     the decoder. Where packets do not say enough, or are damaged, all are decoded up to the next such frame.
@@ -74,6 +76,12 @@ class SparseReader(VideoReader):
         """The time and index of the first packet that waits, where those before it were dropped."""
         self._entered: tuple[int, int] | None = None
         """The same of the packet that the decoder has begun anew with, until its frame comes out."""
+        self._wanted_times: set[int] = set()
+        """The times of wanted frames whose packets the decoder has not had yet."""
+        self._last_fed = -math.inf
+        """The latest time among the packets that the decoder has had since frames are counted by their times."""
+        self._omitted: list[int] = []
+        """The times of skipped frames, in order. Each is counted when a later frame comes out of the decoder."""
 
     def skip(self) -> None:
         """Skip as `VideoReader` does, unless only wanted frames are decoded anyway."""
@@ -122,13 +130,18 @@ class SparseReader(VideoReader):
         """Have all packets decoded until the index of a key frame is known."""
         self._undecided.clear()
         self._next_index = self._awaited = None
-        self._last_decided = -math.inf
+        self._last_decided = self._last_fed = -math.inf
+        self._wanted_times.clear()
 
     def _due(self) -> Iterator[Packet[Any]]:
         """Yield the packets that wait no longer."""
         if self._held_bytes > _MOST_HELD_BYTES:
             self._lose_count()
         while self._held and (self._next_index is None or self._awaited is not None):
+            time = self._held[0].pts or 0
+            may_skip = self._entry is None and self._may_skip(self._held[0], time)
+            if may_skip and time > self._last_decided:
+                return  # the next packets tell whether it is wanted
             packet = self._held.popleft()
             self._held_bytes -= packet.size
             if self._entry is not None:
@@ -137,7 +150,27 @@ class SparseReader(VideoReader):
                 context.flush_buffers()
                 context.reorder_depth = depth
                 self._entered, self._entry = self._entry, None
-            yield packet
+                self._omitted.clear()
+            if self._next_index is not None and not packet.is_discard:
+                self._last_fed = max(self._last_fed, time)
+            if may_skip and time not in self._wanted_times:
+                insort(self._omitted, time)
+                # The decoder still reads the packet's supplemental information, which later frames may need.
+                self._stream.codec_context.skip_frame = "NONREF"
+                yield packet
+                self._stream.codec_context.skip_frame = "DEFAULT"
+            else:
+                self._wanted_times.discard(time)
+                yield packet
+
+    def _may_skip(self, packet: Packet[Any], time: int) -> bool:
+        """Return whether no frame needs a packet, and one that is shown after it is in the decoder already."""
+        context = self._stream.codec_context
+        return (
+            self._last_given < time < self._last_fed
+            and not (packet.is_discard or self._skips or self._timeline.may_lack_pts)
+            and is_disposable(context.codec.canonical_name, context.extradata, bytes(packet))
+        )
 
     def _decide(self, index: int, time: int, is_key: bool) -> None:
         """Decide on the next frame in order of display."""
@@ -147,6 +180,8 @@ class SparseReader(VideoReader):
             self._drop_before(index, time)
         if self._wanted(Times(index, self._timeline.seconds(time), is_key)) and time > self._last_given:
             self._awaited = time
+            if any(packet.pts == time for packet in self._held):
+                self._wanted_times.add(time)
 
     def _drop_before(self, index: int, time: int) -> None:
         """Drop the packets that wait before a key frame's: nobody wants their frames."""
@@ -182,6 +217,10 @@ class SparseReader(VideoReader):
             if time < first and not source.key_frame:
                 return False  # it needs what comes before the key frame
             self.decoded_count, self._entered = index - self.skipped_count, None
+            del self._omitted[: bisect_right(self._omitted, time)]
+        passed = bisect_right(self._omitted, time)
+        self.decoded_count += passed
+        del self._omitted[:passed]
         self._last_given = time
         if self._awaited is not None and time >= self._awaited:
             self._awaited = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -171,13 +171,16 @@ class Position:
     number: int
 
 
-def decode(codec: Codec, packets: Iterable[EncodedPacket], max_pixels: int) -> Iterator[tuple[int, VideoFrame]]:
+def decode(
+    codec: Codec, packets: Iterable[EncodedPacket], max_pixels: int, skipped: Container[int] = ()
+) -> Iterator[tuple[int, VideoFrame]]:
     """Yield the frames that can be decoded, in display order, each with its packet's position.
 
     Args:
         codec: what to decode them with.
         packets: the packets in the order of decoding, the first of which needs no other.
         max_pixels: number of pixels that a frame may have at most.
+        skipped: the positions of disposable packets whose frames are not wanted.
 
     Raises:
         InvalidMediaError: the codec is not accepted.
@@ -193,6 +196,7 @@ def decode(codec: Codec, packets: Iterable[EncodedPacket], max_pixels: int) -> I
             palette = PacketSideData(packet_sidedata_type_from_literal("palette"), _PALETTE_BYTES)  # type: ignore[call-arg]
             palette.update(codec.palette)
             packet.set_sidedata(palette)
+        context.skip_frame = "NONREF" if position in skipped else "DEFAULT"
         yield from _frames(context, packet)
     yield from _frames(context, None)
 

@@ -198,6 +198,13 @@ def test_detectors_of_transformers(fetch, tmp_path, model_type, outputs):
     assert (squashed.input_size, squashed.max_size, squashed.mean) == (320, None, (0.4, 0.5, 0.6))
 
 
+def test_label_numbers_with_gaps_are_not_guessed(fetch, tmp_path):
+    folder = repository(tmp_path, {"logits": [1, 2]}, VIT | {"id2label": {1: "a", 2: "b"}}, COLORS | {"size": 224})
+    with pytest.raises(InvalidArgumentError, match=r"id2label lacks .*give --categories"):
+        fetch("classifier", folder)
+    assert fetch("classifier", folder, labels=Labels(("c", "d")))[1].labels.names == ("c", "d")
+
+
 def test_embeddings_and_multiple_labels(fetch, tmp_path):
     config, processor = VIT | {"architectures": ["ViTModel"]}, COLORS | {"size": 224}
     outputs = {"last_hidden_state": [1, 5, 8], "pooler_output": [1, 8]}

@@ -181,7 +181,7 @@ def _check_orientation(graph: Graph, names: tuple[str, ...]) -> None:
 
 def _check_complete(model: ModelName, graph: Graph, found: Description) -> None:
     known = {*found.preprocessing.given(), *["outputs"] * bool(found.recipe.outputs)}
-    known |= {"categories"} if found.labels.names else set()
+    known |= {"categories"} if found.labels.names or found.recipe.outputs == "embedding" else set()
     is_yolo = found.recipe.outputs in YOLO_CONVENTIONS
     needed = ["outputs", "resize_mode", *(["categories"] if is_yolo else ["mean", "std"]), *found.doubts]
     needed += ["input_size"] if None in graph.input_shape[2:] else []

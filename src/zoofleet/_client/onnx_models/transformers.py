@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import OnnxRecipe
-from zoofleet._client.label_files import Labels, read_labels
+from zoofleet._client.label_files import Labels
 from zoofleet._client.onnx_models.description import Description
 from zoofleet._client.onnx_models.graph import Graph
 
@@ -62,14 +62,12 @@ def from_transformers(graph: Graph, config: Mapping[str, Any], processor: Mappin
     """Describe a model from its two files, either of which may be empty."""
     recipe, doubts = _recipe(graph, config)
     preprocessing, more_doubts = _preprocessing(processor, config.get("model_type", ""))
-    has_names = config.get("id2label") and recipe.outputs != "embedding"
-    return Description(
-        recipe,
-        preprocessing,
-        read_labels({"id2label": config["id2label"]}) if has_names else Labels(),
-        "sigmoid" if config.get("problem_type") == "multi_label_classification" else "",
-        doubts | more_doubts,
-    )
+    by_label = {} if recipe.outputs == "embedding" else config.get("id2label") or {}
+    names = tuple(by_label.get(str(label)) for label in range(len(by_label)))
+    if not all(isinstance(name, str) for name in names):
+        names, doubts["categories"] = (), f"id2label lacks a name for a label from 0 to {len(names) - 1}"
+    activation = "sigmoid" if config.get("problem_type") == "multi_label_classification" else ""
+    return Description(recipe, preprocessing, Labels(tuple(map(str, names))), activation, doubts | more_doubts)
 
 
 def _recipe(graph: Graph, config: Mapping[str, Any]) -> tuple[OnnxRecipe, dict[str, str]]:
@@ -125,6 +123,8 @@ def _flag(processor: Mapping[str, Any], key: str, default: bool) -> bool:
 def _scaled(values: Any, scale: float) -> tuple[float, ...]:
     """Convert a mean or a standard deviation to pixel values from 0 to 1."""
     values = [] if values is None else values if isinstance(values, list) else [values]
+    if not all(isinstance(value, int | float) for value in values):
+        raise TypeError(f"image_mean or image_std is {values!r:.100}, which are not all numbers")
     return tuple(round(value / scale, 12) for value in values)
 
 

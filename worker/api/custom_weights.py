@@ -85,7 +85,8 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
                 await _receive(context, folder / conversion.UPLOAD, first.spec.size_bytes)
                 added = adding.Added([], 0, 0.0)
                 if first.spec.HasField("calibration"):
-                    measured, notes = await self._quantize(folder, first.spec)
+                    measured, added = await self._quantize(folder, first.spec)
+                    notes = added.notes
                 elif model.is_onnx:
                     async with self._converting:
                         added = await adding.add(folder, model, config, first.spec.category_ids, self._config)
@@ -106,7 +107,7 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
                     while data := await asyncio.to_thread(file.read, PART_BYTES):
                         yield models_pb2.ConvertWeightsResponse(data=data)
 
-    async def _quantize(self, folder: Path, spec: models_pb2.WeightsSpec) -> tuple[Quantization, list[str]]:
+    async def _quantize(self, folder: Path, spec: models_pb2.WeightsSpec) -> tuple[Quantization, adding.Added]:
         source, outcome = ModelName.parse(spec.calibration.source_model), "failed"
         images = [(image.name, image.size_bytes) for image in spec.calibration.images]
         try:

@@ -1,14 +1,16 @@
 """Quantizes a model to INT8 on a user's images, in a child process like that of `conversion`.
 
-The child writes the weights file, and a plan cache that already holds the INT8 packages.
+The child writes the weights file, and a plan cache that already holds the INT8 packages. For an ONNX model, it
+writes the INT8 graph instead.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +21,7 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import MIN_CALIBRATION_IMAGES, CustomConfig, Quantization
 from zoofleet._serving.server.allocator import reuse_large_blocks
+from zoofleet._values.results import Detections
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 from zoofleet.models._custom import fit
 from zoofleet.models.ops import box_iou
@@ -30,10 +33,13 @@ from zoofleet.worker.plans.guard import end_with_parent
 from zoofleet.worker.runtime import conversion
 from zoofleet.worker.runtime.devices import use_threads
 from zoofleet.worker.runtime.loading import make_runner, runner_of
+from zoofleet.worker.runtime.onnx.adding import Added
+from zoofleet.worker.runtime.onnx.runners import onnx_runner
+from zoofleet.worker.runtime.onnx.stored import read_graph, write_graph
 from zoofleet.worker.runtime.plan import EXACT
 from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
 from zoofleet.worker.runtime.task_runners import published
-from zoofleet.worker.runtime.weights_cache import FILE, PLANS, name_of
+from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY, PLANS, WeightsCache, name_of
 
 __all__ = ["quantize"]
 
@@ -54,7 +60,7 @@ _CPU: Final = torch.device("cpu")
 
 async def quantize(
     folder: Path, source: ModelName, tenant: str, images: Sequence[tuple[str, int]], config: WorkerConfig
-) -> tuple[Quantization, list[str]]:
+) -> tuple[Quantization, Added]:
     """Write `folder / FILE` and `folder / PLANS`, using one CPU thread.
 
     Args:
@@ -65,7 +71,7 @@ async def quantize(
         config: the worker's settings.
 
     Returns:
-        What was measured on the held-out images, and notes for the user.
+        What was measured on the held-out images, and the notes and costs of the new model.
 
     Raises:
         InvalidArgumentError: too few images can be decoded.
@@ -74,21 +80,69 @@ async def quantize(
         UnavailableError: the process was terminated.
     """
     settings = {"weights_cache": config.weights_cache, "max_pixels": config.resolved_image_pixels()}
+    settings |= {"onnx_memory_bytes": config.onnx_memory_bytes, "onnx_timeout": config.onnx_timeout}
     request = {"source": str(source), "tenant": tenant, "images": images, "settings": settings}
     child = conversion.Child(__name__, f"quantizing {source}", "see the worker's log", _TIMEOUT_SECONDS)
-    report = await child.run(folder, request, _MODEL_COPIES * 4 * source.info.num_params, threads=1)
-    return Quantization(**report["quantization"]), report["notes"]
+    size = WeightsCache(config).size(source) if source.is_onnx else 4 * source.info.num_params
+    report = await child.run(folder, request, _MODEL_COPIES * size, threads=1)
+    return Quantization(**report["quantization"]), Added(report["notes"], *report["costs"])
 
 
 def _quantize(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
     use_threads(1)
-    settings = WorkerConfig(device="cpu", **request["settings"])
+    settings = WorkerConfig(device="cpu", threads=1, **request["settings"])
     source = make_runner(ModelName.parse(request["source"]), _CPU, settings)
     images = _Images(source, folder / conversion.UPLOAD, request["images"])
     order = np.random.default_rng(0).permutation(images.usable).tolist()  # folders are often sorted by class
     count = min(len(order) // 2, _MAX_CALIBRATION)
     calibration, held_out = order[:count], order[count:]
-    runner, config = _as_custom(source, request["tenant"], settings)
+    if source.name.is_onnx:
+        with contextlib.closing(_onnx_int8(source, images, calibration, folder, settings)) as int8:
+            # Elapsed time, because each model has a process of its own.
+            compared = _compare(_answers(source), _answers(int8), images, held_out, time.perf_counter)
+            costs = int8.process_bytes, compared[1]
+    else:
+        _add_int8_plan(source, images, calibration, folder, request["tenant"], settings)
+        forms = (lambda item: source.forward([item], EXACT)[0]), (lambda item: source.forward([item], PLAN)[0])
+        compared, costs = _compare(*forms, images, held_out, time.process_time), (0, 0.0)
+    measured = Quantization(str(source.name), count, len(held_out), *compared)
+    return {"quantization": dataclasses.asdict(measured), "notes": images.notes, "costs": costs}
+
+
+def _onnx_int8(
+    source: Runner[Any], images: _Images, calibration: Sequence[int], folder: Path, settings: WorkerConfig
+) -> Runner[Any]:
+    """Write the INT8 version of an ONNX model, and return its runner."""
+    from zoofleet.worker.plans.onnx_quantization import quantized_graph  # imports onnx, which workers do not need
+
+    os.environ.pop("ORT_LOAD_CONFIG_FROM_MODEL", None)  # it would let the file set runtime options
+    config = source.name.custom
+    assert config is not None  # noqa: S101 - it was read from the file
+    graph = read_graph(WeightsCache(settings).folder(source.name) / FILE)
+    graph = quantized_graph(graph, config, map(images.prepared, calibration))
+    write_graph(folder / FILE, graph, {METADATA_KEY: config.to_json()})
+    return onnx_runner(source.name, folder / FILE, _CPU, settings)
+
+
+def _answers(runner: Runner[Any]) -> Callable[[Prepared], Raw]:
+    """Return a function that runs an ONNX model on an image. Its detectors decode their boxes only in `finish`."""
+
+    def run(item: Prepared) -> Raw:
+        (raw,) = runner.forward([item], EXACT)
+        if runner.name.info.task != "detection":
+            return raw
+        found = runner.finish(item, raw, runner.default_options())
+        assert isinstance(found, Detections)  # noqa: S101 - it is a detector
+        return {name: torch.from_numpy(getattr(found, name)) for name in ("boxes", "scores", "labels")}
+
+    return run
+
+
+def _add_int8_plan(
+    source: Runner[Any], images: _Images, calibration: Sequence[int], folder: Path, tenant: str, settings: WorkerConfig
+) -> None:
+    """Write the weights and the INT8 packages of a torch model, and give its runner the plan."""
+    runner, config = _as_custom(source, tenant, settings)
     cache = PlanCache(str(folder / PLANS))
     with cache.staged() as staged:
         exported = Exported(runner, staged)
@@ -100,8 +154,6 @@ def _quantize(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
         conversion.save(runner.module, dataclasses.replace(config, activation_ranges=ranges), folder)
         key = cache_key(name_of(source.name.builder, folder / FILE))
         cache.write(key, Entry((trial,), trial.name, "", time.time()), staged)
-    measured = Quantization(str(source.name), count, len(held_out), *_compare(source, images, held_out))
-    return {"quantization": dataclasses.asdict(measured), "notes": images.notes}
 
 
 def _as_custom(source: Runner[Any], tenant: str, settings: WorkerConfig) -> tuple[Runner[Any], CustomConfig]:
@@ -121,6 +173,7 @@ class _Images:
     Attributes:
         usable: the indices of the images that the model accepts.
         notes: a line for each other image.
+        has_sigmoid: whether the model's scores are independent.
 
     Raises:
         InvalidArgumentError: too few are usable.
@@ -130,6 +183,7 @@ class _Images:
         self._runner = runner
         self._path = path
         self._offsets = np.cumsum([0, *(size for _, size in images)]).tolist()
+        self.has_sigmoid = runner.name.has_sigmoid
         self.usable: list[int] = []
         self.notes: list[str] = []
         for index, (name, _) in enumerate(images):
@@ -155,27 +209,39 @@ class _Images:
 
 
 @torch.inference_mode()
-def _compare(runner: Runner[Any], images: _Images, held_out: Sequence[int]) -> tuple[float, float, float | None]:
-    """Return the median CPU milliseconds per image in float32 and in INT8, and the agreement."""
+def _compare(
+    float32: Callable[[Prepared], Raw],
+    int8: Callable[[Prepared], Raw],
+    images: _Images,
+    held_out: Sequence[int],
+    clock: Callable[[], float],
+) -> tuple[float, float, float | None]:
+    """Return the median milliseconds per image in float32 and in INT8, and the agreement."""
     seconds, counts = [], []
-    for item in map(images.prepared, held_out):
-        start = time.process_time()
-        (expected,) = runner.forward([item], EXACT)
-        middle = time.process_time()
-        (actual,) = runner.forward([item], PLAN)
-        seconds.append((middle - start, time.process_time() - middle))
-        counts.append(_agreement(expected, actual, has_sigmoid=runner.name.has_sigmoid))
+    for prepared in map(images.prepared, held_out):
+        item = dataclasses.replace(prepared, limits=dataclasses.replace(prepared.limits, score_threshold=_MATCH_SCORE))
+        start = clock()
+        expected = float32(item)
+        middle = clock()
+        actual = int8(item)
+        seconds.append((middle - start, clock() - middle))
+        counts.append(_agreement(expected, actual, has_sigmoid=images.has_sigmoid))
     float_ms, int8_ms = (np.median(seconds, axis=0) * 1e3).tolist()
     same, total = np.sum(counts, axis=0).tolist()
     return float_ms, int8_ms, same / total if total else None
 
 
-def _agreement(one: Raw, other: Raw, *, has_sigmoid: bool = False) -> tuple[int, int]:
-    """Return how many of an image's answers (its labels, pixels or confident detections) agree, and their number."""
+def _agreement(one: Raw, other: Raw, *, has_sigmoid: bool = False) -> tuple[float, int]:
+    """Return how many of an image's answers (its labels, pixels or confident detections) agree, and their number.
+
+    The embedding of a model without classes is one answer, which agrees by its cosine similarity.
+    """
     if "boxes" in one:
         matched = torch.cat([_matched(one, other), _matched(other, one)])
     elif "label_map" in one:
         matched = one["label_map"] == other["label_map"]
+    elif not len(one["scores"]):
+        return torch.cosine_similarity(one["embedding"], other["embedding"], dim=0).clamp(0, 1).item(), 1
     elif has_sigmoid:
         matched = ((one["scores"] >= _CONFIDENT) == (other["scores"] >= _CONFIDENT)).all()
     else:

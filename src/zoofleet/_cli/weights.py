@@ -363,14 +363,18 @@ def _quantization_rows(weights: CustomWeights) -> list[tuple[str, str]]:
     answers = _AGREEMENTS[ModelName.parse(weights.pinned_model).info.task]
     answers = "label sets" if weights.activation == "sigmoid" else answers
     share = "unknown: no" if measured.agreement is None else f"{measured.agreement:.1%} of"
+    agreement = f"{share} {answers}"
+    if weights.onnx and weights.onnx.outputs == "embedding":
+        agreement = f"mean cosine similarity {measured.agreement:.4f}"
+    baseline = "float32" if weights.onnx else "eager float32"
     before, after = measured.float_milliseconds, measured.int8_milliseconds
     return [
         ("int8", f"from {measured.source_model}, calibrated on {measured.calibration_images} images"),
         (
             "speed",
-            f"{before / after:.2f}x eager float32 ({after:.1f} ms vs {before:.1f} ms per image on one CPU thread)",
+            f"{before / after:.2f}x {baseline} ({after:.1f} ms vs {before:.1f} ms per image on one CPU thread)",
         ),
-        ("agreement", f"{share} {answers} on {measured.held_out_images} held-out images"),
+        ("agreement", f"{agreement} on {measured.held_out_images} held-out images"),
     ]
 
 

@@ -57,8 +57,10 @@ class Calibrator:
         return {self._names[name]: [bound.item() for bound in data.range_value] for name, data in found.items()}
 
 
-def quantize(exported: Path, ranges: Ranges, package: Path) -> None:
+def quantize(exported: Path, ranges: Ranges, package: Path, *, is_portable: bool = False) -> None:
     """Write the INT8 package of a float32 package, with weights per channel and unsigned activations.
+
+    With `is_portable`, weights have 7 bits on any CPU.
 
     Raises:
         InvalidWeightsError: the ranges were measured on another graph.
@@ -82,7 +84,7 @@ def quantize(exported: Path, ranges: Ranges, package: Path) -> None:
             node.name for node in graph.node if node.op_type == "Add" and convolved.isdisjoint(node.input)
         ],
         per_channel=True,
-        reduce_range=needs_reduced_range(),
+        reduce_range=is_portable or needs_reduced_range(),
         activation_type=tools.QuantType.QUInt8,
         use_external_data_format=True,
         # Linear layers return float32, so that a classifier's logits are neither clipped nor tied.

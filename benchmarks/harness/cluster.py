@@ -49,13 +49,14 @@ def process(log: Path, arguments: Sequence[str], environment: Mapping[str, str])
 
 
 @asynccontextmanager
-async def cluster(folder: Path, workers: int, threads: int) -> AsyncIterator[Cluster]:
+async def cluster(folder: Path, workers: int, threads: int, *, has_weights: bool = False) -> AsyncIterator[Cluster]:
     """A cluster of so many workers, each of so many threads.
 
     Args:
         folder: for Redis and the logs.
         workers: their number.
         threads: of a forward pass, and as many that decode.
+        has_weights: whether to store custom weights in the folder.
     """
     with ExitStack() as stack:
         redis = stack.enter_context(RedisServer(folder / "redis"))
@@ -63,6 +64,9 @@ async def cluster(folder: Path, workers: int, threads: int) -> AsyncIterator[Clu
         zoofleet = [sys.executable, "-m", "zoofleet"]
         # EXACT stays eager, so that no plan search changes the speed during a measurement.
         environment = {"OMP_NUM_THREADS": str(threads), "ZOOFLEET_EXACT_ENGINE": "eager"}
+        if has_weights:
+            (blobs := folder / "blobs").mkdir()
+            environment |= {"ZOOFLEET_BLOB_URI": blobs.as_uri(), "ZOOFLEET_WEIGHTS_CACHE": str(folder / "weights")}
         command = [*zoofleet, "scheduler", "--address", address, "--redis-url", redis.url]
         stack.enter_context(process(folder / "scheduler.log", command, environment))
         for number in range(workers):

@@ -58,6 +58,7 @@ nav:
           - Video jobs: videos.md
           - Video streams: video-streams.md
           - Cameras: cameras.md
+          - Counts over time: camera-counts.md
           - Event pictures: event-pictures.md
           - Tracking and counting: counting.md
       - Models:

@@ -354,8 +354,8 @@ class SchedulerConfig(LimitSettings):
     )
     max_stream_bytes: int = setting(
         32 * _MIB,
-        "Maximum bytes of a camera's records in Redis, plus a quarter of this for its webhook events. The "
-        "oldest expire first.",
+        "Maximum bytes of a camera's records in Redis, plus a quarter of this each for its webhook events, its counts "
+        "per minute and its counts per hour. The oldest expire first.",
         unit="bytes",
         minimum=1,
         panel=_LIMITS,

@@ -65,6 +65,12 @@ def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     assert re.search(r"count +entrance, square: ([1-9]\d* in, \d+|0 in, [1-9]\d*) out", printed), printed
     assert "yard added" in printed
 
+    (*_, commands), (*_, script) = snippets(PAGE.with_name("camera-counts.md"), camera)
+    assert re.search(r"sum +entrance +([1-9]\d* +\d+|0 +[1-9])", shell(commands))
+    assert ",entrance,line,,square," in (tmp_path / "door.csv").read_text()
+    exec(script, {})
+    assert re.search(r":00:00\+05:30 entrance \d+\n", capsys.readouterr().out)
+
     printed += shell(f"zoofleet cameras add lobby rtsp://{camera}/stream --secret lobby --model {DETECTOR}")
     with Client() as client:
         block_until(lambda: all(stream.frame_count for stream in client.list_streams()), "a stream has no frames")

@@ -24,6 +24,7 @@ RUN: Final = {
     "docs/adapters.md": "tests/cluster/test_ecosystem.py",
     "docs/air-gapped.md": GUIDES,
     "docs/bulk.md": "tests/docs/test_bulk.py",
+    "docs/camera-counts.md": "tests/docs/test_cameras.py",
     "docs/cameras.md": "tests/docs/test_cameras.py",
     "docs/counting.md": GUIDES,
     "docs/custom-weights.md": "tests/cluster/test_custom_weights.py",

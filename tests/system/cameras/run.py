@@ -71,7 +71,7 @@ class Soak:
     """The cluster and its cameras. It watches streams in Redis, so that no client is attached."""
 
     def __init__(self, stack, folder, cameras, retention):
-        self.folder, self.kills, self.redis_bytes = folder, [], []
+        self.folder, self.kills, self.redis_bytes, self.hours = folder, [], [], {}
         self.rtsp, self.receiver, self.redis = RtspServer(folder), Receiver(), Redis(folder / "redis")
         stack.callback(self.rtsp.kill)
         stack.callback(self.receiver.kill)
@@ -172,6 +172,8 @@ class Soak:
         """Remove the streams, which flushes their outputs and webhooks, and return them as they were last."""
         with Client(self.addresses[0]) as client:
             streams = [client.pause_stream(name) for name in self.cameras]
+            since = min(stream.create_time for stream in streams)
+            self.hours = {name: client.get_counts(name, since=since).periods for name in self.cameras}
 
             def removed(name):
                 with suppress(FailedPreconditionError):
@@ -219,6 +221,9 @@ def soak(folder, cameras, seconds=0, interval=0):
         totals = sum(line.in_count + line.out_count for line in stream.counts[0].lines)
         if (stream.frame_count, totals) != (found.frames, len(found.events)):
             found.violations.append(f"its status has {stream.frame_count} frames and {totals} crossings")
+        hourly = sum(line.in_count + line.out_count for hour in run.hours[stream.name] for line in hour.regions)
+        if hourly != totals:
+            found.violations.append(f"its hours have {hourly} crossings")
         distinct = {(event["id"], event["frame"], event["type"]) for event in sent}
         if sorted(event[1:] for event in distinct) != found.events or len({event[0] for event in distinct}) != len(
             distinct

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import tempfile
+import time
 from contextlib import suppress
 from pathlib import Path
 from subprocess import TimeoutExpired
@@ -12,6 +14,7 @@ from subprocess import TimeoutExpired
 from demo.dataset import write_classes, write_images
 from tests.support.drawn_cameras import DETECTOR, LINE, MjpegCamera
 from tests.support.ports import free_port
+from tests.support.scheduler import counted_streams as counted
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
 from tests.support.webhook_receiver import SECRET, Receiver
@@ -19,7 +22,9 @@ from tests.support.webhook_receiver import SECRET, Receiver
 from zoofleet import AsyncClient, Classify, Detect, Item, Segment, StreamPictures, VideoTask, Webhook, Zone
 from zoofleet._local.redis_server import RedisServer
 from zoofleet.scheduler.store import keys
+from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.v1 import vision_pb2
+from zoofleet.v1.streams_pb2 import Outage
 
 _LOOK = Path(__file__).parent / "look.mjs"
 _HOSTILE = "<script>alert(1)</script><img src=x onerror=alert(2)>"
@@ -59,11 +64,27 @@ async def _has_results(client: AsyncClient, job: str) -> bool:
     return (await client.get_job(job)).committed_count > 8
 
 
+async def _count_a_day(cluster: Cluster) -> None:
+    """Add a paused camera with a made-up day of counts, which has quiet hours and an outage."""
+    streams, now = StreamStore(cluster.store, cluster.config), time.time()
+    asked = counted.settings(cluster.config, counted.task(counted.DOOR, counted.BAY), name="dock", tenant="acme")
+    await streams.put(asked, create=True, update=False)
+    feed = await counted.Feed.take(streams, "dock", "acme")
+    for minutes in range(22 * 60, 0, -5):
+        if minutes == 9 * 60:
+            await feed.recorder.interrupt(Outage.CAUSE_SOURCE, None, 0)
+        if not 6 * 60 < minutes <= 9 * 60:
+            is_busy = minutes % 25 < 25 * math.sin(minutes / 200) ** 2 and not 12 * 60 < minutes < 15 * 60
+            await (feed.cross if is_busy else feed.frame)(now - 60 * minutes)
+    await streams.set_paused("acme", "dock", paused=True)
+
+
 async def _look_at_cameras(cluster: Cluster, camera: MjpegCamera, receiver: Receiver, page: str, folder: Path) -> bool:
     """Look at cameras that run, are paused, refuse their login, and have a failing webhook."""
     zone = Zone("<b>left</b>", [(0.05, 0.45), (0.4, 0.45), (0.4, 0.95), (0.05, 0.95)])
     task = VideoTask(Detect(DETECTOR), lines=[LINE], zones=[zone])
     cameras = {"entrance": SECRET, "loading-dock": "the wrong signing key", "lobby": SECRET, "yard": SECRET}
+    await _count_a_day(cluster)
     async with AsyncClient(cluster.address) as client:
         for name, secret in cameras.items():
             source = f"http://me:wrong@{camera.host}/basic" if name == "yard" else f"http://{camera.host}/open"
@@ -74,7 +95,9 @@ async def _look_at_cameras(cluster: Cluster, camera: MjpegCamera, receiver: Rece
         await client.pause_stream("lobby", tenant="acme")
         is_good = await _look(page, "cameras", folder)
         is_good &= await _look(page, "events", folder, "camera-events?tenant=acme&name=entrance")
-        for name in cameras:
+        for per in ("hour", "minute"):
+            is_good &= await _look(page, f"counts-{per}", folder, f"camera-counts?tenant=acme&name=dock&per={per}")
+        for name in (*cameras, "dock"):
             await client.remove_stream(name, tenant="acme", force=True)
     return is_good
 

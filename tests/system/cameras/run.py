@@ -53,6 +53,12 @@ class Server:
         self._process.kill()
         self._process.wait()
 
+    def freeze(self):
+        self._process.send_signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self._process.send_signal(signal.SIGCONT)
+
     def said(self, text):
         """Count a text in the log of the current process."""
         return self.log.read_bytes()[self._log_start :].count(text.encode())

@@ -215,6 +215,7 @@ FIRING: dict[str, dict[str, str]] = {
     "ZoofleetManyErrors": {RESULTS % "ok": "0+7x60", RESULTS % "error": "0+3x60"},
     "ZoofleetStoreNearlyFull": {"zoofleet_queue_stored_bytes": "95x60", "zoofleet_queue_stored_bytes_limit": "100x60"},
     "ZoofleetCameraDown": {UP % "door": "1x40 0x20"},
+    "ZoofleetCameraDegraded": {'zoofleet_stream_degraded{tenant="a",stream="door"}': "0x40 1x8 0 1x12"},
     "ZoofleetCameraOutputFails": {'zoofleet_stream_output_failing{tenant="a",stream="door"}': "1x60"},
     "ZoofleetWebhookFails": {'zoofleet_stream_webhook_failing{tenant="a",stream="door"}': "1x60"},
     "ZoofleetJobsWaitLong": {"zoofleet_queue_oldest_job_age_seconds": "30000x60"},
@@ -236,6 +237,7 @@ WELL = {
     'zoofleet_scheduler_stalls_total{what="job"}': "2x90",
     "zoofleet_queue_dead_letters": "3x90",
     UP % "yard": "1x52 0x2 1x40",  # a restart
+    'zoofleet_stream_degraded{tenant="a",stream="yard"}': "0x56 1 0x32",
     "zoofleet_queue_stored_bytes": "50x90",
     "zoofleet_queue_stored_bytes_limit": "100x90",
     "zoofleet_queue_oldest_job_age_seconds": "60x90",

@@ -101,6 +101,15 @@ spec:
             summary: A camera is not being analyzed
             description: Stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has not been running for 5 minutes.
             runbook_url: docs/alerts.md#zoofleetcameradown
+        - alert: ZoofleetCameraDegraded
+          expr: max by (tenant, stream) (avg_over_time(zoofleet_stream_degraded[5m])) > 0.5
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: A camera is analyzed at less than half of its frame rate
+            description: Stream {{ $labels.stream }} of tenant {{ $labels.tenant }} is degraded, so its counts may be too low.
+            runbook_url: docs/alerts.md#zoofleetcameradegraded
         - alert: ZoofleetCameraOutputFails
           expr: max by (tenant, stream) (zoofleet_stream_output_failing) == 1
           for: 10m

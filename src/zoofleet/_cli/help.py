@@ -15,7 +15,7 @@ MAX_UNGROUPED: Final = 12
 
 PANELS: Final = {
     "Options": "--model --out --json --plots --like --precision",
-    "Input": "--manifest --skip-done --secret --annotations --limit --size",
+    "Input": "--manifest --skip-done --secret --tls-fingerprint --annotations --limit --size",
     "Output": "--annotate --output-uri --output-format --prune --roll-interval --retention --webhook --webhook-secret "
     "--webhook-outages --pictures --picture-retention --baseline",
     "Load": "--mode --concurrency --rate --arrivals --streams --job-items --duration --count --warmup --timeout",

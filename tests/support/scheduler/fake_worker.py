@@ -150,14 +150,19 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
         return list(make(vision_pb2.ClassifyResponse, [result]))
 
     async def AnalyzeVideo(self, requests, context):  # noqa: N802
-        """Make up frames, labeled with the next track id. A path may be `down`, `poison`, `large` or `silent`."""
+        """Make up frames, labeled with the next track id. Some paths, such as `down`, cause faults."""
         async with aborting(context):
             header = (await anext(requests)).header
             self.note(f"camera {header.uri}")
             word = header.uri.rpartition("/")[2]
             if word == "poison":
                 os.kill(os.getpid(), signal.SIGKILL)
-            if word == "down":
+            if word == "locked":
+                raise errors.InvalidMediaError("the source refused the request: Server returned 401 Unauthorized")
+            if word == "mute":
+                self.status.loaded_models.add(model=header.tasks[0].model, worker=self.name)
+                await asyncio.sleep(3600)
+            if word == "down" or (word.startswith("only-") and not self.name.endswith(word.removeprefix("only-"))):
                 raise errors.SourceUnavailableError(f"no {header.uri}")
             try:
                 for index in itertools.count():

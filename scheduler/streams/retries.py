@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection
+from http import HTTPStatus
 from typing import Final
 
+from zoofleet._serving.storage.camera_logins import refusal_status
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import (
     InvalidMediaError,
@@ -35,18 +36,10 @@ _QUICK_LOGINS: Final = 2
 
 _SOURCE_ERRORS: Final = (SourceUnavailableError, InvalidMediaError, ItemTooLargeError)
 
-# A class of its own would reach schedulers and clients of 0.3 as an InvalidArgumentError, and their workers lack it.
-_REFUSED_LOGIN: Final = re.compile(r"the source refused the request: (?:Server returned|\w+ status) (401|403)\b")
-
 
 def is_source_error(error: ZoofleetError) -> bool:
     """Return whether an error is the camera's, and not the worker's."""
     return isinstance(error, _SOURCE_ERRORS)
-
-
-def is_refused_login(message: str) -> bool:
-    """Return whether an error message says that a camera has refused a login."""
-    return _REFUSED_LOGIN.match(message) is not None
 
 
 class Retries:
@@ -80,7 +73,7 @@ class Retries:
             workers: the ids of the workers that could run the stream.
             has_crashed: whether the worker was lost without a word.
         """
-        refusal = _REFUSED_LOGIN.match(str(error))
+        refusal = refusal_status(str(error))
         self._failures[worker] += 1 if is_source_error(error) and not refusal else _SOURCE_ATTEMPTS
         self._crashes += has_crashed
         pause = next(self._pauses)
@@ -92,7 +85,7 @@ class Retries:
             )
         if refusal is None:
             return pause, error
-        may_differ = self._has_secret or refusal[1] == "403"  # a camera may admit only some addresses
+        may_differ = self._has_secret or refusal == HTTPStatus.FORBIDDEN  # a camera may admit only some addresses
         if may_differ and self._quick_logins < _QUICK_LOGINS and self._untried(workers):
             self._quick_logins += 1
             return pause, error

@@ -11,6 +11,7 @@ from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from zoofleet._serving.storage.camera_logins import refusal_status
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.levels import level_of
 from zoofleet._wire.names import stream_name
@@ -26,7 +27,6 @@ from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.log import Page, Position
 from zoofleet.scheduler.streams.picture_format import NO_PICTURES, FramePictures
-from zoofleet.scheduler.streams.retries import is_refused_login
 from zoofleet.scheduler.streams.settings import hide_secrets
 from zoofleet.v1.streams_pb2 import ApplyStreamsResponse, Outage, Stream, StreamRecord, StreamStatus
 
@@ -305,7 +305,7 @@ class StreamStore:
     async def _retry_login(self, stream: StoredStream) -> None:
         """End the pause after a refused login. The password may have been corrected elsewhere, as in the camera."""
         status, token = stream.status, stream.fields.get(b"token")
-        if token and status.state == StreamStatus.STATE_DOWN and is_refused_login(status.last_error.message):
+        if token and status.state == StreamStatus.STATE_DOWN and refusal_status(status.last_error.message):
             await self.release([Lease(stream, token)])
 
     async def delete(self, stream: StoredStream) -> None:

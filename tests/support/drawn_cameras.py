@@ -154,6 +154,9 @@ class _MjpegHandler(BaseHTTPRequestHandler):
             self._begin(401, {"WWW-Authenticate": challenge, "Content-Length": 0})
         elif path == "/moved":
             self._begin(302, {"Location": "/open", "Content-Length": 0})
+        elif path == "/bare-snapshot":
+            self._begin(200, {"Content-Type": "image/jpeg"})
+            self.wfile.write(self.server.jpegs[0])
         elif path == "/snapshot":
             self._begin(200, {"Content-Type": "image/jpeg", "Content-Length": len(self.server.jpegs[0])})
             self.wfile.write(self.server.jpegs[0])

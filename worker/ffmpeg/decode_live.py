@@ -139,10 +139,10 @@ class _LiveDecoding:
     def _take(self, frame: Frame) -> None:
         """Send a frame if a task takes it."""
         pending = self._pending
+        places = [place for place, timing in enumerate(pending) if timing.ticks == frame.ticks]
         if frame.ticks is None:
-            place = min(frame.index - self._next_index, len(pending) - 1)
+            place = max(places, default=0)
         else:  # timestamps repeat after a camera has set its clock back
-            places = [place for place, timing in enumerate(pending) if timing.ticks == frame.ticks]
             place = min(places, key=lambda place: abs(place - frame.index + self._next_index), default=0)
         self._pass(pending[:place], frame.index)
         now = time.monotonic()

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.camera_logins import refusal_status
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import SourceUnavailableError, UnavailableError, ZoofleetError
@@ -129,7 +130,7 @@ class LiveFrames(VideoFrames):
             if self.decoded_count > count:
                 given_up_at = time.monotonic() + _AWAY_SECONDS
                 pauses = backoff(_FIRST_PAUSE, _LONGEST_PAUSE, jitter=0.5)
-            if not self._reconnects or time.monotonic() > given_up_at:
+            if not self._reconnects or time.monotonic() > given_up_at or refusal_status(str(error)):
                 raise error
             await asyncio.sleep(next(pauses))
 

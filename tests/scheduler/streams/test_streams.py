@@ -15,8 +15,10 @@ from tests.support.scheduler.keda import Keda
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, OutageCause, StreamOutput, StreamState, VideoTask
+from zoofleet._wire.levels import EXTENDED, level_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler.streams import analysis, retries
+from zoofleet.v1.streams_pb2 import Stream
 
 TASK = VideoTask(Classify("resnet50"), frames_per_second=7)
 """Unmeasured, it is estimated at 0.3 of a worker."""
@@ -247,3 +249,40 @@ async def test_streams_are_load_for_the_autoscaler_of_their_pool(cluster, client
     for name in "vwxyz":
         await client.pause_stream(name)
     await until(lambda: wants(0, 0))
+
+
+async def test_a_refused_login_is_retried_only_on_request(cluster, client):
+    await cluster.start_worker("w", "--extended")
+    await client.add_stream("door", "rtsp://camera/locked", TASK)
+    assert "next attempt is in 2 minutes" in str((await reaches(client, "door", StreamState.DOWN)).last_error)
+    await client.resume_stream("door")
+    await until(lambda: cluster.log.read_text().count("camera/locked") == 2, timeout=100)
+    await client.add_stream("door", "rtsp://camera/locked", TASK, replace=True)
+    await until(lambda: cluster.log.read_text().count("camera/locked") == 3, timeout=100)
+
+
+@pytest.mark.slow
+async def test_a_camera_finds_the_worker_that_can_reach_it(cluster, client):
+    for name in "ab":
+        await cluster.start_worker(name, "--extended")
+    task = replace(TASK, frames_per_second=1)
+    for number, name in enumerate("baa"):  # the least loaded worker is the wrong one for at least one of them
+        stream = await client.add_stream(f"{name}{number}", f"rtsp://camera/only-{name}", task)
+        assert (await reaches(client, stream.name)).worker == f"workers/{name}"
+
+
+async def test_a_camera_without_video_is_down_once_the_model_is_loaded(cluster, client, monkeypatch):
+    monkeypatch.setattr(analysis, "_SILENCE_SECONDS", 0.0)
+    await cluster.start_worker("w", "--extended")
+    await client.add_stream("door", "rtsp://camera/mute", TASK)
+    assert "sent no frame" in str((await reaches(client, "door", StreamState.DOWN)).last_error)
+
+
+async def test_a_fingerprint_is_checked_and_reaches_only_workers_that_know_it(cluster, client):
+    for source, fingerprint, message in (("rtsps", "ab" * 20, "64 hexadecimal"), ("rtsp", "ab" * 32, "not an rtsps")):
+        with pytest.raises(InvalidArgumentError, match=message):
+            await client.add_stream("door", f"{source}://camera/a", TASK, tls_fingerprint=fingerprint)
+    printed = "sha256 Fingerprint=" + ":".join(["AB"] * 32) + "\n"
+    stream = await client.add_stream("door", "rtsps://camera/a", TASK, tls_fingerprint=printed)
+    assert stream.tls_fingerprint == "ab" * 32
+    assert level_of(Stream(tls_fingerprint=stream.tls_fingerprint)) > EXTENDED

@@ -133,7 +133,7 @@ def zone_violations(frames):
 def time_error(record):
     """Return by how much a record is dated too late, judged by where the square is."""
     found = record.frame.results[0].outcome
-    scale = 2 * found.width / SIZES[0][0]
+    scale = 2 * found.image_size[1] / SIZES[0][0]
     middles = [((x0 + x1) / scale, (y0 + y1) / scale) for x0, y0, x1, y1 in found.boxes.tolist()]
     if not (middles := [middle for middle in middles if middle[1] < 120]):
         return 0.0

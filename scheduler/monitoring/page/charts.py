@@ -36,18 +36,13 @@ class Bar:
         slot: its position from the left.
         period: the period.
         counts: its counts; None if it has no data.
+        share: the observed share of the time that had passed in it when it was read.
     """
 
     slot: int
     period: CountPeriod
     counts: RegionCounts | None
-
-    @property
-    def share(self) -> float:
-        """The observed share of the time that has passed in it."""
-        elapsed = time.time() - _LAG_SECONDS - self.period.start_time.timestamp()
-        observed = self.counts.observed_seconds if self.counts else 0.0
-        return min(observed / min(elapsed, self.period.seconds), 1.0) if elapsed > 0 else 1.0
+    share: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +123,14 @@ def _charts(periods: tuple[CountPeriod, ...], slots: int) -> Iterator[Chart]:
     by_period = [{(each.name, each.kind, each.model): each for each in period.regions} for period in periods]
     for key, region in {key: each for regions in reversed(by_period) for key, each in regions.items()}.items():
         bars = (
-            Bar(slot, period, regions[key] if key in regions and regions[key].has_data else None)
+            _bar(slot, period, regions.get(key))
             for slot, (period, regions) in enumerate(zip(periods, by_period, strict=True), slots - len(periods))
         )
         yield Chart(region, slots, tuple(bars))
+
+
+def _bar(slot: int, period: CountPeriod, counts: RegionCounts | None) -> Bar:
+    if counts is None or not counts.has_data:
+        return Bar(slot, period, None, 0.0)
+    elapsed = min(time.time() - _LAG_SECONDS - period.start_time.timestamp(), period.seconds)
+    return Bar(slot, period, counts, min(counts.observed_seconds / elapsed, 1.0) if elapsed > 0 else 1.0)

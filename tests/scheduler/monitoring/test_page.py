@@ -138,6 +138,13 @@ async def test_tenants_see_their_own_cameras_without_secrets(cluster, http, toke
             assert (answer.content_type, await answer.read()) == ("image/jpeg", jpeg())
     await read(http, url + picture, 404, headers=bearer("other"))
     await read(http, url + picture, 401)
+    (counts,) = re.findall(r'href="(camera-counts[^"]+)"', pages["acme"].replace("&amp;", "&"))
+    page = await read(http, f"{url}{counts}&per=day&zone=Asia/Kathmandu", headers=bearer("acme"))
+    for each in (page, pages["acme"]):
+        assert 'aria-label="&lt;door&gt;: 1 in, 0 out"' in each and "<door>" not in each
+    await read(http, url + counts, 404, headers=bearer("other"))
+    for wrong in ("per=week", "zone=Mars"):
+        await read(http, f"{url}{counts}&{wrong}", 400, headers=bearer("acme"))
 
 
 async def test_tenants_see_their_own_event_pictures(cluster, http, tokens_file):

@@ -6,6 +6,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+import av
 import numpy as np
 import psutil
 import pytest
@@ -15,7 +16,7 @@ from tests.support import onnx_graphs as graphs
 from tests.support.client.up import Up
 from tests.support.onnx_graphs import CHANNELS, COLORS, LETTERBOX, SQUASH, UNIT, picture
 
-from zoofleet import Classify, Client, Detect, OnnxRecipe, Precision, Preprocessing, Segment
+from zoofleet import Classify, Client, Detect, OnnxRecipe, Precision, Preprocessing, Segment, VideoTask
 from zoofleet.errors import (
     DeadlineExceededError,
     InvalidArgumentError,
@@ -162,6 +163,20 @@ def test_tiles_crops_and_scaled_decoding(client, detector, classifier):
     assert tuple(crop.categories[0] for crop in tiled.crops) == tiled.categories
     (fast,) = job(client, [file.getvalue()], Detect(detector, precision=Precision.FAST))
     assert by_color(fast) == expected and fast.image_size == (800, 1600)
+
+
+def test_calls_and_tracked_videos(client, detector):
+    assert client.detect(SCENE, model=detector, categories=["red"]).labels.tolist() == [0]
+    with av.open(clip := io.BytesIO(), "w", format="mp4") as container:
+        stream = container.add_stream("mpeg4", rate=25, width=200, height=100, bit_rate=2_000_000)
+        for step in range(8):
+            image = Image.open(io.BytesIO(picture(red=(24 + 4 * step, 16, 88 + 4 * step, 64))))
+            container.mux(stream.encode(av.VideoFrame.from_image(image)))
+        container.mux(stream.encode(None))
+    frames = list(client.analyze_video(clip.getvalue(), [VideoTask(Detect(detector), track=True)]))
+    last = frames[-1].results[0].outcome
+    assert len(frames) == 8 and last.track_ids.tolist() == [1]
+    assert by_color(last) == {"red": pytest.approx((52, 16, 116, 64), abs=5)}
 
 
 def test_open_inference(up, classifier, detector):

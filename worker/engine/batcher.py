@@ -382,6 +382,9 @@ class Batcher:
         else:
             lane.flights.append(_Flight(taken, batch, began, device_began, wait))
             return
+        with self._lock:
+            if not self._closed:  # or a model that fails slowly would always be next
+                self._turns.charge(taken, self._pass_time() - device_began)
         self._next_runs(lane)
         self._recovery.recover(taken, reason, functools.partial(self._rerun, lane))
 

@@ -1,13 +1,15 @@
 """The registry of custom weights, with a real Redis and blob store."""
 
 import asyncio
+import contextlib
 import hashlib
 
 import pytest
+from tests.support import onnx_graphs
 from tests.support.scheduler.cluster import SHORT_TIMEOUTS
 from tests.support.waiting import until
 
-from zoofleet import AsyncClient, Classify, Detect
+from zoofleet import AsyncClient, Classify, Detect, OnnxRecipe
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import FORMAT
 from zoofleet.errors import (
@@ -18,6 +20,8 @@ from zoofleet.errors import (
     UnknownWeightsError,
 )
 from zoofleet.scheduler import Scheduler, SchedulerConfig
+from zoofleet.scheduler.fleet.backlog import added_costs
+from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.queue import weights as weights_module
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import external_scaler_pb2, external_scaler_pb2_grpc, models_pb2, vision_pb2
@@ -39,13 +43,15 @@ async def scheduler(redis_server, tmp_path, monkeypatch, request):
     await scheduler.stop()
 
 
-async def add(scheduler, data, name=NAME, tenant="default", sent=None, number=FORMAT):
+async def add(scheduler, data, name=NAME, tenant="default", sent=None, number=FORMAT, **fields):
     async def chunks():
         for byte in sent or data:
             yield bytes([byte])
 
     pinned = ModelName.pinned(name.builder, hashlib.sha256(data).hexdigest())
-    weights = models_pb2.CustomWeights(pinned_model=str(pinned), tenant=tenant, size_bytes=len(data), format=number)
+    weights = models_pb2.CustomWeights(
+        pinned_model=str(pinned), tenant=tenant, size_bytes=len(data), format=number, **fields
+    )
     await scheduler._queue.weights.add(name, weights, chunks())
     return pinned
 
@@ -194,3 +200,54 @@ async def test_weights_stay_while_a_call_uses_them(scheduler, tmp_path):
         await scheduler._queue.weights.remove(NAME, "default")
         await until(lambda: stored(tmp_path) == [used.digest])
     await until(lambda: not stored(tmp_path))
+
+
+ONNX = ModelName.parse("onnx_detector@parts")
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_allowed"),
+    [
+        ({}, True),
+        ({"tokens_file": "tokens"}, False),
+        ({"tls_client_ca": "ca.pem"}, False),
+        ({"tokens_file": "tokens", "onnx_models": "yes"}, True),
+        ({"onnx_models": "no"}, False),
+    ],
+)
+def test_onnx_models_are_off_by_default_with_authentication(settings, is_allowed):
+    registry = weights_module.WeightsRegistry(None, None, SchedulerConfig(**settings))
+    registry.check_allowed(NAME)
+    with contextlib.nullcontext() if is_allowed else pytest.raises(FailedPreconditionError, match="--onnx-models yes"):
+        registry.check_allowed(ONNX)
+
+
+@pytest.mark.parametrize("scheduler", [{"onnx_models": "no"}], indirect=True)
+async def test_onnx_models_that_are_off_can_only_be_listed_and_removed(scheduler, tmp_path):
+    pinned = await add(scheduler, b"graph", ONNX)
+    (tmp_path / "model.onnx").write_bytes(onnx_graphs.yolo())
+    recipe = {"onnx": OnnxRecipe("yolo"), "preprocessing": onnx_graphs.LETTERBOX, "categories": onnx_graphs.COLORS}
+    async with AsyncClient(scheduler.address) as client:
+        for refused in (
+            lambda: client.add_weights(str(ONNX), tmp_path / "model.onnx", **recipe),
+            lambda: client.create_job([b"x"], [Detect(str(pinned))]),
+            lambda: client.detect(b"x", model=str(ONNX)),
+            lambda: read(scheduler, pinned),
+        ):
+            with pytest.raises(FailedPreconditionError, match="turned off"):
+                await refused()
+        assert (await client.get_weights(str(ONNX))).pinned_model == str(pinned)
+        await client.remove_weights(str(ONNX))
+
+
+async def test_the_autoscaler_counts_an_onnx_model_by_its_time_when_it_was_added(scheduler):
+    fast, slow = [await add(scheduler, bytes([n]), ONNX, item_milliseconds=n) for n in (3, 90)]
+    added = await added_costs(scheduler._store, [str(fast), str(slow), "resnet18@random"])
+    assert added == {str(fast): 0.003, str(slow): 0.09}
+    expected = expected_item_seconds({str(fast): 0.5}, added)
+    assert (expected[str(fast)], expected[str(slow)]) == (0.5, pytest.approx(0.03))
+    async with AsyncClient(scheduler.address) as client:
+        await client.create_job([b"x"] * 10, [Detect(str(ONNX))])
+        scaler = external_scaler_pb2_grpc.ExternalScalerStub(client._channel)
+        (value,) = (await scaler.GetMetrics(external_scaler_pb2.GetMetricsRequest())).metricValues
+        assert value.metricValueFloat == pytest.approx(0.3)

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import pytest
 import torch
-from tests.support.worker.fake_runner import never
+from tests.support.worker.fake_runner import Clock, FakeRunner, never
 
 from zoofleet._catalog import ModelName
 from zoofleet.errors import CancelledError, UnavailableError, ZoofleetError
@@ -45,12 +45,12 @@ def image(side: int = 32, key: tuple[int, ...] = ()) -> Prepared:
 class Held:
     """Keeps the device's thread at a first item until told to go on, and notes what it does next."""
 
-    def __init__(self, batcher: Batcher, runner: AnyRunner) -> None:
+    def __init__(self, batcher: Batcher, runner: AnyRunner, first: Prepared | None = None) -> None:
         self._batcher = batcher
         self._reached, self._go_on, self._all_done = threading.Event(), threading.Event(), threading.Event()
         self._left = 0
         self.done: list[tuple[str, Raw | ZoofleetError]] = []
-        batcher.add(Entry(runner, EXACT, image(), self._hold))
+        batcher.add(Entry(runner, EXACT, first or image(), self._hold))
         self._reached.wait()
 
     def _hold(self, _: Raw | ZoofleetError) -> None:
@@ -120,3 +120,21 @@ def test_closing_drops_what_waits(runners: list[AnyRunner]) -> None:
     held.release()
     closing.join()
     assert all(isinstance(outcome, UnavailableError) for _, outcome in held.done)
+
+
+def test_a_model_that_fails_slowly_does_not_keep_others_waiting() -> None:
+    def time_out(_: list[int]) -> None:
+        raise UnavailableError("timed out")
+
+    clock = Clock()
+    good, bad = FakeRunner("resnet18", clock, lambda _: 1), FakeRunner("resnet50", clock, lambda _: 60)
+    bad.fails = time_out
+    batcher = Batcher(1, 1 << 30, HostTransfer(), never, clock)
+    try:
+        item = Prepared((torch.tensor(0),), (1, 1), (), 1)
+        held = Held(batcher, good, item)
+        for name, runner in [("b", bad), ("g", good)] * 4:
+            held.add(name, runner, item)
+        assert held.release() == "bggggbbb"
+    finally:
+        batcher.close()

@@ -64,6 +64,9 @@ _CUDA_HOST_BYTES: Final = 8 << 30
 """Writable address space for the CUDA libraries."""
 
 _POLL_SECONDS: Final = 0.05
+_FROZEN_SECONDS: Final = 5.0
+"""A poll that takes this long means that the worker was suspended. That time does not count against the model."""
+
 _MARGIN_BYTES: Final = 256 << 20
 """A process that grows while the host has less free memory is killed: a container at its limit loses all processes."""
 
@@ -135,9 +138,12 @@ class _Child:
     def answer(self, channel: _Channel, deadline: float) -> dict[str, Any]:
         """Wait for a message until a time of the monotonic clock."""
         while True:
+            began = time.monotonic()
             try:
                 answer: dict[str, Any] = json.loads(channel.end.recv(MESSAGE_BYTES))
             except TimeoutError:
+                if (waited := time.monotonic() - began) > _FROZEN_SECONDS:
+                    deadline += waited
                 if time.monotonic() >= deadline:
                     raise _LostError("timeout") from None
                 if available_host_memory() < _MARGIN_BYTES and self._resident() > self.memory_bytes + _MARGIN_BYTES:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -198,11 +197,11 @@ class _Trial:
     def _run(self, pictures: Sequence[Image.Image], names: Sequence[str]) -> dict[str, Tensor]:
         given = self._config.preprocessing
         pictures = [picture.convert("L").convert("RGB") if given.grayscale else picture for picture in pictures]
-        images, began = [self._input.pixels(picture) for picture in pictures], time.monotonic()
+        images = [self._input.pixels(picture) for picture in pictures]
         table, count = self._input.levels(), max(self._fixed_batch, len(images))
         outputs = run_batch(self._process, images, table, names, bgr=given.bgr, batch_size=count)
         if pictures[0].size == TRIAL_SIZE:
-            self.seconds = min(self.seconds, (time.monotonic() - began) / count)
+            self.seconds = min(self.seconds, self._process.cpu_seconds / count)
         return dict(zip(names, outputs, strict=True))
 
     def _embedding(self, name: str, outputs: dict[str, Tensor], recipe: OnnxRecipe) -> str:

@@ -52,12 +52,12 @@ def layout_of(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> La
     if unknown := [name for name in recipe.output_names if name not in outputs]:
         raise InvalidArgumentError(f"the model has no output {unknown[0]!r}; it has {_listed(outputs)}", "output_names")
     outputs = {name: outputs[name] for name in recipe.output_names or outputs}
+    for name, output in outputs.items():
+        if output.isnan().any():
+            raise InvalidArgumentError(f"the model gives NaN in {name[:80]!r} for a test picture; check mean and std")
     layout = _CHECKS[recipe.outputs](outputs, recipe, config)
     if layout.classes > MAX_CATEGORIES:
         raise _refusal(outputs, recipe, f"that is {layout.classes} classes, and at most {MAX_CATEGORIES} are accepted")
-    for name in layout.names:
-        if outputs[name].isnan().any():
-            raise InvalidArgumentError(f"the model gives NaN in {name!r} for a test picture; check mean and std")
     return layout
 
 
@@ -88,7 +88,7 @@ def _only(outputs: _Outputs, recipe: OnnxRecipe, fits: Callable[[Tensor], bool],
 
 
 def _within(values: Tensor, low: float, high: float) -> bool:
-    return not bool(((values < low - _ROUNDING) | (values > high + _ROUNDING)).any())
+    return bool(((values >= low - _ROUNDING) & (values <= high + _ROUNDING)).all())
 
 
 def _counted(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig, classes: int, hint: str = "") -> int:

@@ -192,6 +192,7 @@ class ModelProcess:
     Attributes:
         fallback: why the model runs on the CPU although the device is a GPU. Otherwise empty.
         has_cuda: whether the installed ONNX Runtime has the CUDA provider.
+        cpu_seconds: the CPU time of the last run, if the model has one thread.
 
     Raises:
         InvalidWeightsError: ONNX Runtime cannot load the model, or not in time.
@@ -201,6 +202,7 @@ class ModelProcess:
     def __init__(self, name: str, path: Path, device: torch.device, config: WorkerConfig) -> None:
         self.fallback = ""
         self.has_cuda = False
+        self.cpu_seconds = 0.0
         self._name = name
         self._config = config
         self._file = path.open("rb")  # a new process needs it even if the cache has evicted it
@@ -331,6 +333,7 @@ class ModelProcess:
         if "error" in answer:
             raise InvalidArgumentError(f"{self._name} fails on an input of {tuple(shape)}: {answer['error']!r}")
         self._slowest = max(self._slowest, (time.monotonic() - began) / values)
+        self.cpu_seconds = answer["cpu_seconds"]
         sizes = [math.prod(each) for each in answer["shapes"]]
         parts = channel.area[: sum(sizes)].clone().split(sizes)
         return [part.view(each) for part, each in zip(parts, answer["shapes"], strict=True)]

@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Any, Final
 
@@ -72,6 +73,7 @@ def _run(session: Any, area: mmap.mmap, request: dict[str, Any]) -> dict[str, An
     images = np.frombuffer(area, np.float32, math.prod(request["shape"])).reshape(request["shape"])
     images = images[:, :1] if described.shape[1:2] == [1] else images
     images = np.ascontiguousarray(images, np.float16 if described.type == "tensor(float16)" else np.float32)
+    began = time.thread_time()
     outputs = session.run(request["outputs"], {described.name: images})
     if not all(isinstance(output, np.ndarray) for output in outputs):
         raise TypeError("an output is not a tensor")
@@ -81,7 +83,7 @@ def _run(session: Any, area: mmap.mmap, request: dict[str, Any]) -> dict[str, An
     for output in outputs:
         np.frombuffer(area, np.float32, output.size, 4 * start)[:] = output.ravel()
         start += output.size
-    return {"shapes": [output.shape for output in outputs]}
+    return {"shapes": [output.shape for output in outputs], "cpu_seconds": time.thread_time() - began}
 
 
 def _failure(error: Exception) -> dict[str, Any]:

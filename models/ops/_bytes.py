@@ -51,13 +51,16 @@ def resize_bytes(
     return output
 
 
-def look_up(images: Sequence[Tensor], table: Tensor, memory_format: torch.memory_format) -> Tensor:
+def look_up(
+    images: Sequence[Tensor], table: Tensor, memory_format: torch.memory_format, out: Tensor | None = None
+) -> Tensor:
     """Stack images, and replace each byte by its value in a table.
 
     Args:
         images: uint8 (3, H, W) on the CPU, of one size. Those that are not interleaved are copied first.
         table: float32 (3, 256) on the CPU.
         memory_format: `torch.channels_last` or `torch.contiguous_format`.
+        out: the tensor to write the result into, with its shape and memory format.
 
     Returns:
         float32 (N, 3, H, W).
@@ -72,7 +75,10 @@ def look_up(images: Sequence[Tensor], table: Tensor, memory_format: torch.memory
         raise ValueError(f"table is {tuple(table.shape)} {table.dtype}, not contiguous (3, 256) of float32")
     strides = (1, 3 * shape[2], 3)
     images = [image if image.stride() == strides else image.permute(1, 2, 0).contiguous() for image in images]
-    output = torch.empty((len(images), *shape), dtype=torch.float32, memory_format=memory_format)
+    size = (len(images), *shape)
+    output = torch.empty(size, dtype=torch.float32, memory_format=memory_format) if out is None else out
+    if output.shape != size or output.dtype != torch.float32 or not output.is_contiguous(memory_format=memory_format):
+        raise ValueError(f"out is {tuple(output.shape)} {output.dtype}, not {size} of float32 in {memory_format}")
     pointers = (ctypes.c_void_p * len(images))(*[image.data_ptr() for image in images])
     interleaved = memory_format == torch.channels_last
     kernel = _library.cpu.zoofleet_look_up

@@ -278,9 +278,8 @@ class StreamsCalls(Connection):
         """
         if per not in ("minute", "hour", "day"):
             raise InvalidArgumentError(f"per is {per!r}; accepted: minute, hour, day", "per")
-        request = streams_pb2.ListCountsRequest(
-            name=_full(name), tenant=tenant, interval=f"INTERVAL_{per.upper()}", time_zone=time_zone
-        )
+        interval = streams_pb2.ListCountsRequest.Interval.Value(f"INTERVAL_{per.upper()}")
+        request = streams_pb2.ListCountsRequest(name=_full(name), tenant=tenant, interval=interval, time_zone=time_zone)
         for field, time in ((request.start_time, since), (request.end_time, until)):
             if time is not None:
                 aware = time if time.tzinfo else time.replace(tzinfo=time_zones.time_zone(time_zone))

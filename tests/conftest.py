@@ -7,6 +7,7 @@ import importlib
 import os
 import signal
 from collections.abc import Iterator
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from tests.support import forked
 
 from zoofleet._local.redis_server import RedisServer, find_redis_server
 from zoofleet.errors import UnavailableError
+from zoofleet.worker.config import WorkerConfig
 
 pytest.register_assert_rewrite("tests.support.models", "tests.support.scheduler", "tests.support.worker")
 pytest_plugins = ["tests.support.tiers"]
@@ -34,6 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     os.environ["ZOOFLEET_EXACT_ENGINE"] = "eager"  # or results would depend on the plan cache and the load
+    WorkerConfig.__init__ = partialmethod(WorkerConfig.__init__, exact_engine="eager")  # the same in this process
     if hasattr(config, "workerinput"):
         os.environ.pop("GLIBC_TUNABLES", None)  # see scripts/test
     forked.install()

@@ -24,7 +24,7 @@ from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet._wire.sources import task_digest
-from zoofleet._wire.splice import find_field, passing_bytes, splice, string_field
+from zoofleet._wire.splice import find_field, number_field, passing_bytes, splice, string_field
 from zoofleet._wire.status import DETAILS_KEY, error_result, from_rpc_error
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.traffic import BULK_METADATA, EACH_ITEM, name_metadata, tenant_metadata
@@ -104,10 +104,17 @@ class Chunk:
     def trace_first(self) -> None:
         """Have the worker write the stages of the first item's run into the chunk's trace, for all of them."""
         if trace := trace_of(self.span):
-            context = string_field(vision_pb2.Item.TRACEPARENT_FIELD_NUMBER, trace)
-            index, item = next(iter(self.waiting.items()))
-            self.waiting[index] = replace(item, data=item.data + context)
-            self.waiting_bytes += len(context)
+            self._add_to_first(string_field(vision_pb2.Item.TRACEPARENT_FIELD_NUMBER, trace))
+
+    def announce(self, workers: int) -> None:
+        """Tell the worker its share of the job's remaining items, if that many workers share them."""
+        if count := self.lease.following // max(workers, 1):
+            self._add_to_first(number_field(vision_pb2.Item.WAITING_COUNT_FIELD_NUMBER, count))
+
+    def _add_to_first(self, fields: bytes) -> None:
+        index, item = next(iter(self.waiting.items()))
+        self.waiting[index] = replace(item, data=item.data + fields)
+        self.waiting_bytes += len(fields)
 
     def settle(self, item: LeasedItem, result: vision_pb2.Result) -> None:
         """Note an item's result, and give it the item's own id and source."""

@@ -83,6 +83,7 @@ class WorkerLink:
         self.worker = worker
         self._queue = queue
         self._config = config
+        self._fleet = fleet
         self._pace = self._pace_of(worker)
         self._channel = channel
         self._streams: dict[tuple[bytes, bool], TaskStream] = {}
@@ -360,6 +361,7 @@ class WorkerLink:
                 self._streams[lease.stream] = stream
             if chunk.span is not None:
                 chunk.trace_first()
+            chunk.announce(len(self._fleet.view))
             stream.send(chunk)
         except Exception:  # noqa: BLE001 - what cannot be sent must come back, or its lease would be renewed for ever
             self._backoff.refused(chunk.model)

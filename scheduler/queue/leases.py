@@ -118,7 +118,7 @@ class Leases(JobControl):
 
     async def _lease_of(self, chunk: Sequence[Any]) -> Lease | None:
         """Return the lease that `claim.lua` has answered, with its large items. None where one has gone meanwhile."""
-        token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, more, trace, pool = chunk
+        token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, more, trace, pool, left = chunk
         if large := [index for index, item in zip(indices, data, strict=True) if item is None]:
             read = iter(await self._store.call("HMGET", keys.items(job_id.decode()), *large))
             data = [next(read) if item is None else item for item in data]
@@ -137,6 +137,7 @@ class Leases(JobControl):
             bool(more),
             trace.decode(),
             pool=keys.plain_pool(pool.decode()),
+            following=left,
         )
         if None in data:  # its job has ended, or the next claim finds that it is lost
             await self.release(lease, Cause.INNOCENT)

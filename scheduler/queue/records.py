@@ -341,6 +341,7 @@ class Lease:
         trace: the context of the job's trace, as `traceparent` has it; empty for none.
         is_ahead: whether it goes before what the worker holds of other tenants.
         pool: the pool that the job asks for, or "".
+        following: about how many of the job's items come after these.
     """
 
     token: int
@@ -355,6 +356,7 @@ class Lease:
     trace: str = ""
     is_ahead: bool = False
     pool: str = ""
+    following: int = 0
 
     @classmethod
     def of(cls, job: NewJob, items: Sequence[StagedItem], token: int, *, is_ahead: bool) -> Lease:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from pathlib import Path
 from typing import Final
@@ -11,8 +12,14 @@ import torch
 from PIL import Image
 
 from zoofleet import _catalog
+from zoofleet._catalog import ModelName
 from zoofleet.errors import WeightsUnavailableError
 from zoofleet.models import ResNet18_Weights, _hub, resnet18
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.plans.deviation import rounding
+from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.runtime.loading import runner_of
+from zoofleet.worker.runtime.plan import EXACT
 
 TIMM: Final = "https://huggingface.co/timm/resnet18.a1_in1k/resolve/main/model.safetensors"
 """A ResNet-18 of "ResNet strikes back" (Wightman et al., 2021), under the Apache licence."""
@@ -46,3 +53,16 @@ def test_pretrained_weights_recognise_photographs(
         scores = classifier(transforms(image.convert("RGB")).unsqueeze(0))[0]
     categories = _catalog.category_lists()["imagenet"]
     assert category in [categories[label] for label in scores.topk(2).indices]
+
+
+def test_a_cold_worker_equals_eager_torch_across_its_switch_of_engines(classifier, media, tmp_path):
+    config = WorkerConfig(threads=1, plan_cache=str(tmp_path), exact_engine="auto")
+    runner = runner_of(ModelName.parse("resnet18@random"), copy.deepcopy(classifier), torch.device("cpu"), config)
+    photos = [Image.open(media / name).convert("RGB") for name in ("chelsea.png", "coffee.png", "rocket.jpg")]
+    items = [runner.prepare([photo], runner.default_options()) for photo in photos]
+    Planner(config).consider(runner, (), 0, 0.0)
+    with torch.inference_mode():
+        for batch in (items[:1], items[1:2], items):
+            expected, actual = runner.outputs(batch, EXACT), runner.outputs(batch, runner.exact_plans[()].plan)
+            assert rounding(expected, actual) <= 1
+    assert not torch.equal(expected[0], actual[0])  # or eager torch has served

@@ -151,6 +151,8 @@ class ItemStream:
         self, position: int, item_id: str, item: vision_pb2.Item | ItemTooLargeError
     ) -> asyncio.Task[None] | Work[vision_pb2.Result]:
         """Have an item worked on once there is a slot for it; a task is made only where there is more to wait for."""
+        if isinstance(item, vision_pb2.Item) and item.waiting_count:
+            self._pipeline.waiting[self._task.model] = item.waiting_count
         if (encoded := self._at_hand(item_id, item)) is not None:
             work = await self._task.post(self._pipeline, item_id, encoded, functools.partial(self._ended, position))
             if work is not None:

@@ -212,6 +212,8 @@ class Pipeline:
         """Items answered with an error."""
         self.counts: defaultdict[ModelName, ModelCounts] = defaultdict(ModelCounts)
         """The same by model, with the time that they took."""
+        self.waiting: dict[ModelName, int] = {}
+        """How many more items a scheduler has announced for a model, until the planner has seen the number."""
 
     def check_device(self, error: BaseException) -> None:
         """End the process if the device is lost. Call it, in any thread, after an unexpected error."""
@@ -228,6 +230,7 @@ class Pipeline:
 
     def _forget(self, model: ModelName) -> None:
         self.counts.pop(model, None)
+        self.waiting.pop(model, None)
         self.batcher.costs.forget(str(model))
         self.batcher.measurements.executions.pop(str(model), None)
 
@@ -350,11 +353,7 @@ class Pipeline:
             began = time.monotonic()
             runner = work.use.runner
             prepared = item.prepare(runner, work.spec.options, work.spec.precision)
-            if work.spec.precision is Precision.FAST:
-                self._planner.ask(runner, runner.shape_class(prepared))
-            elif counts := self.counts.get(work.spec.model):
-                seconds = self.batcher.costs.of(str(runner.name))
-                self._planner.consider(runner, runner.shape_class(prepared), counts.item_count, seconds)
+            self._plan(work.spec, runner, runner.shape_class(prepared))
             entry = Entry(
                 runner,
                 runner.plan(work.spec.precision, prepared),
@@ -373,6 +372,15 @@ class Pipeline:
             self.check_device(error)  # pinning memory is a CUDA call
             full = ResourceExhaustedError("the worker ran out of memory for this item", retry_after=1.0)
             self._fail(work, full if is_out_of_memory(error) else fault("preprocessing"))
+
+    def _plan(self, spec: Spec, runner: Runner[Any], shape_class: tuple[int, ...]) -> None:
+        if spec.precision is Precision.FAST:
+            self._planner.start(runner, shape_class)
+            self._planner.ask(runner, shape_class)
+        else:
+            done = counts.item_count if (counts := self.counts.get(spec.model)) else 0
+            seconds = self.batcher.costs.of(str(runner.name))
+            self._planner.consider(runner, shape_class, done, seconds, self.waiting.pop(spec.model, 0))
 
     def _ran(self, work: Work[Any], raw: Raw | ZoofleetError) -> None:
         """Have the caller's answer made of what the device gave. Called in the device's thread."""

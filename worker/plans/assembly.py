@@ -25,7 +25,7 @@ from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import Shape, arranged
 from zoofleet.worker.runtime import overflow
 
-__all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "submodule"]
+__all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "shell", "submodule", "with_regions"]
 
 _NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, FrozenBatchNorm2d)
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
@@ -113,7 +113,7 @@ def submodule(module: nn.Module, path: str) -> nn.Module:
 
 def part_of(module: nn.Module, part: Part, rung: Rung) -> nn.Module:
     """Return a copy of a region with its batch norms folded, in the rung's type. What does not change is shared."""
-    region = _shell(submodule(module, part.path))
+    region = shell(submodule(module, part.path))
     for conv, norm in part.folds:
         both: Any = region.get_submodule(conv), region.get_submodule(norm)
         fused: nn.Module = fuse_conv_bn_eval(*both)
@@ -135,12 +135,16 @@ def assemble(module: nn.Module, rung: Rung, parts: Sequence[Part], folder: Path,
     Raises:
         RuntimeError: a package cannot be loaded.
     """
-    whole = _shell(module)
-    for part in parts:
-        form = load_part(module, rung, part, folder, threads)
-        if not part.path:
-            return form
-        _replace(whole, part.path, form)
+    return with_regions(module, {part.path: load_part(module, rung, part, folder, threads) for part in parts})
+
+
+def with_regions(module: nn.Module, forms: Mapping[str, nn.Module]) -> nn.Module:
+    """Return a shell of a model with other modules in the places of its regions, given by path."""
+    if "" in forms:
+        return forms[""]
+    whole = shell(module)
+    for path, form in forms.items():
+        _replace(whole, path, form)
     return whole
 
 
@@ -228,7 +232,7 @@ def _tensors(module: nn.Module) -> Iterable[Tensor]:
     yield from module.buffers()
 
 
-def _shell(module: nn.Module) -> nn.Module:
+def shell(module: nn.Module) -> nn.Module:
     """Copy a module's structure, with the same tensors."""
     return copy.deepcopy(module, {id(tensor): tensor for tensor in _tensors(module)})
 

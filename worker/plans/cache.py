@@ -3,6 +3,8 @@
 An entry is a folder, named by the hash of its key, with `entry.json` and the packages of the plan that was chosen. It
 is made elsewhere and renamed into its place, so that it is there as a whole or not at all. Packages are programs: the
 folder must be the user's own, and nobody else may write to it.
+
+A file `HASH.engines` names the fastest engines of an architecture. It holds nothing that derives from weights.
 """
 
 from __future__ import annotations
@@ -25,11 +27,13 @@ from typing import Any, Final
 
 from zoofleet._catalog.download import cache_dir
 from zoofleet.errors import FailedPreconditionError
+from zoofleet.worker.plans.candidates import FLOAT32
 from zoofleet.worker.plans.trial import Trial
 
 __all__ = ["Entry", "PlanCache"]
 
 _FILE: Final = "entry.json"
+_ENGINES: Final = ".engines"
 _STAGED: Final = ".staged-"
 _LOCK_POLL_SECONDS: Final = 0.2
 
@@ -127,6 +131,20 @@ class PlanCache:
             shutil.rmtree(old)
         staged.rename(place)
         self._evict()
+
+    def read_engines(self, key: Mapping[str, Any]) -> dict[str, str]:
+        """Return the fastest float32 engine of each region of an architecture. Empty if unknown or damaged."""
+        try:
+            engines = dict(json.loads(self.path(key).with_suffix(_ENGINES).read_bytes()))
+        except (OSError, ValueError, TypeError):
+            return {}
+        return engines if all(engine in FLOAT32.engines for engine in engines.values()) else {}
+
+    def write_engines(self, key: Mapping[str, Any], engines: Mapping[str, str]) -> None:
+        """Store what `read_engines` returns."""
+        with self.staged() as folder:
+            (folder / _FILE).write_text(json.dumps(engines))
+            (folder / _FILE).replace(self.path(key).with_suffix(_ENGINES))
 
     def _evict(self) -> None:
         """Remove the least recently used entries beyond the size limit. Workers that have loaded one keep it."""

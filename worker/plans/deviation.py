@@ -31,7 +31,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.ops import box_iou
 from zoofleet.worker.plans.regions import calls
 
-__all__ = ["Deviation", "Reference"]
+__all__ = ["Deviation", "Reference", "rounding"]
 
 _MIN_COSINE: Final = 0.995
 """Least cosine of an output: an error of a tenth. In bfloat16 RAFT's feature encoder, of 20 instance norms, is furthest
@@ -150,7 +150,7 @@ class Reference:
     def rounding(self, path: str, form: nn.Module) -> float:
         """Return `Deviation.rounding` for what runs in the place of one region, on the region's first call."""
         call = self._calls[path][0]
-        return _rounding(call.output, form(*call.arguments))
+        return rounding(call.output, form(*call.arguments))
 
     @torch.inference_mode()
     def compare(self, plan: nn.Module, coarsest: torch.dtype | None = torch.float32) -> Deviation:
@@ -220,7 +220,7 @@ class _Distance:
         self.wanted += float(one.square().sum())
         self.given += float(other.square().sum())
         self.product += float(one @ other)
-        self.rounding = max(self.rounding, _rounding(wanted, given))
+        self.rounding = max(self.rounding, rounding(wanted, given))
 
     @property
     def error(self) -> float:
@@ -250,7 +250,7 @@ class _Output:
         return self.plan.error / (_FLOAT32_ERROR + _YARDSTICK * self.yardstick.error)
 
 
-def _rounding(wanted: Any, given: Any) -> float:
+def rounding(wanted: Any, given: Any) -> float:
     """Return the largest error of a value in a region's output, as a multiple of the tolerance of EXACT."""
     worst = 0.0
     for one, other in zip(_leaves(wanted), _leaves(given), strict=True):

@@ -15,9 +15,9 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,7 +29,14 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.errors import InternalError, InvalidWeightsError, ResourceExhaustedError, UnavailableError, ZoofleetError
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InternalError,
+    InvalidWeightsError,
+    ResourceExhaustedError,
+    UnavailableError,
+    ZoofleetError,
+)
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans import calibrated, pauses, regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
@@ -37,7 +44,9 @@ from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
 from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.engines.onnx_runtime import import_onnxruntime
-from zoofleet.worker.plans.trial import START, Request, Trial, best_of
+from zoofleet.worker.plans.first_batch import Validation, built_on_first_batch, validated
+from zoofleet.worker.plans.first_plan import Prospect, prospect_of
+from zoofleet.worker.plans.trial import START, Request, Trial, best_of, float32_name
 from zoofleet.worker.runtime import child_memory, loading
 from zoofleet.worker.runtime.devices import free_memory
 from zoofleet.worker.runtime.memory import release_memory
@@ -50,18 +59,17 @@ __all__ = ["Planner", "Serving"]
 
 _log: Final = logging.getLogger(__name__)
 
-_VERSION: Final = 5
+_VERSION: Final = 6
 """Raised with each change by which older entries of the cache are no longer right."""
 
 _MAX_SHAPE_CLASSES: Final = 4
 """Most classes of shapes of one loaded model that get plans; clips may have 64 lengths. The others run by EXACT."""
 
 _LOOKUP_SECONDS: Final = 1.0
-"""Device time of a model after which the cache is searched for a plan for EXACT. The key is a hash of all weights."""
+"""Device time of a model's items, done and waiting, from which the cache is asked. The key is a hash of all weights."""
 
-_SEARCH_SECONDS: Final = 30.0
-_SEARCH_ITEMS: Final = 50
-"""Device time and items of a model after which a search for EXACT starts. That is about what the search costs."""
+_MEASURED_ITEMS: Final = 50
+"""Items after which their device time no longer reflects the slow first batches."""
 
 _RETRY_SECONDS: Final = 60.0
 """Wait before a search is repeated that was interrupted or lacked memory, and found no plan. It doubles each time."""
@@ -87,7 +95,19 @@ class _Wish:
     precision: Precision
     is_lookup: bool = False
     """Whether only the cache is asked."""
+    is_urgent: bool = False
+    """Whether waiting items pay for the search, so that it runs at their priority."""
     retries: int = 0
+
+
+@dataclass(slots=True)
+class _Progress:
+    """What has been tried for EXACT, for one loaded model and class of shapes."""
+
+    prospect: Prospect
+    is_looked_up: bool = False
+    is_searched: bool = False
+    validations: list[Validation] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +128,7 @@ class Planner:
 
     Args:
         config: the worker's settings, for threads, the cache and the time limit.
-        on_ready: called, in the planner's thread, once a plan takes memory.
+        on_ready: called, in any thread, once a plan takes memory.
         serving: on a GPU, makes room for searches and pauses while they measure.
         capacity: returns the bytes that the memory budget leaves for another plan of a model.
     """
@@ -124,22 +144,42 @@ class Planner:
         self._capacity = capacity
         self._config = config
         self._int8 = config.quantized_plans == "yes"
+        self._all_threads = config.resolved_threads()
         self._on_ready = on_ready
         self._wishes: queue.SimpleQueue[_Wish | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._children: set[subprocess.Popen[bytes]] = set()
         self._is_stopped = False
-        self._looked_up: weakref.WeakKeyDictionary[Runner[Any], set[tuple[int, ...]]] = weakref.WeakKeyDictionary()
+        self._starting = threading.Lock()
+        self._progress: weakref.WeakKeyDictionary[Runner[Any], dict[tuple[int, ...], _Progress]]
+        self._progress = weakref.WeakKeyDictionary()
         self._forms: weakref.WeakValueDictionary[Path, nn.Module] = weakref.WeakValueDictionary()
         """The loaded plans by their cache entries, so that both precisions can share one."""
 
-    def ask(self, runner: Runner[Any], shape_class: tuple[int, ...], precision: Precision = Precision.FAST) -> None:
-        """Have a plan searched for a model's items of a class of shapes, unless that was asked for before."""
-        if runner.name.activation_ranges:
+    def start(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> _Progress | None:
+        """Give a model its first plan for EXACT, unless it has one. Returns None if EXACT stays in eager torch."""
+        if not self._optimizes_exact(runner):
+            return None
+        with self._starting:
+            known = self._progress.setdefault(runner, {})
+            if shape_class not in known and len(known) < _MAX_SHAPE_CLASSES:
+                progress = known[shape_class] = _Progress(prospect_of(runner, self._learned(runner, shape_class)))
+                if engines := progress.prospect.engines:
+                    plan = Plan(float32_name(engines.values()), Precision.EXACT, shape_class)
+                    progress.validations.append(validation := Validation(frozenset(engines.values())))
+                    reserve = functools.partial(self._grow, weakref.ref(runner), plan)
+                    form = built_on_first_batch(kind_of(runner.name), runner.module, engines, validation, reserve)
+                    with runner.plans_lock:
+                        _install(runner, Precision.EXACT, PlanStatus(PlanState.READY, plan, shape_class), form)
+            return known.get(shape_class)
+
+    def ask(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> None:
+        """Have a plan for FAST searched for a model's items of a class of shapes, unless that was asked for before."""
+        if runner.name.activation_ranges or runner.name.is_onnx:
             return
-        plans = runner.plans_for(precision)
-        with self._lock:
+        plans = runner.plans
+        with self._lock, runner.plans_lock:
             if self._is_stopped or shape_class in plans or len(plans) >= _MAX_SHAPE_CLASSES:
                 return
             if runner.name.info.task == "quantization":
@@ -147,27 +187,49 @@ class Planner:
                 plans[shape_class] = PlanStatus(PlanState.READY, EXACT, shape_class, message=message)
                 return
             plans[shape_class] = PlanStatus(PlanState.BUILDING, EXACT, shape_class)
-            self._queue(_Wish(weakref.ref(runner), shape_class, precision))
+            self._queue(_Wish(weakref.ref(runner), shape_class, Precision.FAST))
 
-    def consider(self, runner: Runner[Any], shape_class: tuple[int, ...], items: int, item_seconds: float) -> None:
-        """Find a float32 plan for EXACT once a model has had enough work to pay for it.
+    def consider(
+        self, runner: Runner[Any], shape_class: tuple[int, ...], done: int, item_seconds: float, waiting: int = 0
+    ) -> None:
+        """Give a model its first plan for EXACT, and search for a better one if its work pays for that.
+
+        Streams and single calls announce no work. For them, what was done predicts what is to come.
 
         Args:
             runner: the model, which has an item that asks for EXACT.
             shape_class: that item's class of shapes.
-            items: the number of items that the model has answered.
-            item_seconds: the device time of one.
+            done: the number of items that the model has answered.
+            item_seconds: the device time of one; 0 before the first.
+            waiting: the number of items that are known to come.
         """
-        seconds = items * item_seconds
-        if seconds < _LOOKUP_SECONDS or shape_class in runner.exact_plans or not self._optimizes_exact(runner):
+        progress = self.start(runner, shape_class)
+        if progress is None or progress.is_searched or (done + waiting) * item_seconds < _LOOKUP_SECONDS:
             return
-        with self._lock:
-            looked_up = self._looked_up.setdefault(runner, set())
-            if shape_class not in looked_up and not self._is_stopped:
-                looked_up.add(shape_class)
+        pays = functools.partial(progress.prospect.pays, item_seconds=item_seconds, threads=self._all_threads)
+        with self._lock, runner.plans_lock:
+            if self._is_stopped or progress.is_searched:
+                return
+            if not progress.is_looked_up:
+                progress.is_looked_up = True
                 self._queue(_Wish(weakref.ref(runner), shape_class, Precision.EXACT, is_lookup=True))
-        if seconds >= _SEARCH_SECONDS and items >= _SEARCH_ITEMS:
-            self.ask(runner, shape_class, Precision.EXACT)
+            if done >= _MEASURED_ITEMS and pays(max(done, waiting)):
+                progress.is_searched = True
+                status = runner.exact_plans.get(shape_class, PlanStatus(PlanState.READY, EXACT, shape_class))
+                if status.state is PlanState.READY:
+                    runner.exact_plans[shape_class] = replace(status, state=PlanState.BUILDING)
+                    self._queue(_Wish(weakref.ref(runner), shape_class, Precision.EXACT, is_urgent=pays(waiting)))
+
+    def _grow(self, reference: weakref.ref[Runner[Any]], plan: Plan, size: int) -> None:
+        """Account for a region of a first plan. Raises InternalError if the memory budget has no room for it."""
+        if (runner := reference()) is None:
+            return
+        if size > (capacity := self._capacity(runner.name)):
+            raise InternalError(f"it needs {size} more bytes; memory_budget_bytes leaves {max(capacity, 0)}")
+        with runner.plans_lock:
+            if (status := runner.exact_plans[plan.shape_class]).plan == plan:
+                runner.exact_plans[plan.shape_class] = replace(status, memory_bytes=status.memory_bytes + size)
+        self._on_ready()
 
     def load_int8(self, runner: Runner[Any]) -> None:
         """Give a quantized model its only plan, for both precisions. Blocks while that is built, unless it is cached.
@@ -201,11 +263,11 @@ class Planner:
 
     def _threads(self, device: torch.device) -> int:
         """Return the CPU threads of each batch, where batches run side by side."""
-        threads = self._config.resolved_threads()
-        return threads // transfer_for(device).lanes(threads)
+        return self._all_threads // transfer_for(device).lanes(self._all_threads)
 
     def _optimizes_exact(self, runner: Runner[Any]) -> bool:
-        is_float = runner.name.info.task != "quantization"
+        name = runner.name
+        is_float = not (name.info.task == "quantization" or name.activation_ranges or name.is_onnx)
         return self._config.exact_engine == "auto" and runner.device.type == "cpu" and is_float
 
     def _queue(self, wish: _Wish) -> None:
@@ -230,7 +292,7 @@ class Planner:
 
     def _serve(self, wish: _Wish) -> None:
         """Search, and let the runner know what came of it."""
-        is_transient = False
+        is_transient, form = False, None
         runner = wish.runner()
         if runner is None:
             return
@@ -240,13 +302,17 @@ class Planner:
             entry = cache.read(key)
             if entry is None and not wish.is_lookup:
                 self._make_room(runner)
+                architecture = self._architecture(runner, wish.shape_class)
+                learned = self._learned(runner, wish.shape_class)
                 runner = None  # a search takes minutes, in which the model may be unloaded
-                entry = self._search(cache, key)
+                entry = self._search(cache, key, learned, is_urgent=wish.is_urgent)
+                if entry is not None and not learned:
+                    self._learn(architecture, entry)
             runner = wish.runner()
             if entry is None or runner is None:
                 return
             is_transient = entry.is_out_of_memory and entry.trial is None
-            status = self._status(entry, runner, wish, cache.path(key), key["threads"])
+            status, form = self._status(entry, runner, wish, cache.path(key), key["threads"])
         except Exception as error:  # noqa: BLE001 - whatever it is, EXACT serves, and so do other models' plans
             is_transient = isinstance(error, ResourceExhaustedError | UnavailableError)
             known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
@@ -254,7 +320,13 @@ class Planner:
             runner = wish.runner()
         if runner is None:
             return
-        runner.plans_for(wish.precision)[wish.shape_class] = status
+        with runner.plans_lock:
+            if wish.precision is Precision.EXACT:
+                progress = self._progress[runner][wish.shape_class]
+                progress.is_searched = True
+                if any(each.failure for each in progress.validations):  # eager torch stays, and the log says why
+                    return
+            serves = _install(runner, wish.precision, status, form)
         if is_transient:
             again = replace(wish, retries=wish.retries + 1)
             timer = threading.Timer(_RETRY_SECONDS * 2**wish.retries, self._wishes.put, [again])
@@ -262,7 +334,7 @@ class Planner:
             timer.start()
         precision = wish.precision.name
         if status.state is PlanState.FAILED:
-            _log.warning("no %s plan for %s, using %s: %s", precision, runner.name, EXACT.name, status.message)
+            _log.warning("no %s plan for %s, using %s: %s", precision, runner.name, serves.name, status.message)
         else:
             self._on_ready()
             _log.info("%s uses %s for %s. %s", runner.name, status.plan.name, precision, status.message)
@@ -290,19 +362,44 @@ class Planner:
         on_gpu = {"batch_size": self._config.batch_size(kind_of(runner.name).field)} if device.type == "cuda" else {}
         return {
             **on_gpu,
-            "version": [_VERSION, regions.VERSION],
+            **self._architecture(runner, wish.shape_class),
             "model": str(runner.name),
             "weights": _weights_digest(runner),
-            "shape_class": list(wish.shape_class),
+            "rungs": [rung.name for rung in rungs],
+        }
+
+    def _architecture(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> dict[str, Any]:
+        """Return what the speed of the engines depends on, whatever the weights."""
+        device, custom = runner.device, runner.name.custom
+        return {
+            "version": [_VERSION, regions.VERSION],
+            "builder": runner.name.builder,
+            "input_size": None if custom is None else custom.preprocessing.input_size,
+            "shape_class": list(shape_class),
             "torch": torch.__version__,
             "onnxruntime": import_onnxruntime().__version__ if device.type == "cpu" else None,
             "device": str(device),
             "hardware": hardware(device),
             "threads": self._threads(device),
-            "rungs": [rung.name for rung in rungs],
         }
 
-    def _search(self, cache: PlanCache, key: dict[str, Any]) -> Entry | None:
+    def _learned(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> dict[str, str]:
+        """Return the engines that a search with any weights has chosen for a model's regions. Empty if none has."""
+        try:
+            return PlanCache(self._config.plan_cache).read_engines(self._architecture(runner, shape_class))
+        except FailedPreconditionError:  # a search reports it
+            return {}
+
+    def _learn(self, architecture: dict[str, Any], entry: Entry) -> None:
+        """Keep the float32 engines of a search for other weights, unless these weights ruled one out."""
+        for trial in entry.trials:
+            if trial.name == FLOAT32.name and trial.is_exact and trial.is_faster and not trial.failures:
+                with contextlib.suppress(FailedPreconditionError, OSError):  # custom weights have their own cache
+                    PlanCache(self._config.plan_cache).write_engines(architecture, trial.engines)
+
+    def _search(
+        self, cache: PlanCache, key: dict[str, Any], engines: Mapping[str, str], *, is_urgent: bool
+    ) -> Entry | None:
         """Build and measure plans, unless another worker does so at the same time. None where it was stopped."""
         with cache.lock(key, lambda: self._is_stopped) as locked:
             if not locked:
@@ -311,7 +408,7 @@ class Planner:
             if entry is not None:
                 return entry
             with cache.staged() as folder:
-                trials, failure = self._build(key, folder, is_optional=True)
+                trials, failure = self._build(key, folder, is_optional=True, engines=engines, is_urgent=is_urgent)
                 if self._is_stopped:
                     return None
                 best = best_of(trials)
@@ -319,7 +416,15 @@ class Planner:
                 cache.write(key, entry, folder)
         return entry
 
-    def _build(self, key: dict[str, Any], folder: Path, *, is_optional: bool) -> tuple[list[Trial], str]:
+    def _build(
+        self,
+        key: dict[str, Any],
+        folder: Path,
+        *,
+        is_optional: bool,
+        engines: Mapping[str, str] | None = None,
+        is_urgent: bool = False,
+    ) -> tuple[list[Trial], str]:
         """Climb the ladder in a process. Return the rungs that it came to, and why it ended early, if it did.
 
         Raises:
@@ -335,6 +440,8 @@ class Planner:
             tuple(key["rungs"]),
             self._config.weights_cache,
             key.get("batch_size"),
+            engines=engines or {},
+            is_urgent=is_urgent,
         )
         with (folder / "log").open("w+b") as log, contextlib.ExitStack() as stack:
             reservation = stack.enter_context(self._reserve(ModelName.parse(request.model), is_optional=is_optional))
@@ -404,8 +511,10 @@ class Planner:
             os.close(reader)
             os.close(writer)
 
-    def _status(self, entry: Entry, runner: Runner[Any], wish: _Wish, folder: Path, threads: int) -> PlanStatus:
-        """Make a search's result ready to serve."""
+    def _status(
+        self, entry: Entry, runner: Runner[Any], wish: _Wish, folder: Path, threads: int
+    ) -> tuple[PlanStatus, nn.Module | None]:
+        """Return the status of a search's result, and its form. That is None if EXACT serves."""
         notes = [f"{trial.name}: {trial.message}" for trial in entry.trials if not trial.is_valid]
         notes += [failure for trial in entry.trials for failure in trial.failures]
         if entry.failure:
@@ -414,11 +523,19 @@ class Planner:
         if trial is not None and wish.precision is Precision.EXACT and not trial.is_exact:
             notes.append(f"{trial.plan_name} is outside the tolerance of EXACT: {trial.message}")
             trial = None
+        progress = self._progress.get(runner, {}).get(shape_class)
+        validations = progress.validations if progress else []
+        for each in validations:
+            if trial is not None and each.failure and (each.engines - {"eager"}) & {*trial.engines.values()}:
+                notes.append(f"{trial.plan_name} is not used: it failed on this model's own images")
+                trial = None
         if trial is None:
             state = PlanState.FAILED if entry.failure or entry.is_out_of_memory else PlanState.READY
             exact = min((each.exact_milliseconds for each in entry.trials if each.is_valid), default=0.0)
-            return PlanStatus(state, EXACT, shape_class, exact, exact, message="; ".join(notes))
+            return PlanStatus(state, EXACT, shape_class, exact, exact, message="; ".join(notes)), None
         form, size = self._forms.get(folder), 0
+        if (serving := runner.exact_plans.get(shape_class)) and serving.plan.name == trial.plan_name:
+            form = runner.forms.get(serving.plan)
         if form is None:
             rung = next(rung for rung in ladder(runner.device, int8=True, is_clip=True) if rung.name == trial.name)
             try:
@@ -428,12 +545,34 @@ class Planner:
             size = trial.graph_bytes + memory_bytes(form, runner.module, [folder / name for name in trial.packages])
             if size > (capacity := self._capacity(runner.name)):
                 notes.append(f"{trial.plan_name} needs {size} bytes; memory_budget_bytes leaves {max(capacity, 0)}")
-                return PlanStatus(PlanState.FAILED, EXACT, shape_class, message="; ".join(notes))
+                return PlanStatus(PlanState.FAILED, EXACT, shape_class, message="; ".join(notes)), None
+            if rung == FLOAT32 and trial.is_exact:
+                validations.append(validation := Validation(frozenset(trial.engines.values())))
+                form = validated(kind_of(runner.name), runner.module, form, validation)
             self._forms[folder] = form
         plan = Plan(trial.plan_name, wish.precision, shape_class)
-        runner.forms[plan] = form
         times = (trial.milliseconds, trial.exact_milliseconds)
-        return PlanStatus(PlanState.READY, plan, shape_class, *times, trial.deviation, size, "; ".join(notes))
+        return PlanStatus(PlanState.READY, plan, shape_class, *times, trial.deviation, size, "; ".join(notes)), form
+
+
+def _install(runner: Runner[Any], precision: Precision, status: PlanStatus, form: nn.Module | None) -> Plan:
+    """Let a plan serve in place of the present one, unless its search has failed. Return the plan that serves.
+
+    The caller holds the runner's `plans_lock`.
+    """
+    plans = runner.plans_for(precision)
+    before = plans.get(status.shape_class)
+    if before is not None and before.plan is not EXACT:
+        if status.state is PlanState.FAILED:
+            status = replace(before, state=PlanState.READY, message=status.message)
+        elif status.plan == before.plan:
+            status = replace(status, memory_bytes=before.memory_bytes)
+        else:  # for the items that wait
+            runner.forms[before.plan] = runner.module if form is None else form
+    if form is not None:
+        runner.forms[status.plan] = form
+    plans[status.shape_class] = status
+    return status.plan
 
 
 def _weights_digest(runner: Runner[Any]) -> str:

@@ -24,7 +24,7 @@ from torch.utils import _pytree as pytree
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.detection import Detector
 
-__all__ = ["VERSION", "Call", "Range", "Region", "Shape", "arranged", "calls", "region_paths", "regions"]
+__all__ = ["VERSION", "Call", "Range", "Region", "Shape", "arranged", "calls", "is_resized", "region_paths", "regions"]
 
 VERSION: Final = 6
 """Raised with each change of what is compiled, so that no older package is taken from a cache."""
@@ -146,6 +146,13 @@ def _has(module: nn.Module, path: str) -> bool:
         return False
 
 
+def is_resized(kind: TaskKind, module: nn.Module) -> bool:
+    """Return whether a model takes images of varying size."""
+    return kind in (TaskKind.SEGMENT, TaskKind.ESTIMATE_FLOW) or (
+        isinstance(module, Detector) and module.transform.fixed_size is None
+    )
+
+
 def regions(kind: TaskKind, module: nn.Module, run_example: Callable[[], object]) -> tuple[Region, ...]:
     """Return a model's regions.
 
@@ -154,9 +161,7 @@ def regions(kind: TaskKind, module: nn.Module, run_example: Callable[[], object]
         module: the model, in evaluation mode.
         run_example: runs the module on an example, by which the shapes that do not vary are known.
     """
-    resized = kind in (TaskKind.SEGMENT, TaskKind.ESTIMATE_FLOW) or (
-        isinstance(module, Detector) and module.transform.fixed_size is None
-    )
+    resized = is_resized(kind, module)
     return tuple(
         Region(path, first.arguments, tuple(_dynamic(path, resized) for _ in pytree.tree_leaves(first.arguments)))
         for path, (first, *_) in calls(kind, module, run_example).items()

@@ -106,7 +106,8 @@ def _climb(request: Request, report: Callable[[Any], None]) -> None:
     if ranges := runner.name.activation_ranges:  # items wait for this plan, so it keeps its priority
         report(dataclasses.asdict(Exported(runner, Path(request.folder)).quantize(ranges)))
         return
-    os.nice(_NICENESS)
+    if not request.is_urgent:
+        os.nice(_NICENESS)
     builder = _Builder(runner, request)
     for rung in ladder(device, int8=True, is_clip=True):
         if rung.name in request.rungs and builder.differs(rung):
@@ -212,8 +213,11 @@ class _Builder:
         count = 1 if region.path.startswith("roi_heads.") else len(self._timed[-1])  # those take many boxes already
         arguments = pytree.tree_map_only(Tensor, lambda tensor: torch.cat([tensor] * count), region.arguments)
         runs: dict[Part, Callable[[], object]] = {}
+        learned = request.engines.get(region.path)
         for name in rung.engines:
             if not ENGINES[name].applies(submodule(module, region.path)):
+                continue
+            if ENGINES[name].has_package and learned not in (None, name):  # an export that has lost before
                 continue
             try:
                 part = self._part(index, rung, name)

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 from zoofleet.worker.plans.assembly import Part
 from zoofleet.worker.plans.candidates import FLOAT32
 
-__all__ = ["START", "Request", "Trial", "best_of"]
+__all__ = ["START", "Request", "Trial", "best_of", "float32_name"]
 
 START: Final = "the start"
 """Stands for a rung's name until the first rung begins."""
@@ -38,6 +38,8 @@ class Request:
         weights_cache: the worker's setting of that name, for a model with custom weights.
         batch_size: on a GPU, the worker's maximum batch size for the model.
         pauses: on a GPU, the file descriptor on which to ask the worker to pause.
+        engines: the float32 engines that other weights of the architecture were fastest in, by region.
+        is_urgent: whether waiting items pay for the search, so that it keeps the worker's CPU priority.
     """
 
     model: str
@@ -49,6 +51,8 @@ class Request:
     weights_cache: str | None = None
     batch_size: int | None = None
     pauses: int | None = None
+    engines: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    is_urgent: bool = False
 
     def to_json(self) -> str:
         """Return it as JSON."""
@@ -100,10 +104,12 @@ class Trial:
     @property
     def plan_name(self) -> str:
         """The name that operators see. That of the float32 candidate lists its engines, as `onnx+winograd float32`."""
-        if self.name != FLOAT32.name:
-            return self.name
-        engines = sorted({part.engine for part in self.parts} - {"eager"}) or ["folded"]
-        return f"{'+'.join(engines)} {self.name}"
+        return float32_name(self.engines.values()) if self.name == FLOAT32.name else self.name
+
+    @property
+    def engines(self) -> dict[str, str]:
+        """The engine of each region, by path."""
+        return {part.path: part.engine for part in self.parts}
 
     @property
     def packages(self) -> list[str]:
@@ -126,6 +132,11 @@ class Trial:
         parts = tuple(Part.from_json(part) for part in fields["parts"])
         failures = tuple(fields.get("failures", ()))
         return cls(**{**fields, "parts": parts, "shares": tuple(fields["shares"]), "failures": failures})
+
+
+def float32_name(engines: Iterable[str]) -> str:
+    """Return the name of a float32 plan whose regions run in these engines."""
+    return f"{'+'.join(sorted(set(engines) - {'eager'})) or 'folded'} {FLOAT32.name}"
 
 
 def best_of(trials: Iterable[Trial]) -> Trial | None:

@@ -38,7 +38,7 @@ class PlanState(Enum):
     """How far the search for a model's fastest plan is."""
 
     BUILDING = "building"
-    """Plans are being built and measured; EXACT serves meanwhile."""
+    """Plans are being built and measured; EXACT, or an earlier plan, serves meanwhile."""
     READY = "ready"
     """The fastest plan serves."""
     FAILED = "failed"
@@ -53,8 +53,8 @@ class PlanStatus:
         state: how far the search is.
         plan: what serves.
         shape_class: what the items' inputs have in common, as `Runner.shape_class` gives it.
-        milliseconds: time of an item by the plan, measured when it was built; 0 unless READY.
-        exact_milliseconds: time of an item by EXACT, measured in the same run; 0 unless READY.
+        milliseconds: time of an item by the plan, measured by a search; 0 without one.
+        exact_milliseconds: time of an item by EXACT, measured in the same run; 0 without one.
         deviation: 1 minus the cosine of the plan's raw outputs and EXACT's; 0 for EXACT.
         memory_bytes: memory that the plan takes beside the loaded model.
         message: what an operator should know: which plans failed, and why.

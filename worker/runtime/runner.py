@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -145,7 +146,9 @@ class Runner(ABC, Generic[_Options]):
         self.plans: dict[tuple[int, ...], PlanStatus] = {}
         """What serves the items that ask for FAST, by their class of shapes; the planner sets it."""
         self.exact_plans: dict[tuple[int, ...], PlanStatus] = {}
-        """The same for EXACT, once the model has had enough work."""
+        """The same for EXACT."""
+        self.plans_lock = threading.Lock()
+        """Held while `plans`, `exact_plans` or `forms` change."""
         self.forms: dict[Plan, nn.Module] = {}
         """The model in the form that each plan but EXACT runs."""
         self._preset = preset
@@ -260,13 +263,17 @@ class Runner(ABC, Generic[_Options]):
 
     def drop(self, plan: Plan, error: Exception) -> None:
         """Serve EXACT in place of a plan that has failed in a forward pass."""
-        plans = self.plans_for(plan.precision)
-        for shape_class, status in list(plans.items()):
-            if status.plan == plan:
-                _log.warning("%s of %s failed; falling back to %s: %s", plan.name, self.name, EXACT.name, error)
-                message = f"{plan.name} failed in a forward pass: {error}"
-                plans[shape_class] = PlanStatus(PlanState.FAILED, EXACT, shape_class, message=message)
-                self.forms.pop(plan, None)
+        with self.plans_lock:
+            form, name = self.forms.get(plan), ""
+            self.forms = {each: other for each, other in self.forms.items() if other is not form}
+            for plans in (self.plans, self.exact_plans):  # they may share the form
+                for shape_class, status in list(plans.items()):
+                    if status.plan is not EXACT and status.plan not in self.forms:
+                        name = status.plan.name
+                        message = f"{name} failed in a forward pass: {error}"
+                        plans[shape_class] = PlanStatus(PlanState.FAILED, EXACT, shape_class, message=message)
+        if name:
+            _log.warning("%s of %s failed; falling back to %s: %s", name, self.name, EXACT.name, error)
 
     @abstractmethod
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Any:

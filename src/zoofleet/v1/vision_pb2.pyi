@@ -394,6 +394,7 @@ class Item(message.Message):
     TRACEPARENT_FIELD_NUMBER: builtins.int
     TENANT_FIELD_NUMBER: builtins.int
     OVERSIZED_BYTES_FIELD_NUMBER: builtins.int
+    WAITING_COUNT_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal if empty."""
@@ -406,6 +407,10 @@ class Item(message.Message):
     oversized_bytes: builtins.int
     """In a job, instead of `media`: the size of files that the client did not send because they exceed
     `UploadLimits.max_item_bytes`. The item's results are the error for an oversized item.
+    """
+    waiting_count: builtins.int
+    """About how many more items of this model the worker can expect, from which it decides whether a plan search pays.
+    Schedulers set it on the first item of each chunk. 0 if unknown.
     """
     @builtins.property
     def media(self) -> containers.RepeatedCompositeFieldContainer[Media]:
@@ -430,11 +435,12 @@ class Item(message.Message):
         traceparent: builtins.str = ...,
         tenant: builtins.str = ...,
         oversized_bytes: builtins.int = ...,
+        waiting_count: builtins.int = ...,
         source: Source | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "oversized_bytes", b"oversized_bytes", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "oversized_bytes", b"oversized_bytes", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import signal
 
@@ -285,3 +286,13 @@ async def test_a_killed_redis_comes_back_with_everything(cluster: Cluster) -> No
     results = await cluster.client.results(name)
     assert len(results) == 200
     assert (await cluster.client.get(name)).error_count == 0
+
+
+async def test_a_worker_is_told_how_much_of_a_job_is_waiting(cluster: Cluster) -> None:
+    await cluster.start()
+    await cluster.start_worker("a")
+    results = await cluster.client.results(await cluster.client.create([b"waiting"] * 200))
+    told = {int(key.removeprefix("item-")): result.classification.labels[0] for key, result in results.items()}
+    firsts = sorted(index for index, count in told.items() if count)
+    assert firsts[0] == 0
+    assert all(told[first] == 200 - after for first, after in itertools.pairwise(firsts))

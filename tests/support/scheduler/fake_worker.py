@@ -2,8 +2,9 @@
 
 An item's data is a word and arguments: `poison` kills the process, `freeze` stops it, `sleep 0.2` takes so long,
 `bad` is an error result, `away 2` is one that may pass the first two times that any worker begins with such an item,
-`large` a result of 3 MiB, `torn` one whose worker dies in the middle of it, anything else a label made of its
-checksum. The data of an item with a URI are the name at its end. Each item that begins is noted in the log, a line
+`large` a result of 3 MiB, `torn` one whose worker dies in the middle of it, `waiting` the item's
+`waiting_count` as its label, anything else a label made of its checksum.
+The data of an item with a URI are the name at its end. Each item that begins is noted in the log, a line
 each: worker, the data. It knows batches with `--batches` only, and notes their sizes.
 """
 
@@ -131,7 +132,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
                 result = vision_pb2.Result(item_id=item.item_id, model=task.model, precision=task.precision)
                 result.extended = task.extended and self.arguments.extended
                 result.feature_level = self.arguments.level
-                result.classification.labels.append(label(data))
+                result.classification.labels.append(item.waiting_count if word == "waiting" else label(data))
                 result.classification.scores.append(1.0)
                 category = {"large": "x" * (3 * 1024 * 1024), "torn": _TORN}.get(word, self.name)
                 result.classification.categories.append(category)

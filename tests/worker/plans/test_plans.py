@@ -69,7 +69,7 @@ def search(tmp_path: Path) -> Iterator[Callable[..., PlanStatus]]:
 
 
 def config(tmp_path: Path, **settings: Any) -> WorkerConfig:
-    return WorkerConfig(threads=1, plan_cache=str(tmp_path / "cache"), **settings)
+    return WorkerConfig(threads=1, plan_cache=str(tmp_path / "cache"), **{"exact_engine": "auto", **settings})
 
 
 def status_of(runner: Runner[Any]) -> PlanStatus:
@@ -489,15 +489,15 @@ def settled(runner: Runner[Any]) -> PlanStatus:
 
 
 @pytest.mark.slow
-def test_exact_gets_a_plan_once_it_pays_and_after_a_restart_from_the_cache(runner, tmp_path, monkeypatch):
+async def test_exact_gets_a_plan_once_it_pays_and_after_a_restart_from_the_cache(runner, tmp_path, monkeypatch):
     faulty(monkeypatch, "pretends")
     (item,) = prepared(runner, 1)
     planner = Planner(config(tmp_path))
     try:
-        for items, seconds in ((10, 0.01), (200, 0.01), (10, 5.0)):
-            planner.consider(runner, (), items, seconds)
-            assert not runner.exact_plans
-        planner.consider(runner, (), 4000, 0.01)
+        for done, seconds, waiting in ((10, 0.01, 0), (200, 0.01, 500), (10, 5.0, 10**6)):
+            planner.consider(runner, (), done, seconds, waiting)
+            assert (settled(runner).plan.name, settled(runner).milliseconds) == ("winograd float32", 0)
+        planner.consider(runner, (), 50, 0.01, waiting=10**5)
         exact = settled(runner).plan
         assert (exact.name, exact.precision) == ("folded float32", Precision.EXACT)
         assert runner.plan(Precision.EXACT, item) == exact
@@ -515,6 +515,7 @@ def test_exact_gets_a_plan_once_it_pays_and_after_a_restart_from_the_cache(runne
     planner = Planner(config(tmp_path))
     try:
         planner.consider(again, (), 200, 0.01)
+        await until(lambda: again.exact_plans[()].milliseconds)
         assert settled(again).plan == exact
     finally:
         planner.close()
@@ -530,21 +531,21 @@ def test_the_operator_can_keep_exact_eager(runner, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("fault", "state", "message"),
+    ("fault", "serves", "message"),
     [
-        ("inexact", PlanState.READY, "outside the tolerance of EXACT"),
-        ("unloadable", PlanState.FAILED, "cannot be loaded"),
+        ("inexact", EXACT.name, "outside the tolerance of EXACT"),
+        ("unloadable", "winograd float32", "cannot be loaded"),
     ],
 )
-def test_exact_stays_eager_and_says_why_once(runner, tmp_path, monkeypatch, caplog, fault, state, message):
+def test_exact_takes_no_bad_plan_and_says_why_once(runner, tmp_path, monkeypatch, caplog, fault, serves, message):
     faulty(monkeypatch, fault)
     caplog.set_level("INFO")
     planner = Planner(config(tmp_path))
     try:
-        planner.ask(runner, (), Precision.EXACT)
+        planner.consider(runner, (), 10**6, 1.0)
         status = settled(runner)
         planner.consider(runner, (), 10**6, 1.0)
     finally:
         planner.close()
-    assert status.plan is EXACT and status.state is state and message in status.message
+    assert status.plan.name == serves and message in status.message
     assert sum(message in record.message for record in caplog.records) == 1

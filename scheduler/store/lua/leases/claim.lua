@@ -21,7 +21,8 @@
 --
 -- Returns nothing, or, where there is work for this worker, {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
--- job's trace or '', the job's pool or ''}. Nil stands for a large item, which the caller reads from the job's hash.
+-- job's trace or '', the job's pool or '', about how many items of the task follow}. Nil stands for a large item, which
+-- the caller reads from the job's hash.
 --
 -- Of the tenants that have work for this worker the one with the earliest turn is served, and its turn grows by the
 -- device time that the items take. Within a tenant priority is strict, then first come, first served, except that of the
@@ -144,8 +145,8 @@ end
 local function lease(lane, model, entry, score)
   local job, task, first, count = unpack(split(entry, ':'))
   local name = key('job', job)
-  local tasks, state, tenant, task_bytes, weight, trace =
-    unpack(redis.call('HMGET', name, 'tasks', 'state', 'tenant', 'task:' .. task, 'weight', 'trace'))
+  local tasks, state, tenant, task_bytes, weight, trace, known, expanding = unpack(
+    redis.call('HMGET', name, 'tasks', 'state', 'tenant', 'task:' .. task, 'weight', 'trace', 'items', 'expanding'))
   if not tasks then
     dequeue(lane, model, entry)
     return nil
@@ -177,9 +178,11 @@ local function lease(lane, model, entry, score)
     tell('start ' .. job)
   end
   local attempts = tonumber(redis.call('HGET', name .. ':attempts', task .. ':' .. indices[1]) or 0)
+  -- The unread part of a manifest is taken to be as long as the part that was read.
+  local following = known * (expanding and 2 or 1) - after
   return {
     token, job, tenant, tonumber(task), tonumber(first), attempts, task_bytes, indices, ids, items,
-    redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)),
+    redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)), following,
   }, weight
 end
 

@@ -1,0 +1,232 @@
+"""Validates a float32 plan against eager torch on the first real batches, before any of its outputs is used.
+
+Each region is validated on its own inputs: once for a single item, and once for several. Until then it runs in eager
+torch. A batch of blank images, or a call without boxes, proves nothing and does not count.
+
+Letters in shapes: N items or boxes, C channels, H and W pixels or cells.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.worker.plans.assembly import Folds, Part, load_part, memory_bytes, shell, submodule, with_regions
+from zoofleet.worker.plans.candidates import FLOAT32
+from zoofleet.worker.plans.deviation import rounding
+from zoofleet.worker.plans.regions import is_resized, region_paths
+from zoofleet.worker.runtime.memory import is_out_of_memory
+
+__all__ = ["Validation", "built_on_first_batch", "validated"]
+
+_BOXES: Final = 64
+"""Boxes on which a head for regions of interest is validated."""
+
+_WHOLE_PIXELS: Final = 400 * 400
+_CROP: Final = 3
+"""Larger inputs of varying size are validated on a third of each side, which costs a ninth of a forward pass."""
+
+_MIN_SIDE: Final = 8
+"""Cells below which a side is not cropped."""
+
+_STRIDE: Final = 32
+"""Detectors pad their inputs to a multiple of this."""
+
+_GRID: Final = 32
+"""Positions along each side from which the spread of an image is estimated."""
+
+_FIRST_SHARE: Final = 0.5
+"""The share of the tolerance that a plan without a search may use on its sample. Other images round differently."""
+
+_MIN_SPREAD: Final = 0.1
+"""Standard deviation of a normalized channel below which an image is blank: about 6 of 255 levels."""
+
+_Arguments: TypeAlias = tuple[Any, ...]
+_Build: TypeAlias = Callable[[_Arguments], tuple[nn.Module, Any]]
+"""Takes a region's arguments, and returns the region's form in the plan and eager torch's output."""
+
+
+class _Batch(threading.local):
+    is_blank = False
+    window: tuple[int, int] | None = None
+    """The row and column of the ninth of the images to validate on. None for the whole images."""
+
+    def inspect(self, images: Tensor, *, crops: bool) -> None:
+        """Look at the normalized images (N, C, ..., H, W) of a batch, and choose the window that varies most."""
+        self.is_blank = not _spreads(images).max() > _MIN_SPREAD
+        self.window = None
+        if crops and images.shape[-2] * images.shape[-1] > _WHOLE_PIXELS:
+            windows = itertools.product(range(_CROP), range(_CROP))
+            self.window = max(windows, key=lambda window: float(_spreads(_cropped(images, window)).max()))
+
+
+@dataclass(slots=True, eq=False)
+class Validation:
+    """The state that the regions of one plan share.
+
+    Attributes:
+        engines: the names of the plan's engines.
+        limit: the largest accepted error, as a multiple of the tolerance of EXACT.
+        failure: why the plan was rejected; every later call raises it. Empty while it is not rejected.
+        pending: the regions that are not yet validated for several items.
+        batch: what the first region has found out about the batch that this thread runs.
+    """
+
+    engines: frozenset[str]
+    limit: float = 1.0
+    failure: str = ""
+    pending: set[str] = field(default_factory=set)
+    batch: _Batch = field(default_factory=_Batch)
+
+
+def validated(kind: TaskKind, module: nn.Module, form: nn.Module, validation: Validation) -> nn.Module:
+    """Return a form of a model, as `assemble` makes it, whose regions run only once they are validated."""
+
+    def build(path: str, arguments: _Arguments) -> tuple[nn.Module, Any]:
+        return submodule(form, path), submodule(module, path)(*arguments)
+
+    return _guarded(kind, module, build, validation)
+
+
+def built_on_first_batch(
+    kind: TaskKind,
+    module: nn.Module,
+    engines: Mapping[str, str],
+    validation: Validation,
+    reserve: Callable[[int], None],
+) -> nn.Module:
+    """Return a form of a model that builds and validates each region when it first runs.
+
+    Args:
+        kind: the model's kind of task.
+        module: the loaded model.
+        engines: for each region, an engine that needs no package.
+        validation: gets the result.
+        reserve: called with the bytes of each region that was built. It may raise to reject the plan.
+    """
+
+    def build(path: str, arguments: _Arguments) -> tuple[nn.Module, Any]:
+        region = shell(submodule(module, path))  # other threads must not meet the hooks
+        with Folds(region) as folds:
+            expected = region(*arguments)
+        form = load_part(module, FLOAT32, Part(path, folds.within(""), engine=engines[path]), Path(), 1)
+        reserve(memory_bytes(form, module, ()))
+        return form, expected
+
+    validation.limit = _FIRST_SHARE
+    return _guarded(kind, module, build, validation)
+
+
+def _guarded(
+    kind: TaskKind, module: nn.Module, build: Callable[[str, _Arguments], tuple[nn.Module, Any]], validation: Validation
+) -> nn.Module:
+    paths, crops = region_paths(kind, module), is_resized(kind, module)
+    guards = {
+        path: _Guard(path, submodule(module, path), partial(build, path), validation, crops, path == paths[0])
+        for path in paths
+    }
+    return with_regions(module, guards)
+
+
+class _Guard(nn.Module):
+    """Runs a region in eager torch until its form is validated. Several threads may call it at once."""
+
+    def __init__(
+        self, path: str, region: nn.Module, build: _Build, validation: Validation, crops: bool, takes_images: bool
+    ) -> None:
+        super().__init__()
+        self._path = path
+        self._eager = region
+        self._build = build
+        self._validation = validation
+        self._crops = crops
+        self._takes_images = takes_images
+        self._form: Callable[..., Any] | None = None
+        self._validated_count = 0
+        self._lock = threading.Lock()
+        validation.pending.add(path)
+
+    def forward(self, *arguments: Any) -> Any:
+        validation, first = self._validation, pytree.tree_leaves(arguments)[0]
+        if self._takes_images and validation.pending:
+            validation.batch.inspect(first, crops=self._crops)
+        count = min(len(first), 2)
+        # A thread that finds another one validating does not wait for it.
+        if count > self._validated_count and not validation.batch.is_blank and self._lock.acquire(blocking=False):
+            try:
+                if count > self._validated_count and not validation.failure:
+                    sample = self._sample(arguments)
+                    expected = self._validate(sample, count)
+                    if sample is arguments:
+                        return expected
+            finally:
+                self._lock.release()
+        if validation.failure:
+            raise RuntimeError(validation.failure)
+        form = self._form if 0 < count <= self._validated_count else None
+        return (form or self._eager)(*arguments)
+
+    def _validate(self, sample: _Arguments, count: int) -> Any:
+        """Compare the form with eager torch, and return the latter's output.
+
+        Raises:
+            RuntimeError: the form is outside the tolerance of EXACT, or cannot be built or run.
+        """
+        try:
+            if self._form is None:
+                self._form, expected = self._build(sample)
+            else:
+                expected = self._eager(*sample)
+            excess = rounding(expected, self._form(*sample))
+            limit = self._validation.limit
+            reason = "" if excess <= limit else f"error of {excess:.2g} times EXACT's tolerance (at most {limit:g})"
+        except Exception as error:
+            if is_out_of_memory(error):  # the batch is retried
+                raise
+            reason = f"{type(error).__name__}: {error}"[:500]
+        if reason:
+            self._validation.failure = f"validation of {self._path or 'the model'} failed: {reason}"
+            raise RuntimeError(self._validation.failure)
+        self._validated_count = count
+        if count > 1:
+            self._validation.pending.discard(self._path)
+        return expected
+
+    def _sample(self, arguments: _Arguments) -> _Arguments:
+        """Return the part of the arguments to validate on, or the same object if that is all of them."""
+        first: Tensor = pytree.tree_leaves(arguments)[0]
+        sample: _Arguments = arguments
+        if self._path.startswith("roi_heads."):
+            return sample if len(first) <= _BOXES else pytree.tree_map_only(Tensor, lambda x: x[:_BOXES], sample)
+        if len(first) > 2:
+            start = min(int(_spreads(first).argmax()), len(first) - 2)
+            sample = pytree.tree_map_only(Tensor, lambda x: x[start : start + 2], sample)
+        if (window := self._validation.batch.window) is not None:
+            sample = pytree.tree_map_only(Tensor, lambda x: _cropped(x, window).clone(), sample)
+        return sample
+
+
+def _spreads(maps: Tensor) -> Tensor:
+    """Return how much each of the maps (N, C, ...) varies over its positions, (N,), estimated from a grid of them."""
+    grid = maps[..., :: max(maps.shape[-2] // _GRID, 1), :: max(maps.shape[-1] // _GRID, 1)]
+    return grid.flatten(2).std(dim=2, correction=0).amax(dim=1)
+
+
+def _cropped(maps: Tensor, window: tuple[int, int]) -> Tensor:
+    """Return a third of each side of maps (N, C, H, W). The smallest levels of a pyramid stay whole."""
+    for axis, place in enumerate(window, 2):
+        side = maps.shape[axis]
+        length = min(max(side // _CROP, _MIN_SIDE), side)
+        if length > _STRIDE:
+            length -= length % _STRIDE
+        maps = maps.narrow(axis, (side - length) * place // (_CROP - 1), length)
+    return maps

@@ -1,0 +1,64 @@
+"""Which engines a model starts with on a CPU, and when a search for better ones pays."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from torch import nn
+
+from zoofleet._wire.kinds import kind_of
+from zoofleet.worker.plans.assembly import submodule
+from zoofleet.worker.plans.engines.registry import ENGINES
+from zoofleet.worker.plans.regions import region_paths
+from zoofleet.worker.runtime.runner import Runner
+
+__all__ = ["Prospect", "prospect_of"]
+
+_SEARCH_SECONDS: Final = 25.0
+_SEARCH_PASSES: Final = 100
+"""What a search costs: seconds to start and to export, and forward passes to validate and to measure."""
+
+_LIKELY_GAIN: Final = 0.3
+_UNLIKELY_GAIN: Final = 0.05
+"""The share of a model's time that an export is expected to save. See the plans in docs/benchmarks.md."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prospect:
+    """What is expected of the engines for a model.
+
+    Attributes:
+        engines: the engine of each region to start with; none needs an export. Empty to start in eager torch.
+        gain: the share of the time that a search is expected to save after that. 0 if there is nothing to find.
+    """
+
+    engines: Mapping[str, str]
+    gain: float
+
+    def pays(self, items: int, item_seconds: float, threads: int) -> bool:
+        """Return whether that many items outlast a search, and would have saved the CPU time that it takes."""
+        cost = _SEARCH_SECONDS + _SEARCH_PASSES * item_seconds
+        return items * item_seconds * min(self.gain * threads, 1.0) >= cost
+
+
+def prospect_of(runner: Runner[Any], learned: Mapping[str, str]) -> Prospect:
+    """Return a model's prospect.
+
+    Args:
+        runner: the model.
+        learned: the engines that a search has chosen for the regions of this architecture. Empty if none has run.
+    """
+    engines = {}
+    for path in region_paths(kind_of(runner.name), runner.module):
+        if path in learned and not ENGINES[learned[path]].has_package:
+            engines[path] = learned[path]
+        else:
+            engines[path] = "winograd" if ENGINES["winograd"].applies(submodule(runner.module, path)) else "eager"
+    if learned:
+        return Prospect(engines, 0.0 if engines == learned else _LIKELY_GAIN)
+    if "winograd" not in engines.values():
+        return Prospect({}, _LIKELY_GAIN)
+    is_grouped = any(isinstance(each, nn.Conv2d) and each.groups > 1 for each in runner.module.modules())
+    return Prospect(engines, _LIKELY_GAIN if is_grouped else _UNLIKELY_GAIN)

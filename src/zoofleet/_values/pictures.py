@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
+from zoofleet._catalog.labels import has_background
 from zoofleet._media import rle
 from zoofleet._media.drawing import render
 from zoofleet._media.drawing.primitives import Color, colors_by_name
@@ -83,7 +84,8 @@ def _(outcome: Classification, image: Image.Image, legend: Legend | None = None)
 
 @annotate.register
 def _(outcome: Segmentation, image: Image.Image, legend: Legend | None = None) -> Image.Image:
-    return render.draw_label_map(image, _sampled(outcome.label_map, image.size), outcome.categories)
+    label_map, names = _sampled(outcome.label_map, image.size), outcome.categories
+    return render.draw_label_map(image, label_map, names, has_background=not names or has_background(names))
 
 
 @annotate.register

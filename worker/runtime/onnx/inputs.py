@@ -87,8 +87,9 @@ class OnnxInput:
             content = (given.resize_size, given.resize_size) if given.resize_size else size
         else:
             content = _by_shorter_side(height, width, given.resize_size or max(size), None)
-        start = (lambda excess: excess // 2) if given.floor_crop else (lambda excess: round(excess / 2))
-        return Placement(image, size, content, (-start(content[0] - size[0]), -start(content[1] - size[1])))
+        excess = content[0] - size[0], content[1] - size[1]
+        top, left = (each // 2 if given.floor_crop else round(each / 2) for each in excess)
+        return Placement(image, size, content, (-top, -left))
 
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """Return the bytes of an RGB image's input, uint8 (3, h, w) with interleaved channels.

@@ -146,7 +146,7 @@ class _Child:
                     deadline += waited
                 if time.monotonic() >= deadline:
                     raise _LostError("timeout") from None
-                if available_host_memory() < _MARGIN_BYTES and self._resident() > self.memory_bytes + _MARGIN_BYTES:
+                if self._resident() > self.memory_bytes + _MARGIN_BYTES and available_host_memory() < _MARGIN_BYTES:
                     raise _LostError("memory") from None
                 continue
             except (OSError, ValueError):  # at its end, the socket gives an empty message
@@ -335,7 +335,7 @@ class ModelProcess:
         self._slowest = max(self._slowest, (time.monotonic() - began) / values)
         self.cpu_seconds = answer["cpu_seconds"]
         sizes = [math.prod(each) for each in answer["shapes"]]
-        parts = channel.area[: sum(sizes)].clone().split(sizes)
+        parts = torch.split(channel.area[: sum(sizes)].clone(), sizes)
         return [part.view(each) for part, each in zip(parts, answer["shapes"], strict=True)]
 
     def _start(self, limit: float) -> _Child:

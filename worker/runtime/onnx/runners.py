@@ -67,10 +67,12 @@ def run_batch(
     padded = [*images, *[images[-1]] * (batch_size - len(images))]
 
     def fill(batch: Tensor) -> None:
-        for place, image in zip(batch, padded, strict=True):
-            if table is not None:
-                image = look_up([image], table, torch.contiguous_format)[0]
-            place.copy_(image.flip(0) if bgr and table is not None else image)
+        if table is None:
+            torch.stack(padded, out=batch)
+        elif bgr:
+            look_up([image.flip(0) for image in padded], table.flip(0), torch.contiguous_format, batch)
+        else:
+            look_up(padded, table, torch.contiguous_format, batch)
 
     return process.run((len(padded), *images[0].shape), fill, outputs)
 
@@ -135,7 +137,8 @@ class _OnnxRunner(Runner[Any]):
             return Placement(size, size, size)
         return replace(self._preset.placement(*prepared.reduced_size or size), image_size=size)
 
-    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> list[Tensor]:
+    def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Any:
+        """Return the tensors of `output_names`, then any embedding, each (N, ...)."""
         images, bgr = [item.inputs[0] for item in batch], self._preset.preprocessing.bgr
         count = max(len(batch), self._fixed_batch)
         try:

@@ -14,7 +14,6 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw
 
-from zoofleet._catalog.labels import has_background
 from zoofleet._media.drawing.palette import voc_palette
 from zoofleet._media.drawing.primitives import (
     ACCENT,
@@ -104,13 +103,16 @@ def draw_detections(
     return canvas
 
 
-def draw_label_map(image: Image.Image, label_map: UInt8, categories: Sequence[str]) -> Image.Image:
+def draw_label_map(
+    image: Image.Image, label_map: UInt8, categories: Sequence[str], *, has_background: bool = True
+) -> Image.Image:
     """Paint each pixel's category over the picture in PASCAL VOC's colours, with a legend of the categories present.
 
     Args:
         image: the picture, W x H.
-        label_map: uint8 (H, W), category indices. 0 is left unpainted unless it is named as a class.
+        label_map: uint8 (H, W), category indices.
         categories: category names by index.
+        has_background: whether label 0 is the background, which is left unpainted.
 
     Raises:
         InvalidArgumentError: the label map is of another size.
@@ -124,7 +126,7 @@ def draw_label_map(image: Image.Image, label_map: UInt8, categories: Sequence[st
     pixels = np.asarray(to_rgb(image)).copy()
     palette = voc_palette().copy()
     palette[0] = palette[-1]  # black would only darken the picture
-    painted = (label_map != 0) | (bool(categories) and not has_background(categories))
+    painted = (label_map != 0) | (not has_background)
     pixels[painted] = (0.4 * pixels[painted] + 0.6 * palette[label_map[painted]]).astype(np.uint8)
     pixels[borders_of(label_map)] = LIGHT
     present, counts = np.unique(label_map[painted], return_counts=True)

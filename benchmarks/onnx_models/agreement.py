@@ -19,7 +19,7 @@ from benchmarks.harness.cluster import cluster
 from benchmarks.onnx_models.exports import exported, parser
 from scipy.optimize import linear_sum_assignment
 
-from zoofleet import AsyncClient, Classify, Detect, Preprocessing
+from zoofleet import AsyncClient, Classify, Detect, Item, Preprocessing
 
 YOLO: Final = [f"yolo11n{task}{nms}" for task in ("", "-seg", "-pose") for nms in ("", "-nms")]
 CLASSIFIERS: Final = ["dinov2", "vit", "resnet18", "yolo11n-cls"]
@@ -54,8 +54,8 @@ async def run(client: AsyncClient, name: str, arguments: argparse.Namespace) -> 
     task: Classify | Detect = Detect(model, score_threshold=THRESHOLD, max_detections=300)
     if name in CLASSIFIERS:
         task = Classify(model, embed="embedding" in next(iter(expected.values())))
-    job = await client.create_job([arguments.photos / photo for photo in expected], [task])
-    results = {Path(each.item_id).name: each async for each in client.read_results(job.name, follow=True)}
+    job = await client.create_job([Item(arguments.photos / photo, photo) for photo in expected], [task])
+    results = {each.item_id: each async for each in client.read_results(job.name, follow=True)}
     if errors := [each.error for each in results.values() if each.error]:
         raise SystemExit(f"{name}: {errors[0]}")
     await client.remove_weights(model)

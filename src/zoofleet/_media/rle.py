@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["area", "decode", "encode", "runs_of", "union"]
+__all__ = ["area", "decode", "encode", "encode_window", "runs_of", "union"]
 
 _MAX_GROUPS = 7
 """Characters that a number may take: 35 bits hold every 32-bit run length and every difference of two."""
@@ -50,10 +50,24 @@ def union(parts: Sequence[tuple[bytes, tuple[int, int, int, int]]], height: int,
     """
     windows = np.array([window for _, window in parts])
     (left, top), (right, bottom) = windows[:, :2].min(axis=0), windows[:, 2:].max(axis=0)
-    columns = np.zeros((right - left, bottom - top + 2), np.bool_)  # with an empty row above and below
+    columns = np.zeros((right - left, bottom - top), np.bool_)
     for counts, (x0, y0, x1, y1) in parts:
-        columns[x0 - left : x1 - left, 1 + y0 - top : 1 + y1 - top] |= decode(counts, y1 - y0, x1 - x0).T
-    x, y = np.nonzero(columns[:, 1:] != columns[:, :-1])
+        columns[x0 - left : x1 - left, y0 - top : y1 - top] |= decode(counts, y1 - y0, x1 - x0).T
+    return encode_window(columns.T, left, top, height, width)
+
+
+def encode_window(window: npt.NDArray[np.bool_], left: int, top: int, height: int, width: int) -> bytes:
+    """Return the `counts` of an image's mask that is empty outside a window, without making a mask of the image's size.
+
+    Args:
+        window: bool (h, w), the mask within the window.
+        left: the window's first column in the image.
+        top: its first row.
+        height: the image's height in pixels.
+        width: the image's width in pixels.
+    """
+    columns = np.pad(window.T, ((0, 0), (1, 1)))  # with an empty row above and below
+    x, y = np.divmod(np.flatnonzero(columns[:, 1:] != columns[:, :-1]), len(window) + 1)
     # A run that ends with one column and goes on in the next has the same edge twice, which is no edge.
     changes, times = np.unique((x + left) * height + y + top, return_counts=True)
     return _counts(np.concatenate([[0], changes[(times == 1) & (changes < height * width)], [height * width]]))

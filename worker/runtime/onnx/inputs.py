@@ -12,12 +12,12 @@ import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
-from torch.nn import functional
 
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._media.image.array_image import pixels_of
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.models.ops._bytes import resize_bytes
+from zoofleet.worker.runtime.onnx.opencv_resize import resize_like_opencv
 from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS
 
 __all__ = ["OnnxInput", "Placement"]
@@ -116,9 +116,10 @@ class OnnxInput:
         pixels, interpolation = pixels_of(image), self.preprocessing.interpolation
         if interpolation != "bilinear-opencv":
             return resize_bytes(pixels, size, crop, bicubic=interpolation == "bicubic")
-        whole = torch.from_numpy(np.require(pixels, requirements=["C", "W"]))[None].permute(0, 3, 1, 2)
         top, left, height, width = crop
-        return functional.interpolate(whole, size, mode="bilinear")[0, :, top : top + height, left : left + width]
+        return torch.from_numpy(resize_like_opencv(pixels, size)[top : top + height, left : left + width]).permute(
+            2, 0, 1
+        )
 
 
 def _by_shorter_side(height: int, width: int, side: int, max_size: int | None) -> tuple[int, int]:

@@ -76,7 +76,7 @@ def _mask(logits: Tensor, box: Sequence[float], cells: Sequence[float], size: tu
         return b""
     strip = _sampled(logits, y0, y1, cells[1], (cells[3] - cells[1]) / height)  # (y1 - y0, w)
     columns = _sampled(strip.T.contiguous(), x0, x1, cells[0], (cells[2] - cells[0]) / width).numpy() > 0
-    return rle.union([(rle.encode(columns.T), (x0, y0, x1, y1))], height, width) if columns.any() else b""
+    return rle.encode_window(columns.T, x0, y0, height, width) if columns.any() else b""
 
 
 def _sampled(values: Tensor, first: int, end: int, origin: float, step: float) -> Tensor:
@@ -84,4 +84,4 @@ def _sampled(values: Tensor, first: int, end: int, origin: float, step: float) -
     positions = (origin + (torch.arange(first, end) + 0.5) * step - 0.5).clamp(0, len(values) - 1)
     below = positions.long()
     above = (below + 1).clamp(max=len(values) - 1)
-    return values[below].lerp_(values[above], (positions - below)[:, None])
+    return values.index_select(0, below).lerp_(values.index_select(0, above), (positions - below)[:, None])

@@ -133,12 +133,22 @@ def test_classifiers_and_embeddings(client, add, classifier):
     assert swapped.categories == ("class_2", "class_1", "class_0")
     assert swapped.scores == pytest.approx(found.scores, abs=1e-3)
 
+
+def test_a_model_that_gives_only_embeddings(up, client, add, detector):
     crop = Preprocessing(resize_mode="center-crop", **UNIT)
     model = add("onnx_classifier@features", graphs.classifier(), "embedding", crop).model
     (found,) = job(client, [picture((300, 100), red=(60, 0, 240, 100))], Classify(model, embed=True, normalize=True))
     assert found.embedding == pytest.approx([1, 0, 0]) and not found.categories
     with pytest.raises(InvalidArgumentError, match="gives only embeddings"):
-        client.create_job([orange], [Classify(model)])
+        client.create_job([SCENE], [Classify(model)])
+    assert found.to_pandas()["embedding"][0] is found.embedding and found.draw(SCENE).width == 200
+
+    (found,) = job(client, [SCENE], Detect(detector, crop_task=Classify(model, embed=True)))
+    assert [row.argmax() for row in found.to_pandas()["crop_embedding"]] == found.labels.tolist()
+    assert found.draw(SCENE).size == (200, 100)
+    with triton.InferenceServerClient(up.address) as other:
+        tensor = triton.InferInput("media", (1, 1), "BYTES").set_data_from_numpy(np.array([[BLUE]], object))
+        assert other.infer(model, [tensor]).as_numpy("embedding").tolist() == [[0, 0, 1]]
 
 
 def test_a_segmenter_paints_label_0_and_not_its_padding(client, add):

@@ -143,6 +143,8 @@ def _task(model: ModelName, given: dict[str, Any]) -> vision_pb2.Task:
     task = vision_pb2.Task(model=str(model))
     options = getattr(task, kind.field)
     options.SetInParent()
+    if outputs_of(model)[0].name == "embedding":
+        options.embed = True
     # Tiles and crops have no tensors here, and a flow has no encoding.
     plain = [option for option in kind.options if option.default is not None and not option.requires]
     enums = {option.name: option for option in (PRECISION, *plain) if option.choices and option.name != "flow_encoding"}

@@ -11,12 +11,13 @@ from zoofleet.errors import InvalidArgumentError
 __all__ = ["has_background", "labels_of"]
 
 _PLACEHOLDERS: Final = ("__background__", "N/A")
+_BACKGROUNDS: Final = ("background", "bg", "n/a", "none", "nothing", "unlabeled", "unlabelled", "void")
 _LISTED: Final = 20
 
 
 def has_background(names: Sequence[str]) -> bool:
     """Return whether the name of label 0 says that it is the background rather than a class."""
-    return bool(names) and names[0].strip("_ ").casefold() in ("background", "bg")
+    return bool(names) and names[0].strip("_ ").casefold() in _BACKGROUNDS
 
 
 def labels_of(wanted: Collection[str], names: Sequence[str], model: str) -> tuple[int, ...]:

@@ -128,5 +128,5 @@ def _summary(result: Result) -> str:
     if isinstance(outcome, Detections):
         return ", ".join(f"{count} {name}" for name, count in Counter(outcome.categories).items()) or "no objects"
     if isinstance(outcome, Classification):
-        return f"{outcome.categories[0]} {outcome.scores[0]:.0%}"
+        return f"{outcome.categories[0]} {outcome.scores[0]:.0%}" if outcome.categories else "embedding"
     return type(outcome).__name__.lower()

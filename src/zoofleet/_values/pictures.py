@@ -116,7 +116,7 @@ def _(outcome: Detections, image: Image.Image, legend: Legend | None = None) -> 
         outcome.keypoint_scores,
         outcome.track_ids,
         legend.colors if legend else None,
-        [f"{crop.categories[0]} {crop.scores[0]:.0%}" for crop in outcome.crops or ()],
+        [f"{crop.categories[0]} {crop.scores[0]:.0%}" for crop in outcome.crops or () if crop.categories],
     )
 
 

@@ -44,6 +44,8 @@ def _(result: Result) -> dict[str, Any]:
 
 @_columns.register
 def _(outcome: Classification) -> dict[str, Any]:
+    if outcome.embedding is not None and not outcome.categories:
+        return {"embedding": [outcome.embedding]}
     columns = _ranked(outcome)
     if outcome.embedding is not None:
         columns["embedding"] = [outcome.embedding] * len(outcome.labels)
@@ -56,8 +58,9 @@ def _(outcome: Detections) -> dict[str, Any]:
     if outcome.track_ids is not None:
         columns["track_id"] = outcome.track_ids
     if outcome.crops is not None:
-        columns["crop_category"] = np.array([crop.categories[0] for crop in outcome.crops], np.str_)
-        columns["crop_score"] = np.array([crop.scores[0] for crop in outcome.crops], np.float32)
+        if all(crop.categories for crop in outcome.crops):  # a model may give only embeddings
+            columns["crop_category"] = np.array([crop.categories[0] for crop in outcome.crops], np.str_)
+            columns["crop_score"] = np.array([crop.scores[0] for crop in outcome.crops], np.float32)
         if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
             columns["crop_embedding"] = embeddings
     if outcome.rles is not None:

@@ -79,6 +79,8 @@ def outputs_of(model: ModelName) -> tuple[Tensor, ...]:
     size = Tensor("image_size", "INT64", (2,))
     ranking = (Tensor("scores", "FP32", (-1,)), Tensor("labels", "INT64", (-1,)), Tensor("categories", "BYTES", (-1,)))
     match kind_of(model):
+        case TaskKind.CLASSIFY if not spec_of(model).categories:
+            return (Tensor("embedding", "FP32", (-1,)),)
         case TaskKind.CLASSIFY | TaskKind.CLASSIFY_CLIP:
             return ranking
         case TaskKind.SEGMENT:

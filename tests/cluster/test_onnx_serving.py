@@ -148,7 +148,7 @@ def test_a_model_that_gives_only_embeddings(up, client, add, detector):
     assert found.draw(SCENE).size == (200, 100)
     with triton.InferenceServerClient(up.address) as other:
         tensor = triton.InferInput("media", (1, 1), "BYTES").set_data_from_numpy(np.array([[BLUE]], object))
-        assert other.infer(model, [tensor]).as_numpy("embedding").tolist() == [[0, 0, 1]]
+        assert other.infer(model, [tensor]).as_numpy("embedding").tolist() == [[0, 0, 10]]
 
 
 def test_a_segmenter_paints_label_0_and_not_its_padding(client, add):

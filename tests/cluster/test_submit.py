@@ -315,3 +315,22 @@ def test_shards_give_the_results_of_a_folder(submit):
     assert sorted(Path(record["item"]).name for record in found) == sorted(expected)
     for record in found:
         assert record["scores"] == pytest.approx(expected[Path(record["item"]).name]["scores"], abs=1e-4)
+
+
+def test_annotated_images_are_limited_with_a_notice_and_can_be_drawn_later(submit, address):
+    Path("many").mkdir()
+    for index in range(103):
+        shutil.copyfile("scene.jpg", f"many/{index}.jpg")
+
+    def drawn():
+        names = sorted(record["annotated"] for record in records() if "annotated" in record)
+        assert len(records()) == 103 and all(Path("out", name).is_file() for name in names)
+        return len(names)
+
+    notice = submit("many").stdout.splitlines()[-1]
+    assert drawn() == 100 and notice.startswith("3 results not annotated because of --annotate-limit")
+    command = [PYTHON, "-m", *notice.partition("To draw all: ")[2].split(), "-a", address]
+    subprocess.run(command, capture_output=True, timeout=600, check=True)
+    assert drawn() == 103
+    assert "101 results not annotated" in submit("many", "--annotate-limit", "2").stdout and drawn() == 2
+    assert "not annotated" not in submit("many", "--annotate", "--skip-done", "out").stdout and drawn() == 103

@@ -83,6 +83,9 @@ def results(
         bool,
         typer.Option(help="With --out: draw the results on the images, if they are on this machine."),
     ] = False,
+    annotate_limit: Annotated[
+        int | None, typer.Option(min=0, help="With --out: annotate at most this many images. Implies --annotate.")
+    ] = None,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Print a job's results as JSON Lines, or write them to a folder.
@@ -106,7 +109,8 @@ def results(
                 records = (record_of(each) for each in client.read_results(name, follow=follow))
             sys.stdout.writelines(map(json_line, records))
             return
-        writer = ResultWriter(out, _local_picture if annotate else None, merges=job.is_second_run)
+        pictures = _local_picture if annotate or annotate_limit is not None else None
+        writer = ResultWriter(out, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
         with interruptible(name), closed_on_sigterm(writer):
             if job.of_videos:
                 is_whole = collect_videos(client, job, writer.file, follow=follow)

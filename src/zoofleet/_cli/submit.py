@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from urllib.parse import unquote
 
 import typer
@@ -30,6 +30,9 @@ from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 if TYPE_CHECKING:
     from zoofleet import Client, Line, Zone
     from zoofleet._cli.results.output import ResultWriter
+
+_PICTURE_LIMIT: Final = 100
+"""Drawing an image costs as much CPU time as a small model, so by default only the first results are drawn."""
 
 
 class _OutputFormat(Enum):
@@ -131,6 +134,12 @@ def submit(
             help="Draw the results on images and videos. By default, on images only, and not with --embed.",
         ),
     ] = None,
+    annotate_limit: Annotated[
+        int | None,
+        typer.Option(
+            min=0, help=f"Maximum number of annotated images. Default: {_PICTURE_LIMIT}, or no limit with --annotate."
+        ),
+    ] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
     pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
@@ -194,7 +203,7 @@ def submit(
         warn_unused(context, f"without --output-uri; {remedy}", "output_format")
     adds_parquet = adds_parquet and can_write_parquet()
     if output_uri or detach:
-        unused = ("out", "annotate") if annotate else ("out",)
+        unused = ("out", "annotate_limit", *(["annotate"] if annotate else []))
         warn_unused(context, "with --output-uri" if output_uri else "with --detach", *unused)
 
     def picture_of(item_id: str) -> Path | None:
@@ -211,10 +220,15 @@ def submit(
     with connect(address, pool=pool) as client, ExitStack() as stack:
         writer = None
         if is_local:  # locked first, so that a second run queues nothing
-            draws = (not options["embed"] if annotate is None else annotate) and not are_clips(tasks)
-            writer = ResultWriter(out, picture_of if draws else None, found.items, merges=is_among(out, earlier))
+            by_default = annotate_limit is not None or not options["embed"]
+            draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
+            if not draws or manifest:
+                warn_unused(context, "when no images are annotated", "annotate_limit")
+            limit = _PICTURE_LIMIT if annotate_limit is None and not annotate else annotate_limit
+            pictures, merges = picture_of if draws else None, is_among(out, earlier)
+            writer = ResultWriter(out, pictures, found.items, merges=merges, picture_limit=limit)
             stack.enter_context(closed_on_sigterm(writer))
-            if annotate and draws and writer.file.merges and not manifest:
+            if limit is None and draws and writer.file.merges and not manifest:
                 job_options["skip_done"] = [*job_options["skip_done"], AnnotatedOutput(out)]
         try:
             runs = in_turn(client, queue) if is_table and not detach else queue()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Sequence
 from contextlib import closing
@@ -60,7 +61,15 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
         f"{counted(count, 'result')} in {seconds:.1f} s ({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed"
     )
     extra = f", {counted(writer.picture_count, 'annotated image')}" if writer.picture_count else ""
-    return _report(client.get_job(job.name), writer.file, failures, counts, extra, is_whole=is_whole)
+    is_good = _report(client.get_job(job.name), writer.file, failures, counts, extra, is_whole=is_whole)
+    if writer.undrawn_count:
+        folder = shlex.quote(str(writer.file.path.parent))
+        stdout().print(
+            f"{counted(writer.undrawn_count, 'result')} not annotated because of --annotate-limit. To draw all: "
+            f"zoofleet jobs results {escape(job.name)} --annotate --out {escape(folder)}",
+            soft_wrap=True,
+        )
+    return is_good
 
 
 def collect_videos(

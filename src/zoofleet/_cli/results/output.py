@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import sys
@@ -44,10 +45,12 @@ class ResultWriter:
         picture_of: returns the path of an item's image, or None if there is none to annotate. None to annotate nothing.
         files: the files of each item by its id, if the ids are their paths. The record of a pair names both.
         merges: keep the earlier results, and their files, that no new one replaces.
+        picture_limit: the maximum number of results to annotate. None for all.
 
     Attributes:
         file: `results.jsonl`.
         picture_count: number of annotated images written.
+        undrawn_count: number of results that were not annotated because of the limit.
     """
 
     def __init__(
@@ -57,12 +60,15 @@ class ResultWriter:
         files: Mapping[str, Sequence[str]] | None = None,
         *,
         merges: bool = False,
+        picture_limit: int | None = None,
     ) -> None:
+        self._pictures_left = math.inf if picture_limit is None else picture_limit
         self._picture_of = picture_of
         self._files = files or {}
         self._sources = LocalSources()
         self.file = FolderResults(folder, merges=merges)
         self.picture_count = 0
+        self.undrawn_count = 0
         self._drawing = ThreadPoolExecutor(_DRAWING_THREADS, "draw", _lower_priority)
         self._waiting: deque[tuple[dict[str, Any], Future[dict[str, str]] | None]] = deque()
 
@@ -85,7 +91,7 @@ class ResultWriter:
                 record["manifest"] = manifest
         else:
             attachment = attachment_of(outcome)
-            picture = self._picture_of(result.item_id) if self._picture_of is not None else None
+            picture = self._next_picture(result.item_id)
             patterns = ([attachment[1]] if attachment else []) + (["annotated/NAME.jpg"] if picture else [])
             paths = self.file.new_files(result.item_id, result.model, *patterns) if patterns else []
             if attachment is not None:
@@ -96,6 +102,17 @@ class ResultWriter:
                 drawn = self._drawing.submit(_annotated, picture, outcome, paths[-1])
         self._waiting.append((record, drawn))
         self.flush(keep=2 * _DRAWING_THREADS)
+
+    def _next_picture(self, item_id: str) -> Path | None:
+        """Return the image to draw a result on, and count it against the limit."""
+        picture = self._picture_of(item_id) if self._picture_of is not None else None
+        if picture is None:
+            return None
+        if not self._pictures_left:
+            self.undrawn_count += 1
+            return None
+        self._pictures_left -= 1
+        return picture
 
     def flush(self, keep: int = 0) -> None:
         """Write the records that are ready, and wait for images until at most `keep` records remain."""

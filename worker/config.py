@@ -304,7 +304,7 @@ class WorkerConfig(LimitSettings):
     )
     exact_engine: str = setting(
         "auto",
-        "Engine for EXACT tasks on a CPU. With auto, a busy model switches to the fastest float32 engine whose "
+        "Engine for EXACT tasks on a CPU. With auto, a model runs in the fastest known float32 engine whose "
         "results are within rounding of eager torch. With eager, it always runs in eager torch.",
         metavar="AUTO|EAGER",
         matches=re.compile("auto|eager").fullmatch,

@@ -1,7 +1,8 @@
 """Measures the main job, a folder of JPEGs to results, beside a DataLoader loop, Ray Data, Daft and ONNX Runtime.
 
-All contestants get the same photos and weights, are warmed up, and take turns. The first run installs the peers and
-caches mosaics, ONNX exports and plans in build/headline-peers, or in $BENCH_PEERS.
+All contestants get the same photos and weights, and take turns. In warm rows they stay alive between jobs. Cold rows
+time whole commands, and Zoofleet gets a new cluster with an empty plan cache for each. The first run installs the peers
+and caches mosaics, ONNX exports and plans in build/headline-peers, or in $BENCH_PEERS.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from datetime import date
+from functools import cache as cache_calls
 from itertools import cycle, groupby, islice
 from pathlib import Path
 from typing import Any
@@ -24,9 +26,21 @@ from typing import Any
 import psutil
 from benchmarks.harness.machine import Machine
 from benchmarks.headline import inputs
-from benchmarks.headline.contestants import Contestant, Program, program, zoofleet_up
+from benchmarks.headline.contestants import Command, Contestant, Program, program, zoofleet_up
 from benchmarks.headline.protocol import CORES, DETECTOR, EMPTY, Record
-from benchmarks.headline.report import DAFT, DATALOADER, DEFAULT, FAST, NAMES, RAY, SCRIPT, tables
+from benchmarks.headline.report import (
+    COLD,
+    DAFT,
+    DATALOADER,
+    DEFAULT,
+    FAST,
+    NAMES,
+    RAY,
+    SCRIPT,
+    WARM,
+    tables,
+    write_page,
+)
 
 from zoofleet import Client, PlanState
 
@@ -36,29 +50,38 @@ PEERS = {DATALOADER: "dataloader_loop", RAY: "ray_data", DAFT: "daft_frame", SCR
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A model and a size of photo. A job has whole copies of `photos_per_core` photos for each core."""
+    """A model and a size of photo. A warm job has whole copies of `photos_per_core` photos for each core."""
 
     title: str
     model: str
     photos_per_core: int
     is_large: bool = False
-    fast_target: float = 1.0
+    is_cold: bool = False
 
 
 ROWS = {
     "mobilenet-web": Row("MobileNetV3-Large, web", "mobilenet_v3_large", 64),
     "mobilenet-12mp": Row("MobileNetV3-Large, 12 MP", "mobilenet_v3_large", 8, is_large=True),
+    "mobilenet-cold": Row("MobileNetV3-Large", "mobilenet_v3_large", 750, is_cold=True),
+    "resnet18-web": Row("ResNet-18, web", "resnet18", 32),
+    "resnet18-cold": Row("ResNet-18", "resnet18", 500, is_cold=True),
     "resnet-web": Row("ResNet-50, web", "resnet50", 16),
     "resnet-12mp": Row("ResNet-50, 12 MP", "resnet50", 8, is_large=True),
-    "retinanet-web": Row("RetinaNet, web", DETECTOR, 2, fast_target=1.5),
+    "resnet-cold": Row("ResNet-50", "resnet50", 200, is_cold=True),
+    "retinanet-web": Row("RetinaNet, web", DETECTOR, 3),
+    "retinanet-cold": Row("RetinaNet", DETECTOR, 6, is_cold=True),
     "empty-web": Row("Empty model, web", EMPTY, 250),
 }
-DEFAULT_TARGET = 1.5
+RESULTS, PAGE = Path("docs/data/headline.json"), Path("docs/benchmarks.md")
+WARMING_SECONDS = 60.0
+"""How long jobs may run until the default precision has the plan of a search. It may never need one."""
 TIE = 1e-4
 
 
 @contextmanager
-def zoofleet(model: str, submit: Program, sample: Path, cache: Path) -> Iterator[tuple[dict[str, Contestant], str]]:
+def zoofleet(
+    model: str, submit: Program, sample: Path, cache: Path
+) -> Iterator[tuple[dict[str, Contestant | Command], str]]:
     """Start a cluster for one model, and yield its contestants and plans once those are ready."""
     environment = {"ZOOFLEET_PLAN_CACHE": str(cache / "plans")}
     if model == EMPTY:
@@ -73,23 +96,53 @@ def zoofleet(model: str, submit: Program, sample: Path, cache: Path) -> Iterator
         if model == EMPTY:
             yield {DEFAULT: default}, ""
             return
-        # FAST asks for its plan with the first item, the default precision after enough work.
-        for count, contestant in enumerate((fast, default), 1):
-            while len(client.load_model(name).plans) < count:
-                contestant.run(sample)
+        fast.run(sample)  # which starts a search, unless its result is cached
+        deadline = None
+        while True:
             while any(plan.state is PlanState.BUILDING for plan in client.load_model(name).plans):
-                time.sleep(1)
+                time.sleep(0.2)
+            deadline = deadline or time.monotonic() + WARMING_SECONDS
+            default.run(sample)
+            searched = client.load_model(name).plans[1:]
+            if any(plan.milliseconds for plan in searched) or time.monotonic() > deadline:
+                break
         plans = "; ".join(
             f"{who}: {plan.name}" + (f" (search failed: {plan.message})" if plan.state is PlanState.FAILED else "")
-            for who, plan in zip((FAST, DEFAULT), client.load_model(name).plans, strict=True)
+            for who, plan in zip((FAST, DEFAULT), client.load_model(name).plans, strict=False)
         )
         print(f"{model}: {plans}", flush=True)
-        yield {FAST: fast, DEFAULT: default}, plans
+        log = submit.log.with_name("command.log")
+        warm = Command(submitting(name, "--no-annotate"), log, lambda: nullcontext(([up], ["--address", address])))
+        yield {FAST: fast, DEFAULT: default, COLD: Command(submitting(name), log, new_cluster), WARM: warm}, plans
 
 
-def first_half(photos: Sequence[Path], folder: Path) -> Path:
+def submitting(model: str, *options: str) -> Callable[[Path, str], tuple[list[str], str]]:
+    command = [str(Path(sys.executable).with_name("zoofleet")), "submit", "--model", model, *options]
+    return lambda folder, out: ([*command, str(folder), "--out", out], "")
+
+
+@contextmanager
+def new_cluster() -> Iterator[tuple[list[psutil.Process], list[str]]]:
+    """Start a cluster that has loaded no model and has an empty plan cache."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        zoofleet_up(Path(folder, "up.log"), {"ZOOFLEET_PLAN_CACHE": f"{folder}/plans"}) as (up, address),
+    ):
+        yield [up], ["--address", address]
+
+
+def whole_script(python: Path, module: str, job: Mapping[str, str], work: Path) -> Command:
+    """Return a peer as a process that runs one job."""
+    command = [str(python), "-m", f"benchmarks.headline.peers.{module}"]
+    return Command(
+        lambda folder, out: (command, json.dumps({**job, "folder": str(folder), "out": out})),
+        work / f"{module}-cold.log",
+    )
+
+
+def first_part(photos: Sequence[Path], folder: Path) -> Path:
     """Return a folder for warm-up jobs."""
-    return inputs.folder_of(photos[: (len(photos) + 1) // 2], 1, folder)
+    return inputs.folder_of(photos[: min((len(photos) + 2) // 3, 64)], 1, folder)
 
 
 def agrees(record: Record, reference: Record) -> bool:
@@ -101,14 +154,19 @@ def agrees(record: Record, reference: Record) -> bool:
 
 
 def measure(
-    row: Row, contestants: Mapping[str, Contestant], photos: Sequence[Path], arguments: argparse.Namespace, work: Path
+    row: Row,
+    contestants: Mapping[str, Contestant | Command],
+    photos: Sequence[Path],
+    arguments: argparse.Namespace,
+    work: Path,
 ) -> dict[str, Any]:
     """Warm up the contestants, size their jobs, and run the rounds."""
     folders, rounds, records = {}, {name: [] for name in contestants}, {}
     for name, contestant in contestants.items():
-        contestant.run(first_half(photos, work / "half"))
         copies = 1
-        if row.model != DETECTOR:  # its job is long enough already
+        if name != COLD:
+            contestant.run(first_part(photos[:CORES] if row.is_cold else photos, work / "part"))
+        if not row.is_cold and row.model != DETECTOR:  # other jobs are long enough already
             trial, _ = contestant.run(inputs.folder_of(photos, 1, work / "1"))
             copies = max(1, round(arguments.seconds / trial.seconds))
         folders[name] = inputs.folder_of(photos, copies, work / str(copies))
@@ -141,10 +199,11 @@ def photos_of(row: Row, arguments: argparse.Namespace, cache: Path) -> list[Path
     return inputs.mosaics(found, count, cache) if row.is_large else list(islice(cycle(found), count))
 
 
-def run(arguments: argparse.Namespace, results: dict[str, Any]) -> None:
+def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
     """Measure the selected rows into `results`, and save them after each row."""
     if others := [name for name, stats in psutil.net_if_stats().items() if stats.isup and name != "lo"]:
         raise SystemExit(f"the peers must have no network, but {others[0]} is up; use scripts/bench headline")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or whole commands would compile their imports each time
     python, cache = arguments.peers / "bin" / "python", arguments.peers / "cache"
     cache.mkdir(exist_ok=True)
     rows = {key: row for key, row in ROWS.items() if re.search(arguments.rows, key)}
@@ -154,41 +213,50 @@ def run(arguments: argparse.Namespace, results: dict[str, Any]) -> None:
     photos = {key: photos_of(row, arguments, cache) for key, row in rows.items()}
     for model in sorted({row.model for row in rows.values()} - {EMPTY}):
         inputs.export(cache / f"{model}.pt", python)
+    machine = Machine.here()
+    hardware = f"{machine.cpu} ({machine.isa}), {machine.cores} cores"
     with tempfile.TemporaryDirectory(prefix="headline-") as folder, ExitStack() as programs:
         work = Path(folder)
         submit = programs.enter_context(program(sys.executable, "submit", work))
-        peers = {
-            name: programs.enter_context(program(python, f"peers.{module}", work))
-            for name, module in PEERS.items()
-            if name in names and not arguments.prepare
-        }
+        peer = cache_calls(lambda name: programs.enter_context(program(python, f"peers.{PEERS[name]}", work)))
         for model, group in groupby(rows, lambda key: rows[key].model):
             keys = list(group)
             with ExitStack() as cluster:
                 ours, plans = {}, ""
                 if {FAST, DEFAULT} & {*names}:
-                    sample = first_half(photos[keys[0]], work / model)
+                    sample = first_part(photos[keys[0]], work / model)
                     ours, plans = cluster.enter_context(zoofleet(model, submit, sample, cache))
                 job = {"weights": str(cache / f"{model}.pt")}
-                everyone = ours | {name: Contestant(peer, job) for name, peer in peers.items()}
-                entered = (DEFAULT, RAY, DAFT) if model == EMPTY else NAMES
-                contestants = {name: everyone[name] for name in names if name in entered and name in everyone}
-                if arguments.prepare or not contestants:
-                    continue
-                for key in keys:
-                    results[key] = {
-                        "title": rows[key].title,
+                entered = [name for name in names if model != EMPTY or name in (DEFAULT, RAY, DAFT)]
+                for key in [] if arguments.prepare or not entered else keys:
+                    row, others = rows[key], [name for name in entered if name in PEERS]
+                    if row.is_cold:
+                        contestants = {name: ours[name] for name in (COLD, WARM) if DEFAULT in entered}
+                        contestants |= {name: whole_script(python, PEERS[name], job, work) for name in others}
+                    else:
+                        contestants = {name: ours[name] for name in entered if name in ours}
+                        contestants |= {name: Contestant(peer(name), job) for name in others}
+                    if not contestants:
+                        continue
+                    measured = {
+                        "row": key,
+                        "hardware": hardware,
+                        "title": f"{row.title}, {len(photos[key]):,} photos" if row.is_cold else row.title,
                         "date": date.today().isoformat(),
-                        "machine": str(Machine.here()),
+                        "machine": str(machine),
                         "plans": plans,
-                        "targets": {FAST: rows[key].fast_target, DEFAULT: DEFAULT_TARGET},
-                        "contestants": measure(rows[key], contestants, photos[key], arguments, work / key),
+                        "contestants": measure(row, contestants, photos[key], arguments, work / key),
                     }
-                    arguments.json.write_text(json.dumps(in_order(results), indent=1) + "\n")
+                    save(measured, results, arguments.json)
 
 
-def in_order(results: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: results[key] for key in ROWS if key in results}
+def save(measured: dict[str, Any], results: list[dict[str, Any]], path: Path) -> None:
+    """Replace a row's earlier run on the same hardware. Rows are replaced whole, so that no ratio mixes runs."""
+    kept = [row for row in results if any(row[field] != measured[field] for field in ("row", "hardware"))]
+    results[:] = sorted([*kept, measured], key=lambda row: list(ROWS).index(row["row"]))
+    path.write_text(json.dumps(results, indent=1) + "\n")
+    if path == RESULTS:
+        write_page(PAGE, results)
 
 
 def main() -> None:
@@ -197,21 +265,19 @@ def main() -> None:
     parser.add_argument("--rows", default="", help=f"regular expression that selects among {', '.join(ROWS)}")
     parser.add_argument("--contestants", default="", help=f"regular expression that selects among {', '.join(NAMES)}")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=2, metavar="N")
-    parser.add_argument("--seconds", type=float, default=5.0, help="approximate duration of a classifier's job")
+    parser.add_argument("--seconds", type=float, default=5.0, help="approximate duration of a classifier's warm job")
     parser.add_argument("--photos-per-row", type=int, metavar="N", help="number of distinct photos in each row")
     parser.add_argument("--prepare", action="store_true", help="only make the mosaics, ONNX exports and plans")
-    parser.add_argument(
-        "--json", type=Path, default=Path("docs/data/headline.json"), help="results file; measured rows are replaced"
-    )
+    parser.add_argument("--json", type=Path, default=RESULTS, help=f"results file; the default one also updates {PAGE}")
     parser.add_argument("--peers", type=Path, required=True, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    results = json.loads(arguments.json.read_text()) if arguments.json.exists() else {}
+    results = json.loads(arguments.json.read_text()) if arguments.json.exists() else []
     if arguments.photos is not None:
         run(arguments, results)
     elif arguments.prepare or not results:
         parser.error("give a folder of photos")
     if results and not arguments.prepare:
-        print(f"\n{tables(in_order(results))}")
+        print(f"\n{tables(results, costs=True)}")
 
 
 if __name__ == "__main__":

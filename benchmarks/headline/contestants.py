@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import select
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,7 @@ class Measurement:
         seconds: wall time, from the folder's name to the last result on disk.
         cpu_seconds: CPU time of all of the contestant's processes.
         other_cpu_seconds: CPU time of the rest of the machine, including idle contestants.
-        worker_mib: peak resident memory of the contestant's largest process.
+        worker_mib: peak resident memory of the contestant's largest process; 0 if it was not measured.
         total_mib: the same for all of its processes; shared pages count for each.
     """
 
@@ -39,8 +40,8 @@ class Measurement:
     seconds: float
     cpu_seconds: float
     other_cpu_seconds: float
-    worker_mib: int
-    total_mib: int
+    worker_mib: int = 0
+    total_mib: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +76,9 @@ class Contestant:
             cpu_seconds = sum(total - before.get(each, 0.0) for each, total in self._cpu_seconds().items())
             other_seconds = max(0.0, _machine_seconds() - machine_before - cpu_seconds)
             resident.append(self._resident_mib())
-            lines = (Path(out) / "results.jsonl").read_text().splitlines()
-        records = dict(_named(json.loads(line)) for line in lines)
-        names = sorted(path.name for path in folder.iterdir())
-        if len(lines) != len(names) or sorted(records) != names:
-            raise SystemExit(f"{self.program.log.stem} wrote {len(lines)} results for {len(names)} photos")
+            records = _records(Path(out), folder, self.program.log)
         memory = max(map(max, resident)), max(map(sum, resident))
-        return Measurement(len(names), seconds, cpu_seconds, other_seconds, *memory), [records[name] for name in names]
+        return Measurement(len(records), seconds, cpu_seconds, other_seconds, *memory), records
 
     def _processes(self) -> list[psutil.Process]:
         return [each for root in (self.program.process, *self.servers) for each in _family(root)]
@@ -100,6 +97,53 @@ class Contestant:
             with suppress(psutil.NoSuchProcess):
                 sizes.append(each.memory_info().rss >> 20)
         return sizes
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A contestant that is timed as a whole process, from its start to its exit.
+
+    Attributes:
+        invocation: returns the command line and the standard input for a folder of photos and a folder for results.
+        log: gets the output.
+        servers: starts the servers for one job, which is not timed, and yields them with further arguments.
+    """
+
+    invocation: Callable[[Path, str], tuple[list[str], str]]
+    log: Path
+    servers: Callable[[], AbstractContextManager[tuple[Sequence[psutil.Process], list[str]]]] = lambda: nullcontext(
+        ((), [])
+    )
+
+    def run(self, folder: Path) -> tuple[Measurement, list[Record]]:
+        """Run a job, and return its measurement and its results in the order of the photos."""
+        with tempfile.TemporaryDirectory() as out, self.servers() as (roots, more), self.log.open("wb") as log:
+
+            def family() -> list[psutil.Process]:
+                return [each for root in roots for each in _family(root)]
+
+            def cpu_seconds() -> float:
+                return sum(sum(each.cpu_times()[:4]) for each in family()) + sum(os.times()[2:4])
+
+            command, given = self.invocation(folder, out)
+            before, machine_before, started = cpu_seconds(), _machine_seconds(), time.perf_counter()
+            ended = subprocess.run([*command, *more], input=given.encode(), stdout=log, stderr=log, check=False)
+            seconds, used = time.perf_counter() - started, cpu_seconds() - before
+            other_seconds = max(0.0, _machine_seconds() - machine_before - used)
+            if ended.returncode:
+                raise _failure(self.log)
+            records = _records(Path(out), folder, self.log)
+        return Measurement(len(records), seconds, used, other_seconds), records
+
+
+def _records(out: Path, folder: Path, log: Path) -> list[Record]:
+    """Return a job's results in the order of its photos, which must have exactly one each."""
+    lines = (out / "results.jsonl").read_text().splitlines()
+    records = dict(_named(json.loads(line)) for line in lines)
+    names = sorted(path.name for path in folder.iterdir())
+    if len(lines) != len(names) or sorted(records) != names:
+        raise SystemExit(f"{log.stem} wrote {len(lines)} results for {len(names)} photos")
+    return [records[name] for name in names]
 
 
 def _family(root: psutil.Process) -> list[psutil.Process]:

@@ -1,14 +1,28 @@
-"""Prints the results of the headline benchmark as Markdown tables."""
+"""Formats the results of the headline benchmark as Markdown tables, one set for each machine."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 FAST, DEFAULT = "Zoofleet FAST", "Zoofleet default"
 DATALOADER, RAY, DAFT, SCRIPT = "DataLoader", "Ray Data", "Daft", "ONNX Runtime script"
 NAMES = (FAST, DEFAULT, DATALOADER, RAY, DAFT, SCRIPT)
+COLD, WARM = "Zoofleet cold", "Zoofleet warm, no pictures"
+"""What stands for the default precision in the rows that time whole commands."""
 
+RATIOS = {
+    "FAST / script": (FAST, (SCRIPT,)),
+    "Default / script": (DEFAULT, (SCRIPT,)),
+    "Default / best other": (DEFAULT, (DATALOADER, RAY, DAFT)),
+    "Cold / warm": (COLD, (WARM,)),
+    "Cold / script": (COLD, (SCRIPT,)),
+    "Cold / best other": (COLD, (DATALOADER, RAY, DAFT)),
+}
+
+Row = Mapping[str, Any]
 Rounds = Sequence[Mapping[str, float]]
 
 
@@ -24,39 +38,57 @@ def _figure(value: float) -> str:
     return f"{value:.0f}" if value >= 100 else f"{value:#.3g}"
 
 
-def _ratio(row: Mapping[str, Any], name: str, peers: Sequence[str]) -> str:
-    rates = {each: _rate(figures["rounds"]) for each, figures in row["contestants"].items()}
-    best = max((rates[peer] for peer in peers if peer in rates), default=None)
-    return f"{rates[name] / best:.2f} ({row['targets'][name]})" if best and name in rates else ""
+def _speed(rounds: Rounds) -> str:
+    """Return images/s, with half of the range of the rounds."""
+    rates, rate = [_rate([each]) for each in rounds], _rate(rounds)
+    return _figure(rate) + (f" ±{(max(rates) - min(rates)) / 2 / rate:.0%}" if len(rates) > 1 else "")
 
 
-def _table(
-    title: str, rows: Mapping[str, Any], cell: Callable[[Rounds], str], ratios: Mapping[str, tuple[str, Sequence[str]]]
-) -> str:
-    lines = [[title, *NAMES, *ratios], ["---"] * (1 + len(NAMES) + len(ratios))]
-    for row in rows.values():
-        cells = [cell(row["contestants"][name]["rounds"]) if name in row["contestants"] else "" for name in NAMES]
-        lines.append([row["title"], *cells, *(_ratio(row, *ratio) for ratio in ratios.values())])
+def _cost(rounds: Rounds) -> str:
+    memory = max(each["worker_mib"] for each in rounds)
+    return _figure(1000 * _total(rounds, "cpu_seconds") / _total(rounds, "images")) + (f" / {memory}" if memory else "")
+
+
+def _ratio(row: Row, name: str, peers: Sequence[str]) -> str:
+    """Return the speed relative to the best peer of the same run, with the range of the rounds."""
+    rounds = {each: figures["rounds"] for each, figures in row["contestants"].items()}
+    best = max((rounds[peer] for peer in peers if peer in rounds), key=_rate, default=None)
+    if best is None or name not in rounds:
+        return ""
+    ratios = [_rate([ours]) / _rate([theirs]) for ours, theirs in zip(rounds[name], best, strict=True)]
+    spread = f" ({min(ratios):.2f} to {max(ratios):.2f})" if len(ratios) > 1 else ""
+    return f"{_rate(rounds[name]) / _rate(best):.2f}{spread}"
+
+
+def _table(title: str, rows: Sequence[Row], cell: Callable[[Rounds], str], *, ratios: bool) -> str:
+    columns = {title: [row["title"] for row in rows]}
+    for name in (COLD, WARM, *NAMES):
+        columns[name] = [cell(row["contestants"][name]["rounds"]) if name in row["contestants"] else "" for row in rows]
+    if ratios:
+        columns |= {name: [_ratio(row, *ratio) for row in rows] for name, ratio in RATIOS.items()}
+    columns = {name: cells for name, cells in columns.items() if any(cells)}
+    lines = [list(columns), ["---", *["--:"] * (len(columns) - 1)], *zip(*columns.values(), strict=True)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def tables(rows: Mapping[str, Any]) -> str:
-    """Return throughput with its ratios and targets, then CPU time and memory."""
-    ratios = {
-        "FAST / best peer (target)": (FAST, (DATALOADER, RAY, DAFT, SCRIPT)),
-        "Default / best torchvision peer (target)": (DEFAULT, (DATALOADER, RAY, DAFT)),
-    }
+def tables(rows: Sequence[Row], *, costs: bool) -> str:
+    """Return throughput and its ratios for each machine, the latest first; with `costs` also CPU time and memory."""
+    parts = []
+    for machine in dict.fromkeys(row["hardware"] for row in sorted(rows, key=lambda row: row["date"], reverse=True)):
+        own = [row for row in rows if row["hardware"] == machine]
+        commits = ", ".join(dict.fromkeys(row["machine"].rpartition(" ")[2] for row in own))
+        every = [each for row in own for figures in row["contestants"].values() for each in figures["rounds"]]
+        load = _total(every, "other_cpu_seconds") / _total(every, "seconds")
+        parts.append(f"{machine}, commit {commits}. Other processes used {load:.2f} cores.")
+        for title, is_cold in (("Warm", False), ("Whole command", True)):
+            if chosen := [row for row in own if row["row"].endswith("-cold") == is_cold]:
+                parts.append(_table(f"{title}, images/s", chosen, _speed, ratios=True))
+                if costs:
+                    parts.append(_table("CPU ms per image / peak worker MiB", chosen, _cost, ratios=False))
+    return "\n\n".join(parts)
 
-    def cost(rounds: Rounds) -> str:
-        milliseconds = 1000 * _total(rounds, "cpu_seconds") / _total(rounds, "images")
-        return f"{_figure(milliseconds)} / {max(each['worker_mib'] for each in rounds)}"
 
-    every = [each for row in rows.values() for figures in row["contestants"].values() for each in figures["rounds"]]
-    return "\n\n".join(
-        [
-            _table("Images/s", rows, lambda rounds: _figure(_rate(rounds)), ratios),
-            _table("CPU ms per image / peak worker MiB", rows, cost, {}),
-            f"Other processes used {_total(every, 'other_cpu_seconds') / _total(every, 'seconds'):.2f} cores.",
-            *sorted({f"Measured on {row['machine']}." for row in rows.values()}),
-        ]
-    )
+def write_page(page: Path, rows: Sequence[Row]) -> None:
+    """Replace the tables between the markers of a page."""
+    between = re.compile(r"(?<=<!-- headline: begin -->\n).*(?=<!-- headline: end -->)", re.DOTALL)
+    page.write_text(between.sub(lambda _: tables(rows, costs=False) + "\n", page.read_text()))

@@ -11,7 +11,7 @@ import onnxruntime
 from benchmarks.headline.protocol import CORES, DETECTOR, Record, serve_peer
 from PIL import Image
 
-RESIZE, CROP = 232, 224  # of the default weights of both classifiers
+RESIZE, CROP = {"mobilenet_v3_large": 232, "resnet18": 256, "resnet50": 232}, 224  # of the default weights
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)[:, None, None] * 255
 STD = np.array([0.229, 0.224, 0.225], np.float32)[:, None, None] * 255
 
@@ -28,9 +28,9 @@ def planes(image: Image.Image) -> np.ndarray:
 
 
 def classify(weights: Path, path: Path) -> Record:
-    image = Image.open(path)
-    image.draft("RGB", (RESIZE, RESIZE))
-    x, y, half = image.width / 2, image.height / 2, min(image.size) * CROP / RESIZE / 2
+    image, resize = Image.open(path), RESIZE[weights.stem]
+    image.draft("RGB", (resize, resize))
+    x, y, half = image.width / 2, image.height / 2, min(image.size) * CROP / resize / 2
     box = (x - half, y - half, x + half, y + half)
     pixels = planes(image.convert("RGB").resize((CROP, CROP), Image.Resampling.BILINEAR, box=box))
     logits = session(weights).run(None, {"input": ((pixels - MEAN) / STD)[None]})[0][0]

@@ -25,11 +25,8 @@ YOLO: Final = [f"yolo11n{task}{nms}" for task in ("", "-seg", "-pose") for nms i
 CLASSIFIERS: Final = ["dinov2", "vit", "resnet18", "yolo11n-cls"]
 MODELS: Final = ["detr", "detr-full-size", *CLASSIFIERS, *YOLO, "yolo26n-end2end"]
 THRESHOLD: Final = 0.25
-SCORE_MARGIN: Final = 0.02
+SCORE_MARGIN: Final = 0.005
 """A box this close to the threshold may be on either side of it, so it needs no partner."""
-
-MATCHED_SHARE: Final = 0.98
-"""Of boxes from models with NMS, where two almost equal scores can change which box is kept."""
 
 Pairs = list[tuple[dict[str, Any], Any]]
 
@@ -76,7 +73,7 @@ def compare_classes(pairs: Pairs) -> tuple[list[str], bool]:
     return words, is_met
 
 
-def compare_boxes(pairs: Pairs, share: float) -> tuple[list[str], bool]:
+def compare_boxes(pairs: Pairs) -> tuple[list[str], bool]:
     """Pair boxes of one class that are within a pixel. Unpaired boxes count on both sides."""
     unpaired = 0
     errors: dict[str, list[float]] = defaultdict(list)
@@ -99,10 +96,10 @@ def compare_boxes(pairs: Pairs, share: float) -> tuple[list[str], bool]:
     paired = len(errors["boxes"])
     pixels, score = (max(errors[name], default=np.nan) for name in ("boxes", "scores"))
     words = [f"{paired} boxes within {pixels:.2f} pixels and {score:.3f} in score, {unpaired} unpaired"]
-    is_met = paired > 0 and paired >= share * (paired + unpaired)
+    is_met = paired > 0 and not unpaired
     if masks := errors["masks"]:
         words.append(f"mask IoU {np.mean(masks):.3f} on average, {min(masks):.3f} at least")
-        is_met = is_met and bool(np.mean(masks) >= 0.98)
+        is_met = is_met and min(masks) >= 0.95
     if keypoints := errors["keypoints"]:
         words.append(f"keypoints within {max(keypoints):.2f} pixels")
         is_met = is_met and max(keypoints) <= 1
@@ -116,8 +113,7 @@ async def measure(folder: Path, arguments: argparse.Namespace) -> bool:
         print("| Model | Agreement | Target |\n|---|---|---|")
         for name in arguments.models:
             pairs = await run(servers.client, name, arguments)
-            share = MATCHED_SHARE if name.startswith("yolo") else 1
-            words, is_met = compare_classes(pairs) if name in CLASSIFIERS else compare_boxes(pairs, share)
+            words, is_met = compare_classes(pairs) if name in CLASSIFIERS else compare_boxes(pairs)
             print(f"| {name} | {'; '.join(words)} | {'met' if is_met else 'missed'} |", flush=True)
             met.append(is_met)
     return all(met)

@@ -79,8 +79,8 @@ async def quantize(
         WeightsUnavailableError: the published weights cannot be fetched.
         UnavailableError: the process was terminated.
     """
-    settings = {"weights_cache": config.weights_cache, "max_pixels": config.resolved_image_pixels()}
-    settings |= {"onnx_memory_bytes": config.onnx_memory_bytes, "onnx_timeout": config.onnx_timeout}
+    settings = {name: getattr(config, name) for name in ("weights_cache", "onnx_memory_bytes", "onnx_timeout")}
+    settings["max_pixels"] = config.resolved_image_pixels()
     request = {"source": str(source), "tenant": tenant, "images": images, "settings": settings}
     child = conversion.Child(__name__, f"quantizing {source}", "see the worker's log", _TIMEOUT_SECONDS)
     size = WeightsCache(config).size(source) if source.is_onnx else 4 * source.info.num_params

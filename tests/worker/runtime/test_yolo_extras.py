@@ -21,14 +21,14 @@ def detections(size, boxes):
 def test_masks_equal_upsampled_prototypes_within_their_boxes(size, content):
     generator = torch.Generator().manual_seed(0)
     prototypes, extras = torch.randn(4, 16, 16, generator=generator), torch.randn(2, 4, generator=generator)
-    found = detections(size, [[10.2, 20.7, 60.5, 80.0], [30, 8, 82, 41]])
+    found = detections(size, [[10.2, 20.7, 60.5, 80.0], [0, 0, 82, 41]])
     masks = with_extras(found, extras, prototypes, (), (64, 64), content).masks
 
     x0, y0, x1, y1 = (each // 4 for each in content)
     logits = torch.einsum("ke,ehw->khw", extras, prototypes)[None, :, y0:y1, x0:x1]
     dense = interpolate(logits, size, mode="bilinear")[0].numpy() > 0
     expected = np.zeros_like(dense)
-    expected[0, 21:80, 11:61], expected[1, 8:41, 30:82] = dense[0, 21:80, 11:61], dense[1, 8:41, 30:82]
+    expected[0, 21:80, 11:61], expected[1, :41, :82] = dense[0, 21:80, 11:61], dense[1, :41, :82]
     assert expected.any(axis=(1, 2)).all()
     assert (masks != expected).sum() <= 2  # logits within rounding of zero
 

@@ -18,6 +18,7 @@ from zoofleet._values.results import Detections
 
 __all__ = ["with_extras"]
 
+_PIXELS_PER_CELL: Final = 4
 _EPSILON: Final = 1e-6
 """Keeps the logit of a certain keypoint finite."""
 
@@ -74,14 +75,22 @@ def _mask(logits: Tensor, box: Sequence[float], cells: Sequence[float], size: tu
     x0, y0, x1, y1 = map(math.ceil, box)
     if x0 >= x1 or y0 >= y1:
         return b""
-    strip = _sampled(logits, y0, y1, cells[1], (cells[3] - cells[1]) / height)  # (y1 - y0, w)
-    columns = _sampled(strip.T.contiguous(), x0, x1, cells[0], (cells[2] - cells[0]) / width).numpy() > 0
+    # The padding is cut off first, at the coarsest resolution at which it ends between two cells.
+    factor = next((each for each in (1, 2) if all((edge * each).is_integer() for edge in cells)), _PIXELS_PER_CELL)
+    strip = _stretched(logits, cells[1::2], factor, range(y0, y1), height)  # (y1 - y0, w)
+    columns = _stretched(strip.T.contiguous(), cells[::2], factor, range(x0, x1), width).numpy() > 0
     return rle.encode_window(columns.T, x0, y0, height, width) if columns.any() else b""
 
 
-def _sampled(values: Tensor, first: int, end: int, origin: float, step: float) -> Tensor:
-    """Interpolate rows at the centers of the pixels from `first` to `end`. Pixel 0 begins at row `origin`."""
-    positions = (origin + (torch.arange(first, end) + 0.5) * step - 0.5).clamp(0, len(values) - 1)
+def _stretched(values: Tensor, edges: Sequence[float], factor: int, wanted: range, length: int) -> Tensor:
+    """Enlarge the rows between two edges by `factor`, stretch them to `length` rows, and return the wanted ones."""
+    content = _sampled(values, range(max(round((edges[1] - edges[0]) * factor), 1)), edges[0], 1 / factor)
+    return _sampled(content, wanted, 0, len(content) / length)
+
+
+def _sampled(values: Tensor, pixels: range, origin: float, step: float) -> Tensor:
+    """Interpolate rows at the centers of pixels that are `step` rows high. Pixel 0 begins at row `origin`."""
+    positions = (origin + (torch.arange(pixels.start, pixels.stop) + 0.5) * step - 0.5).clamp(0, len(values) - 1)
     below = positions.long()
     above = (below + 1).clamp(max=len(values) - 1)
     return values.index_select(0, below).lerp_(values.index_select(0, above), (positions - below)[:, None])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from typing import Annotated
@@ -144,13 +145,23 @@ _commands.command(rich_help_panel=_RUN)(serve.scheduler)
 _commands.command(rich_help_panel=_RUN)(serve.worker)
 
 
+def _needed(first_argument: list[str]) -> typer.Typer:
+    """Return the commands to build. Building all of them would add 0.2 s to every job."""
+    if first_argument != ["submit"]:
+        return _commands
+    commands = copy.copy(_commands)
+    commands.registered_commands = [each for each in commands.registered_commands if each.callback is submit.submit]
+    commands.registered_groups = []
+    return commands
+
+
 def app() -> None:
     """Run the command line.
 
     Exit codes: 0 for success, 1 for an error, which is printed in one line, 2 for wrong usage, 130 for Ctrl-C.
     """
     try:
-        _commands()
+        _needed(sys.argv[1:2])()
     except (ZoofleetError, OSError) as error:
         fail(str(error))
         sys.exit(1)

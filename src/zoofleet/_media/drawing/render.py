@@ -167,7 +167,7 @@ def draw_classification(image: Image.Image, labels: Sequence[str], scores: Float
         middle = top + row // 2
         name = shorten(label, style.font, name_width)
         draw.text((pad, middle), name, fill=LIGHT if i == 0 else MUTED, font=style.font, anchor="lm")
-        fraction = float(np.clip(np.nan_to_num(score), 0, 1))
+        fraction = min(float(score), 1.0) if score > 0 else 0.0  # also for NaN
         draw.text(
             (image.width - pad, middle),
             f"{fraction:.1%}",

@@ -81,8 +81,8 @@ class Analysis:
         await self._recorder.take_over(self._load())
         retries = Retries(has_secret=bool(self._settings.secret))
         while not self._lease.stream.is_paused:
-            target, self._moving_to = self._moving_to, None
-            worker = await self._place(retries, target)
+            target = self._moving_to
+            worker = await self._place(retries)
             error, has_crashed = await self._attempt(worker)
             if self._first_frame_at is None:
                 if target is not None and target.worker_id == worker.worker_id and is_source_error(error):
@@ -129,8 +129,9 @@ class Analysis:
     def _load(self, worker: WorkerRecord | None = None) -> float:
         return self._costs.load(self._settings, self._recorder.source_rate, worker, self._demand)
 
-    async def _place(self, retries: Retries, target: WorkerRecord | None) -> WorkerRecord:
-        """Wait until a worker can run the stream, and place it on `target` or else on the least loaded one."""
+    async def _place(self, retries: Retries) -> WorkerRecord:
+        """Wait until a worker can run the stream, and place it on the least loaded one."""
+        target, self._moving_to = self._moving_to, None
         began, is_recorded = time.monotonic(), False
         while not (workers := reachable_workers(self._fleet, self._settings)):
             # A scheduler that has just started needs a moment to see and dial its workers.

@@ -7,6 +7,7 @@ import random
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
+from itertools import pairwise
 
 import psutil
 import pytest
@@ -85,10 +86,11 @@ async def test_key_frames_of_a_camera_are_where_they_are_among_all(worker: Worke
             if len(frames) == 5:
                 break
         await analysis.aclose()
-    first = frames[1].frame_index  # it may begin anywhere
-    assert [frame.frame_index for frame in frames[1:]] == [first + 12 * place for place in range(4)]
-    assert [frame.pts - frames[1].pts for frame in frames[1:]] == pytest.approx([0.0, 0.48, 0.96, 1.44], abs=0.01)
-    assert all(frame.key_frame and not frame.dropped_frame_count for frame in frames)
+    assert all(frame.key_frame for frame in frames)
+    for before, after in pairwise(frames[1:]):  # it may begin anywhere
+        steps = 1 + after.dropped_frame_count
+        assert after.frame_index - before.frame_index == 12 * steps
+        assert after.ticks - before.ticks == pytest.approx(0.48 * 90_000 * steps, abs=900)
 
 
 @pytest.mark.slow

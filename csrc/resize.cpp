@@ -14,6 +14,9 @@
 
 #include "parallel.h"
 #include "zoofleet_ops.h"
+#ifdef __x86_64__
+#include "resize_avx2.h"
+#endif
 
 namespace zoofleet {
 namespace {
@@ -112,6 +115,14 @@ void resize(const zoofleet_resize_params& p, const zoofleet_resize_taps& taps, V
     const auto bounds = std::minmax_element(taps.row_firsts + begin, taps.row_firsts + end);
     const int64_t first = *bounds.first, last = *bounds.second + p.row_taps;
     const int64_t line = p.width * kChannels, out_line = p.out_width * kChannels;
+#ifdef __x86_64__
+    if (image.column_stride == kChannels && __builtin_cpu_supports("avx2")) {
+        const auto read = [&](int64_t y, uint8_t* row) {
+            std::memcpy(row, image.at(y, 0), static_cast<std::size_t>(line));
+        };
+        return avx2::resize(p, taps, first, last, begin, end, read, store);
+    }
+#endif
     std::vector<uint8_t> block(static_cast<std::size_t>(line * kRows));
     std::vector<uint8_t> narrow(static_cast<std::size_t>((last - first) * out_line));
     for (int64_t y = first; y < last; y += kRows) {

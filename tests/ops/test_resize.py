@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from PIL import Image
+from tests.ops import emulated
 from torch import Tensor
 
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.models.ops import _reference, resize_normalize
+from zoofleet.models.ops import _library, _reference, resize_normalize
 from zoofleet.models.ops._bytes import look_up, resize_bytes
 
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
@@ -147,6 +150,18 @@ def test_bytes_of_any_view_equal_pillows(mode):
         expected = expected.crop((crop[1], crop[0], crop[1] + crop[3], crop[0] + crop[2]))
         resized = resize_bytes(view, size, crop, bicubic=mode == "bicubic")
         np.testing.assert_array_equal(resized.permute(1, 2, 0), expected)
+
+
+@pytest.mark.slow
+def test_sanitizers_find_nothing(tmp_path, monkeypatch):
+    """Upright views take the AVX2 code where there is any, and rotated ones the portable code."""
+    options = ["-std=c++17", "-O1", "-g1", "-fPIC", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    library, installed = tmp_path / "watched.so", Path(_library.cpu._name)
+    command = ["g++", *options, "-shared", emulated.ROOT / "csrc" / "resize.cpp", "-Wl,--no-as-needed", installed]
+    subprocess.run([*command, f"-Wl,-rpath,{installed.parent}", "-o", library], check=True)
+    monkeypatch.setenv(_library.OVERRIDE, str(library))
+    result = emulated.run_watched(library, __file__, "-k", "any_view")
+    assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout[-5000:] + result.stderr[-5000:]
 
 
 @pytest.mark.parametrize("memory_format", [torch.channels_last, torch.contiguous_format])

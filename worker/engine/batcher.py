@@ -134,7 +134,7 @@ class Batcher:
         lost: called in a device's thread where the device is lost with all that it was given. Must end the process.
         clock: the time in seconds from any beginning.
         has_taken: called in a device's thread whenever `has_bulk_room` may have become true.
-        expects_more: says whether further items are being prepared, for which a batch leaves a thread.
+        expects_more: says how many further items are being prepared, for which a batch leaves a thread.
         measured: makes the context of each forward pass from its model, plan, key and number of items.
         evict_idle: evicts an idle model other than the given one, and returns whether there was one.
     """
@@ -148,7 +148,7 @@ class Batcher:
         clock: Callable[[], float] = time.monotonic,
         *,
         has_taken: Callable[[], object] = lambda: None,
-        expects_more: Callable[[], bool] = lambda: False,
+        expects_more: Callable[[], int] = lambda: 0,
         measured: Callable[[ModelName, Plan, tuple[int, ...], int], AbstractContextManager[None]] = _unmeasured,
         evict_idle: Callable[[ModelName], bool] = lambda _: False,
     ) -> None:
@@ -325,7 +325,7 @@ class Batcher:
         lane.work.wait_for(has_work)  # another lane may have taken the items
 
     def _is_filling(self) -> bool:
-        return self._turns.is_partial_bulk and self._expects_more() and self.has_bulk_room
+        return self._turns.is_partial_bulk and self._expects_more() > 0 and self.has_bulk_room
 
     def _may_begin(self, lane: _Lane) -> bool:
         """Whether a lane that waits may take a batch: the first one always, another one beside that."""
@@ -352,7 +352,10 @@ class Batcher:
     def _take(self, lane: _Lane) -> Taken:
         overtaker = self._overtaker() if lane is self._overtaking else None
         running = sum(other.count for other in self._lanes if other is not lane)
-        taken = self._turns.take_interactive(overtaker) if overtaker else self._turns.take(len(self._lanes), running)
+        if overtaker:
+            taken = self._turns.take_interactive(overtaker)
+        else:
+            taken = self._turns.take(len(self._lanes), running, self._expects_more())
         lane.count = len(taken.batch)
         self._bytes -= sum(entry.prepared.nbytes for entry in (*taken.batch, *taken.dropped))
         self._room.notify_all()

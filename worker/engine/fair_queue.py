@@ -216,19 +216,21 @@ class Turns:
         queue.append(entry)
         self._count += 1
 
-    def take(self, takers: int = 1, running: int = 0) -> Taken:
+    def take(self, takers: int = 1, running: int = 0, coming: int = 0) -> Taken:
         """Take the items whose turn it is. There must be some that wait.
 
         Args:
             takers: how many batches run side by side. Each takes no more than its part of what is left to do, so that
                 they end together (guided self-scheduling: Polychronopoulos and Kuck 1987).
             running: the items of the other batches, which count as half done.
+            coming: the items that are being prepared. Without them, batches would never fill while decoding is the
+                bottleneck, and so never grow.
         """
         bulk = self._traffic.next()
         group = self._groups[bulk, self._models[bulk].next()].next()
         full = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group))
         interactive, waiting = (len(self._queues.get((each, group), ())) for each in (False, True))
-        most = min(full, interactive + waiting, max((self._count + running // 2) // takers, 1))
+        most = min(full, interactive + waiting, max((self._count + coming + running // 2) // takers, 1))
         if self._few_sizes and most < full:
             most = 1 << (most.bit_length() - 1)
         kept = min(max(most // BULK_SHARE, int(bulk)), waiting)  # a turn of bulk's has an item of bulk's

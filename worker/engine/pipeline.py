@@ -181,7 +181,7 @@ class Pipeline:
             self._transfer,
             lost,
             has_taken=lambda: self.decoders.wake(),
-            expects_more=lambda: bool(self._unprepared),
+            expects_more=lambda: len(self._unprepared),
             measured=residency.activations.measured,
             evict_idle=residency.evict_idle,
         )

@@ -253,3 +253,9 @@ def test_a_batch_beside_another_takes_half_of_what_is_left_of_both(waiting: int,
     load = Load(most=8)
     load.add(load.runner(QUICK, 1.0), count=waiting)
     assert len(load.turns.take(2, running).batch) == count
+
+
+def test_a_batch_is_full_while_as_many_items_are_being_prepared() -> None:
+    load = Load(most=8)
+    load.add(load.runner(QUICK, 1.0), count=8)
+    assert len(load.turns.take(2, coming=8).batch) == 8

@@ -146,8 +146,8 @@ async def _ask(
         for message in cut(kind.request, item):
             yield message.SerializeToString()
 
-    call: grpc.aio.StreamStreamCall[bytes, bytes]
-    call = router.channel(worker).stream_stream(kind.path)(metadata=tuple(metadata))
+    channel = router.channel(worker)
+    call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(kind.path)(metadata=tuple(metadata))
     ending, joiner, result = Ending(call), Joiner(vision_pb2.Result, MAX_RESULT_BYTES), None
     sender = asyncio.create_task(_send(call, kind.request(task=task).SerializeToString(), parts()))
     try:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import Executor
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -13,6 +14,8 @@ import grpc.aio
 from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.parts import Joiner, completed, cut, pack
@@ -31,7 +34,7 @@ from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.fair_queue import Entry, is_late
-from zoofleet.worker.engine.items import EncodedItem
+from zoofleet.worker.engine.items import EncodedItem, UnreadItem
 from zoofleet.worker.engine.pipeline import Pipeline, Work
 
 __all__ = ["LARGE_FILE_ITEMS", "ItemStream"]
@@ -47,7 +50,8 @@ class ItemStream:
 
     Args:
         config: the worker's settings, for its limits.
-        read: reads a file, given its URI, the tenant that its item names, and a size limit in bytes.
+        storage_of: returns what an item may read, given the tenant that it names.
+        readers: the threads that read files.
         large_files: the worker's `LARGE_FILE_ITEMS` slots.
         pipeline: does the work; items of all streams share it.
         segments: does it for items that are segments of videos.
@@ -59,7 +63,8 @@ class ItemStream:
     def __init__(
         self,
         config: WorkerConfig,
-        read: Callable[[str, str, int], Awaitable[bytes]],
+        storage_of: Callable[[str], Storage],
+        readers: Executor,
         large_files: asyncio.Semaphore,
         pipeline: Pipeline,
         segments: Segments,
@@ -69,7 +74,8 @@ class ItemStream:
         takes_batches: bool,
     ) -> None:
         self._config = config
-        self._read_uri = read
+        self._storage_of = storage_of
+        self._readers = readers
         self._large_files = large_files
         self._pipeline = pipeline
         self._segments = segments
@@ -153,7 +159,7 @@ class ItemStream:
         """Have an item worked on once there is a slot for it; a task is made only where there is more to wait for."""
         if isinstance(item, vision_pb2.Item) and item.waiting_count:
             self._pipeline.waiting[self._task.model] = item.waiting_count
-        if (encoded := self._at_hand(item_id, item)) is not None:
+        if (encoded := self._at_hand(position, item_id, item)) is not None:
             work = await self._task.post(self._pipeline, item_id, encoded, functools.partial(self._ended, position))
             if work is not None:
                 return work
@@ -161,18 +167,44 @@ class ItemStream:
         task.add_done_callback(lambda _: self._ended(position, None))
         return task
 
-    def _at_hand(self, item_id: str, item: vision_pb2.Item | ItemTooLargeError) -> EncodedItem | None:
-        """Return an item that may run as it is; None where it may have to be fetched, cut, traced or refused."""
+    def _at_hand(
+        self, position: int, item_id: str, item: vision_pb2.Item | ItemTooLargeError
+    ) -> EncodedItem | UnreadItem | None:
+        """Return an item that may run without a task; None if it may have to be downloaded, cut, traced or refused."""
         if (
             isinstance(item, ItemTooLargeError)
             or item.HasField("deadline")
             or self._task.message.HasField("video")
             or (self._is_traced and (item.traceparent or self._trace))
             or len(item_id.encode()) > MAX_ITEM_ID_BYTES
+            or len(item.media) != self._task.kind.media_count
         ):
             return None
+        uris = [media.uri for media in item.media]
+        if all(uri.startswith("file:") for uri in uris):
+            read = functools.partial(self._read_files, self._storage_of(item.tenant), uris)
+            return UnreadItem(self._readers, read, functools.partial(self._start_again, position, item_id, item))
         media = [data for media in item.media if 0 < len(data := media.data) <= self._config.max_item_bytes]
-        return EncodedItem(media) if len(media) == len(item.media) == self._task.kind.media_count else None
+        return EncodedItem(media) if len(media) == len(item.media) else None
+
+    def _read_files(self, storage: Storage, uris: list[str]) -> EncodedItem | None:
+        """Read an item's local files, in a thread. Return None if one is large or cannot be read."""
+        limit = min(self._config.max_item_bytes, _LARGE_FILE_BYTES)
+        try:
+            return EncodedItem([storage.read(uri, limit) for uri in uris])
+        except Exception:  # noqa: BLE001 - `_start_again` meets it again, and reports it
+            return None
+
+    def _start_again(self, position: int, item_id: str, item: vision_pb2.Item) -> None:
+        """Give an item that `_read_files` has declined to a task, which waits for a slot or reports the error."""
+
+        async def answer() -> None:
+            running = await self._pipeline.start(functools.partial(self._result, item_id, item), bulk=self._task.bulk)
+            self._add(await running)
+
+        task = asyncio.create_task(answer())
+        task.add_done_callback(lambda _: self._ended(position, None))
+        self._items[position] = item_id, task
 
     def _ended(self, position: int, result: vision_pb2.Result | None) -> None:
         self._items.pop(position, None)
@@ -246,7 +278,8 @@ class ItemStream:
         limit = self._config.max_item_bytes
         which = media.WhichOneof("source")
         if which == "uri":
-            return await self._read_uri(media.uri, tenant, max_file_bytes)
+            read = functools.partial(self._storage_of(tenant).read, media.uri, max_file_bytes)
+            return await in_thread(read, self._readers)
         if which is None:
             raise InvalidArgumentError("media has neither data nor uri")
         if which == "segment":

@@ -15,7 +15,6 @@ import grpc.aio
 from zoofleet._serving.auth.access import current_caller
 from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.handlers import aborting, check_first
-from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import TaskKind
@@ -118,7 +117,8 @@ class VisionService:
                 await unless_draining(self._draining, self._residency.load(task.model))
                 stream = ItemStream(
                     self._config,
-                    functools.partial(self._read, _tenant(context)),
+                    functools.partial(self._storage_of, _tenant(context)),
+                    self._readers,
                     self._large_files,
                     self._pipeline,
                     self._segments,
@@ -143,10 +143,9 @@ class VisionService:
                 stream.cancel(request.positions)
             return vision_pb2.CancelItemsResponse()
 
-    async def _read(self, whose: str, uri: str, items: str, max_bytes: int) -> bytes:
-        """Read a file for the tenant whose the stream is, or the item where the stream has items of several."""
-        storage = self._storage.of(items if whose == EACH_ITEM else whose)
-        return await in_thread(lambda: storage.read(uri, max_bytes), self._readers)
+    def _storage_of(self, whose: str, items: str) -> Storage:
+        """Return the storage of the tenant whose the stream is, or the item's where the stream has items of several."""
+        return self._storage.of(items if whose == EACH_ITEM else whose)
 
     async def _analyze_video(self, requests: AsyncIterator[Any], context: _Context) -> None:
         async with aborting(context):

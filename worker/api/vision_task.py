@@ -18,7 +18,7 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.custom_weights import check_usable
 from zoofleet.worker.engine.fair_queue import Entry
-from zoofleet.worker.engine.items import Item
+from zoofleet.worker.engine.items import Item, UnreadItem
 from zoofleet.worker.engine.pipeline import Pipeline, Spec, Work
 from zoofleet.worker.engine.subimages import Subimages
 from zoofleet.worker.runtime.task_runners import runner_type
@@ -85,7 +85,11 @@ class VisionTask:
         return await pipeline.run(spec, item, encode)
 
     async def post(
-        self, pipeline: Pipeline, item_id: str, item: Item, ended: Callable[[vision_pb2.Result | None], object]
+        self,
+        pipeline: Pipeline,
+        item_id: str,
+        item: Item | UnreadItem,
+        ended: Callable[[vision_pb2.Result | None], object],
     ) -> Work[vision_pb2.Result] | None:
         """Run the task on one item without a task of asyncio's, as `Pipeline.post` says. Tiles and crops need `run`.
 

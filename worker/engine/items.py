@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,7 +17,7 @@ from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._values.tasks import Precision
 from zoofleet.worker.runtime.runner import Prepared, Runner
 
-__all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem"]
+__all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem", "UnreadItem"]
 
 
 class Item(ABC):
@@ -52,6 +53,21 @@ class EncodedItem(Item):
         """Decode, and preprocess each image as soon as it is decoded."""
         min_side = runner.min_side if precision is Precision.FAST else None
         return runner.prepare(runner.decode(self.media, options, min_side), options)
+
+
+@dataclass(frozen=True, slots=True)
+class UnreadItem:
+    """An item whose files are still to be read. The reading thread hands it to the decoders, without the event loop.
+
+    Attributes:
+        threads: the threads that read.
+        read: returns the item, or None to decline it. It blocks, and raises nothing.
+        declined: called in the event loop if the item was declined and is still wanted, after its work is cancelled.
+    """
+
+    threads: Executor
+    read: Callable[[], EncodedItem | None]
+    declined: Callable[[], object]
 
 
 @dataclass(frozen=True, slots=True)

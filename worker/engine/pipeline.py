@@ -24,7 +24,7 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.full_images import FullImages
-from zoofleet.worker.engine.items import Item
+from zoofleet.worker.engine.items import Item, UnreadItem
 from zoofleet.worker.engine.postprocess_pool import Encoders
 from zoofleet.worker.engine.preprocess_pool import Decoders
 from zoofleet.worker.plans.planner import Planner, Serving
@@ -174,6 +174,8 @@ class Pipeline:
         device = find_device(config.device)
         self._transfer = transfer_for(device)
         self._lost = lost
+        self._unread: dict[Work[Any], bool] = {}
+        """Works whose files are being read. The thread that pops one is responsible for it."""
         self._unprepared: set[Work[Any]] = set()
         self.batcher = Batcher(
             config.resolved_threads(),
@@ -251,7 +253,7 @@ class Pipeline:
         return task
 
     async def post(
-        self, spec: Spec, item: Item, encode: Encode[_Answer], ended: Callable[[_Answer | None], object]
+        self, spec: Spec, item: Item | UnreadItem, encode: Encode[_Answer], ended: Callable[[_Answer | None], object]
     ) -> Work[_Answer] | None:
         """Run a model on one item once one of the slots is free. No task waits for the answer, which would cost more.
 
@@ -272,9 +274,28 @@ class Pipeline:
 
         def leave(answer: _Answer | None) -> None:
             self._free_slot(spec.bulk)
+            if self._unread.pop(work, False):  # a read that hangs must not keep the model loaded
+                self.inflight_count -= 1
+                use.release()
             ended(answer)
 
-        return self._begin(use, spec, item, encode, leave)
+        work = Work(use, spec, encode, leave)
+        self.inflight_count += 1
+        if isinstance(item, UnreadItem):
+            self._unread[work] = True
+            item.threads.submit(self._read, work, item)
+        else:
+            self._decode(work, item)
+        return work
+
+    def _read(self, work: Work[Any], item: UnreadItem) -> None:
+        """Read an item's files, in a reading thread, and hand them to the decoders."""
+        if work.cancelled:
+            return
+        if (encoded := item.read()) is None:
+            self._loop.call_soon_threadsafe(lambda: work.cancel() and item.declined())
+        elif self._unread.pop(work, False):
+            self._decode(work, encoded)
 
     async def _take_slot(self, bulk: bool) -> None:
         if bulk:
@@ -315,7 +336,10 @@ class Pipeline:
             if not answered.done():
                 answered.set_result(answer)
 
-        work = self._begin(use, spec, item, encode, end)
+        # The use is the work's from here on: the device may need the model longer than the caller waits for the answer.
+        work = Work(use, spec, encode, end)
+        self.inflight_count += 1
+        self._decode(work, item)
         try:
             answer: _Answer = await answered
         except asyncio.CancelledError:
@@ -323,20 +347,9 @@ class Pipeline:
             raise
         return answer
 
-    def _begin(
-        self,
-        use: ModelUse,
-        spec: Spec,
-        item: Item,
-        encode: Encode[_Answer],
-        ended: Callable[[_Answer | None], object],
-    ) -> Work[_Answer]:
-        # The use is the work's from here on: the device may need the model longer than the caller waits for the answer.
-        work = Work(use, spec, encode, ended)
-        self.inflight_count += 1
+    def _decode(self, work: Work[Any], item: Item) -> None:
         self._unprepared.add(work)
-        self.decoders.post(functools.partial(self._prepare, work, item), bulk=spec.bulk)
-        return work
+        self.decoders.post(functools.partial(self._prepare, work, item), bulk=work.spec.bulk)
 
     def close(self) -> None:
         """Drop what waits, and finish what runs unless the device has been abandoned. Blocks until that is done."""

@@ -53,13 +53,21 @@ def test_a_file_that_is_longer_than_its_reported_size_is_read_whole() -> None:
         storage.read("file:///proc/version", 10)
 
 
-def test_a_link_to_a_folder_is_followed_only_within_the_prefixes(inside: Path, storage: Storage) -> None:
+@pytest.mark.parametrize("has_openat2", [True, False])
+def test_a_link_to_a_folder_is_followed_only_within_the_prefixes(
+    inside: Path, storage: Storage, has_openat2: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_openat2:
+        monkeypatch.setattr("zoofleet._serving.storage.local_files._syscall", lambda *_: -1)
     (inside / "a").write_bytes(b"within")
     (inside / "here").symlink_to(inside)
     (inside / "up").symlink_to(inside.parent)
     assert storage.read(f"file://{inside}/here/a", 100) == b"within"
-    with pytest.raises(PermissionDeniedError):
-        storage.read(f"file://{inside}/up/database", 100)
+    for outside in ("up/database", "%2E%2E/database", "./../database"):
+        with pytest.raises(PermissionDeniedError):
+            storage.read(f"file://{inside}/{outside}", 100)
+    with pytest.raises(InvalidArgumentError):
+        storage.read(f"file://{inside}/a%00b", 100)
 
 
 def test_files_are_read_only_within_the_prefixes(inside: Path, storage: Storage) -> None:

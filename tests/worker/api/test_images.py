@@ -20,6 +20,7 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.api import item_stream
 from zoofleet.worker.api.vision_task import VisionTask
+from zoofleet.worker.engine.items import EncodedItem
 from zoofleet.worker.runtime import image_decoding
 
 INPUTS = Path(__file__).parents[2] / "data" / "inputs"
@@ -123,12 +124,18 @@ async def test_only_a_few_large_files_are_in_memory_while_small_ones_pass(monkey
         await proceed.wait()
         return await run_item(self, pipeline, item_id, *arguments)
 
+    def noted(self, *arguments):
+        decoded.append(self)
+        return prepare(self, *arguments)
+
+    decoded, prepare = [], EncodedItem.prepare
+    monkeypatch.setattr(EncodedItem, "prepare", noted)
     monkeypatch.setattr(VisionTask, "run", held)
     names = [*["scene.jpg"] * 8, "black-on-clear.png"]
     items = [vision_pb2.Item(media=[vision_pb2.Media(uri=(INPUTS / name).as_uri())]) for name in names]
     running = asyncio.create_task(outcomes(items, uri_prefixes=(f"{INPUTS.as_uri()}/",)))
-    await until(lambda: "8" in started and len(started) > item_stream.LARGE_FILE_ITEMS)
-    waiting = len(names) - len(started)
+    await until(lambda: decoded and len(started) >= item_stream.LARGE_FILE_ITEMS)
+    waiting = len(names) - len(started) - len(decoded)
     proceed.set()
     assert [len(found) for found in (await running).values()] == [2] * 9
     assert waiting == 8 - item_stream.LARGE_FILE_ITEMS

@@ -19,6 +19,7 @@ from tests.support.worker.calls import item, png, run
 
 from zoofleet import AsyncClient, Classify, Item, Task, errors
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.traffic import name_metadata
 from zoofleet.scheduler import Scheduler, SchedulerConfig
@@ -108,6 +109,46 @@ async def test_a_cancelled_job_leaves_the_stream_that_it_shares_within_a_batch(
         job = await client.wait_job(wanted.name, timeout=100)
         assert (job.committed_count, job.error_count) == (4, 0)
     assert sum(device.batches) == device.batches[0] + 4
+
+
+async def test_a_file_that_hangs_holds_up_no_other_and_leaves_nothing_behind(tmp_path, monkeypatch):
+    hanging, proceed, read = [], threading.Event(), Storage.read
+
+    def slowly(self, uri, limit):
+        if "/hangs" in uri:
+            hanging.append(uri)
+            assert proceed.wait(120)
+        return read(self, uri, limit)
+
+    monkeypatch.setattr(Storage, "read", slowly)
+    names = ["hangs", "hangs-then-missing", "fine", "missing"]
+    for name in ("hangs", "fine"):
+        (tmp_path / name).write_bytes(IMAGE)
+    worker = Worker(WorkerConfig(schedulers=(), device="cpu", decode_threads=1, uri_prefixes=(tmp_path.as_uri(),)))
+    await worker.start()
+    try:
+        async with grpc.aio.insecure_channel(worker.address) as channel:
+            vision = vision_pb2_grpc.VisionStub(channel)
+            call = vision.Classify(metadata=name_metadata("a secret"))
+            await call.write(vision_pb2.ClassifyRequest(task=TASK))
+            for name in names:
+                await call.write(
+                    vision_pb2.ClassifyRequest(item={"item_id": name, "media": [{"uri": (tmp_path / name).as_uri()}]})
+                )
+            results = [(await call.read()).result for _ in range(2)]
+            await until(lambda: len(hanging) == 2)
+            await vision.CancelItems(vision_pb2.CancelItemsRequest(stream="a secret", positions=[0, 1]))
+            results += [(await call.read()).result for _ in range(2)]
+            assert worker._pipeline.inflight_count == 0
+            proceed.set()
+            await call.done_writing()
+            assert await call.read() is grpc.aio.EOF
+    finally:
+        proceed.set()
+        await worker.stop()
+    codes = errors.CancelledError.code, errors.CancelledError.code, 0, errors.NotFoundError.code
+    assert {result.item_id: result.error.code for result in results} == dict(zip(names, codes, strict=True))
+    assert worker._pipeline.inflight_count == 0
 
 
 async def test_items_are_dropped_before_they_are_read_too(device: Device) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import heapq
 import os
 import re
 import stat
+import struct
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,6 +25,12 @@ __all__ = ["LocalFiles"]
 _PAGE: Final = 100_000
 """Names of a folder that are in memory at once. A larger folder is read once for each page of them."""
 
+_READING: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+
+_syscall: Final = ctypes.CDLL(None).syscall
+_OPENAT2, _AT_FDCWD, _RESOLVE_NO_SYMLINKS = 437, -100, 4
+_OPEN_HOW: Final = struct.pack("=QQQ", _READING, 0, _RESOLVE_NO_SYMLINKS)
+
 
 class LocalFiles:
     """Reads, lists and writes files. Each is allowed or not by its place once links are followed.
@@ -33,6 +41,7 @@ class LocalFiles:
 
     def __init__(self, prefixes: Sequence[str]) -> None:
         self._roots = [_to_path(prefix) for prefix in prefixes if prefix.startswith("file:")]
+        self._folders = tuple(os.fsencode(root).rstrip(b"/") + b"/" for root in self._roots)
 
     def check(self, uri: str) -> None:
         """Raise PermissionDeniedError where no prefix allows the URI. It does not look at the disk."""
@@ -44,32 +53,41 @@ class LocalFiles:
 
     def read(self, uri: str, max_bytes: int) -> bytes:
         """Return the bytes of a regular file."""
-        with self.open(uri) as file:
-            size = os.fstat(file.fileno()).st_size
+        descriptor, size = self._open(uri)
+        try:
             if size > max_bytes:
                 raise too_large(uri, max_bytes)
-            data = file.read(size + 1)  # `read` allocates all that it is asked for
-            if len(data) > size:  # the file has grown
-                data += file.read(max_bytes - size)
+            data = os.read(descriptor, size + 1)  # it allocates all that it is asked for
+            if len(data) != size:  # the file has changed, or the read was partial
+                with os.fdopen(descriptor, "rb", closefd=False) as file:
+                    data += file.read(max_bytes + 1 - len(data))
+        finally:
+            os.close(descriptor)
         if len(data) > max_bytes:
             raise too_large(uri, max_bytes)
         return data
 
     def open(self, uri: str) -> BinaryIO:
         """Open a regular file."""
-        path, descriptor = _to_path(uri), None
+        return os.fdopen(self._open(uri)[0], "rb")
+
+    def _open(self, uri: str) -> tuple[int, int]:
+        """Return the descriptor and the size of a regular file."""
+        descriptor = None
         # Most paths have no links, and resolving them takes longer than reading an image.
-        if ".." not in path.parts and any(path.parts[: len(root.parts)] == root.parts for root in self._roots):
+        path = unquote_to_bytes(uri.removeprefix("file://"))
+        if uri.startswith("file:///") and path.startswith(self._folders) and b"/.." not in path and b"\0" not in path:
             with suppress(OSError):
                 descriptor = _open_without_links(path)
         if descriptor is None:
-            descriptor = _open_without_links(self._place(uri, self._path(uri)))
-        if not stat.S_ISREG(mode := os.fstat(descriptor).st_mode):
+            descriptor = _open_without_links(os.fsencode(self._place(uri, self._path(uri))))
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(mode := status.st_mode):
             os.close(descriptor)
             if stat.S_ISDIR(mode):
                 raise not_a_file(uri)
             raise InvalidArgumentError(f"{shown(uri)} is not a regular file")
-        return os.fdopen(descriptor, "rb")
+        return descriptor, status.st_size
 
     def list(self, uri: str, after: str, *, everything: bool) -> Iterator[str]:
         """List the files under a folder, or those that match a glob."""
@@ -138,10 +156,15 @@ class LocalFiles:
         return place
 
 
-def _open_without_links(path: Path) -> int:
+def _open_without_links(name: bytes) -> int:
     """Open a file for reading, without blocking on a pipe. Raises OSError if any part of the path is a link."""
+    # One call instead of two for each folder, each of which hands the GIL over. Linux has it from 5.6 on.
+    descriptor: int = _syscall(_OPENAT2, _AT_FDCWD, name, _OPEN_HOW, ctypes.c_size_t(len(_OPEN_HOW)))
+    if descriptor >= 0:
+        return descriptor
+    path = Path(os.fsdecode(name))
     with _folder(path.parent) as folder:
-        return os.open(path.name or ".", os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
+        return os.open(path.name or ".", _READING, dir_fd=folder)
 
 
 @contextmanager

@@ -188,7 +188,8 @@ class WeightsCalls(Connection):
         spec = models_pb2.WeightsSpec(
             model=new_name if "@" in new_name else f"{source.builder}@{new_name}", tenant=tenant
         )
-        checked_spec(spec)
+        if not source.is_onnx:  # without its calibration, this would be the spec of an ONNX file
+            checked_spec(spec)
         with tempfile.TemporaryFile() as file, _needs_scheduler():
             spec.calibration.source_model = str(source)
             spec.calibration.images.extend(await asyncio.to_thread(_write_images, images, most, file))

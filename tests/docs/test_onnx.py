@@ -1,0 +1,104 @@
+"""docs/onnx.md as its readers run it, with a small hand-written detector, and quantization of ONNX models."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import onnx
+import onnx.parser
+import pytest
+from onnx import numpy_helper
+from tests.support import onnx_graphs as graphs
+from tests.support.client.up import Up
+from tests.support.docs import programs
+
+from zoofleet import Client, OnnxRecipe
+from zoofleet.errors import InvalidWeightsError
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+BOXES = [(16 + 4 * step, 16, 88 + 4 * step, 64) for step in range(8)]
+
+
+def exported_detector():
+    """The rectangle detector behind a convolution that changes nothing, with metadata like Ultralytics'."""
+    model = onnx.load_model_from_string(graphs.yolo("1, 3, 128, 128"))
+    model.graph.input[0].name = "images"
+    model.graph.initializer.append(numpy_helper.from_array(np.eye(3, dtype=np.float32)[..., None, None], "kernel"))
+    model.graph.node.insert(0, onnx.helper.make_node("Conv", ["images", "kernel"], ["x"]))
+    metadata = {"task": "detect", "stride": "32", "imgsz": "[128, 128]", "names": "{0: 'bolt', 1: 'nut'}"}
+    onnx.helper.set_model_props(model, metadata | {"license": "[bold]MIT"})
+    return model
+
+
+@pytest.fixture(scope="module")
+def home(redis_installed, tmp_path_factory):
+    home = tmp_path_factory.mktemp("home")
+    (home / "photos").mkdir()
+    for number, box in enumerate(BOXES):
+        (home / "photos" / f"{number}.png").write_bytes(graphs.picture((128, 96), red=box))
+    onnx.save(exported_detector(), home / "best.onnx", save_as_external_data=True, size_threshold=0)
+    (home / "own.onnx").write_bytes(graphs.yolo())
+    (home / "labels.txt").write_text("bolt\nnut\n")
+    up = Up(tmp_path_factory.mktemp("up"), ZOOFLEET_WEIGHTS_CACHE=str(home / "cache"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(home)
+        patch.setenv("ZOOFLEET_ADDRESS", up.address)
+        patch.setenv("COLUMNS", "200")
+        patch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+        yield home
+    up.stop(signal.SIGTERM)
+
+
+def shell(code):
+    done = subprocess.run(["bash", "-euc", code], capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, (code, done.stdout, done.stderr)
+    return done.stdout
+
+
+def test_the_guide(home):
+    printed = ""
+    for _, language, code in programs("docs/onnx.md", "sh", "python"):
+        if language == "python":
+            exec(code, {})
+        else:
+            printed += shell(code)
+    for line in (
+        "2: bolt, nut",
+        "letterbox 128 x 128; bilinear-opencv; RGB",
+        "BGR",
+        "[bold]MIT",
+        "100.0% of confident",
+    ):
+        assert line in printed
+    records = [json.loads(line) for line in (home / "out" / "results.jsonl").read_text().splitlines()]
+    assert sorted(tuple(record["boxes"][0]) for record in records) == BOXES
+    assert "onnx_detector@parts-int8" in shell("zoofleet models show onnx_detector")
+
+    (home / "labels").mkdir()
+    for number, (x0, y0, x1, y1) in enumerate(BOXES):
+        fractions = (x0 + x1) / 256, (y0 + y1) / 192, (x1 - x0) / 128, (y1 - y0) / 96
+        (home / "labels" / f"{number}.txt").write_text(f"0 {' '.join(map(str, fractions))}\n")
+    shell("zoofleet evaluate onnx_detector@parts-int8 photos --annotations labels --json report.json")
+    assert json.loads((home / "report.json").read_text())["metrics"]["box_AP"] == pytest.approx(1)
+
+
+def test_an_embedding_model_of_an_old_opset_is_quantized(home):
+    text = """<ir_version: 7, opset_import: ["": 12]> g (float[2, 3, 16, 16] x) => (float[2, 3] y)
+        <float[3, 3] w = {1, 0, 0, 0, 1, 0, 0, 0, 1}>
+        { means = ReduceMean<axes = [2, 3], keepdims = 0>(x) y = MatMul(means, w) }"""
+    onnx.save(onnx.parser.parse_model(text), home / "means.onnx")
+    with Client() as client:
+        client.add_weights("onnx_classifier@a", "means.onnx", onnx=OnnxRecipe("embedding"), preprocessing=graphs.SQUASH)
+        int8 = client.quantize_model("onnx_classifier@a", "int8", "photos")
+        assert int8.quantization.agreement > 0.999
+        assert int8.memory_bytes > 0 and int8.item_milliseconds > 0
+        np.testing.assert_allclose(
+            client.embed("photos/0.png", model=int8.model), [72 * 48 / 128 / 96, 0, 0], atol=0.01
+        )
+        with pytest.raises(InvalidWeightsError, match="already quantized"):
+            client.quantize_model(int8.model, "twice", "photos")

@@ -65,6 +65,7 @@ nav:
           - Embeddings: embeddings.md
           - Categories, tiles and crops: detection.md
           - Custom weights: custom-weights.md
+          - ONNX models: onnx.md
           - Measuring accuracy: evaluate.md
           - Tuning: tuning.md
           - GPUs: gpus.md

@@ -39,6 +39,7 @@ RUN: Final = {
     "docs/http.md": "tests/cluster/test_http.py",
     "docs/index.md": GUIDES,
     "docs/node.md": "tests/cluster/test_ecosystem.py",
+    "docs/onnx.md": "tests/docs/test_onnx.py",
     "docs/open-inference.md": "tests/cluster/test_open_inference.py",
     "docs/operations.md": GUIDES,
     "docs/outputs.md": "tests/scheduler/outputs/test_output_formats.py",

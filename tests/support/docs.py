@@ -22,6 +22,11 @@ NOT_RUN: Final = {
     "grpcurl ": "grpcurl",
     "dataset = ray.data": "Ray and a bucket; tests/cluster/test_ecosystem.py calls the Predictor directly",
     "import json\nimport fiftyone": "FiftyOne; tests/scheduler/outputs reads the same file with pycocotools",
+    **dict.fromkeys(
+        ("yolo export", "import sys\n\nimport torch", "import sys\n\nimport timm", "python export_"),
+        "Ultralytics, transformers or timm, which need torchvision; scripts/bench onnx-agreement runs these exports",
+    ),
+    "$ zoofleet models add onnx_detector@detr": "an export of DETR; scripts/bench onnx-agreement adds and runs one",
     "scripts/bench headline": "6 GB of baselines",
 }
 """How programs begin that no test runs as they stand, with what they would need."""

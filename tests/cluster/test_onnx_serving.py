@@ -218,6 +218,8 @@ def test_refusals_reach_the_user_and_store_nothing(client, add):
             LETTERBOX,
             categories=COLORS,
         )
+    with pytest.raises(InvalidWeightsError, match=r"fails on a test picture: .* timed out"):
+        add("onnx_classifier@wrong", graphs.unruly(3000, bluer_than=-1.0), "logits")
     with pytest.raises(UnknownWeightsError, match="has no model 'wrong'"):
         client.create_job([SCENE], [Detect("onnx_detector@wrong")])
 

@@ -126,13 +126,13 @@ def classifier(
     return model("y", body, shape, kind)
 
 
-def unruly(side):
+def unruly(side, bluer_than=0.99):
     """A classifier that pools `side` x `side` values for a blue picture: for hours at 3000, and in 40 GB at 100000."""
     features = f"""
         {_ints(usual=[500, 500], large=[side, side], leading=[1, 1], flat=[1, 1])}
         blue = Slice(means, i2, i3, i1)
         most = ReduceMax<keepdims = 0>(blue)
-        limit = Constant<value_float = 0.99>()
+        limit = Constant<value_float = {bluer_than}>()
         is_blue = Greater(most, limit)
         chosen = Where(is_blue, large, usual)
         dims = Concat<axis = 0>(leading, chosen)

@@ -17,7 +17,13 @@ from torch import Tensor
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
 from zoofleet._catalog.onnx_recipe import YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ResourceExhaustedError
+from zoofleet.errors import (
+    DeadlineExceededError,
+    InternalError,
+    InvalidArgumentError,
+    InvalidWeightsError,
+    ResourceExhaustedError,
+)
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.child_main import UPLOAD
 from zoofleet.worker.runtime.conversion import Child
@@ -70,9 +76,9 @@ async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequenc
         worker: the worker's settings.
 
     Raises:
-        InvalidWeightsError: the file is no ONNX model, is not accepted, or cannot be loaded.
+        InvalidWeightsError: the file is no ONNX model, is not accepted, cannot be loaded, crashes or times out.
         InvalidArgumentError: the recipe, categories or preprocessing do not fit the model.
-        ZoofleetError: the model exceeds a limit on a test picture.
+        ResourceExhaustedError: the file or the model's memory exceeds a limit.
     """
     recipe = config.onnx or OnnxRecipe()
     if (size := (folder / UPLOAD).stat().st_size) > _MAX_FILE_BYTES:
@@ -90,7 +96,13 @@ async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequenc
         config = replace(config, categories=categories, category_ids=tuple(ids) if has_ids else ())
     config = replace(config, preprocessing=_with_input(config.preprocessing, report["shape"]))
     config.preprocessing.check_onnx(model.info.task)
-    return await asyncio.to_thread(_prove, folder, model, config, report, worker)
+    proving = asyncio.create_task(asyncio.to_thread(_prove, folder, model, config, report, worker))
+    try:
+        return await asyncio.shield(proving)
+    except (DeadlineExceededError, InternalError) as error:  # their codes would blame the call or the worker
+        raise InvalidWeightsError(f"the model fails on a test picture: {error}") from None
+    finally:
+        await asyncio.gather(proving, return_exceptions=True)  # or cancelled calls could pile up processes
 
 
 def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from zoofleet._catalog import ModelName, categories
-from zoofleet._catalog.labels import has_background
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["ModelSpec", "check_embedding", "spec_of"]
@@ -23,7 +22,6 @@ class ModelSpec:
         categories: the class names by label.
         keypoint_names: the keypoint names by index. Empty for models without keypoints.
         has_masks: whether its detections have masks.
-        has_background: whether label 0 is the background rather than a class.
         has_embedding: whether it can return embeddings.
         input_size: (h, w) of its preprocessed input. None if that depends on the image.
         parameter_count: the number of its parameters.
@@ -33,7 +31,6 @@ class ModelSpec:
     categories: tuple[str, ...]
     keypoint_names: tuple[str, ...]
     has_masks: bool
-    has_background: bool
     has_embedding: bool
     input_size: tuple[int, int] | None
     parameter_count: int
@@ -55,7 +52,6 @@ def spec_of(model: ModelName) -> ModelSpec:
         categories=categories(model),
         keypoint_names=tuple(published.meta.get("keypoint_names", ())) if published else (),
         has_masks=info.function.startswith("maskrcnn"),
-        has_background=info.task in ("detection", "segmentation"),
         has_embedding=info.task in ("classification", "quantization", "video"),
         input_size=None if crop is None else (crop, crop) if isinstance(crop, int) else (crop[0], crop[1]),
         parameter_count=info.num_params,
@@ -73,7 +69,7 @@ def check_embedding(spec: ModelSpec, model: str, *, embed: bool) -> None:
 def _of_onnx(model: ModelName) -> ModelSpec:
     config = model.custom
     if config is None or config.onnx is None or config.graph is None:
-        return ModelSpec("onnx", categories(model), (), False, False, False, None, 0)
+        return ModelSpec("onnx", categories(model), (), False, False, None, 0)
     given = config.preprocessing
     size = None
     if given.input_size and given.resize_mode != "shorter-side" and not given.stride:
@@ -83,7 +79,6 @@ def _of_onnx(model: ModelName) -> ModelSpec:
         categories=config.categories,
         keypoint_names=config.keypoint_names,
         has_masks=config.graph.has_masks,
-        has_background=has_background(config.categories),
         has_embedding=config.onnx.outputs == "embedding" or bool(config.onnx.embedding_name),
         input_size=size,
         parameter_count=config.graph.parameter_count,

@@ -1,0 +1,168 @@
+"""Measures a 1080p H.264 file through a detector, beside PyAV and OpenCV loops around ONNX Runtime.
+
+All contestants get the same video and weights, are warmed up, and take turns. The first run installs the peers and
+caches the video, the ONNX export and the plans in build/headline-video-peers, or in $BENCH_PEERS.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+import psutil
+from benchmarks.harness.machine import Machine
+from benchmarks.headline.contestants import Program, program, zoofleet_up
+from benchmarks.headline.protocol import CORES
+from benchmarks.headline.video import inputs
+
+from zoofleet import Client, PlanState
+
+LOOPS = {"PyAV loop": "pyav", "OpenCV loop": "opencv"}
+COMMANDS = {
+    "`submit`, FAST": ("submit", "fast"),
+    "`submit`": ("submit", "exact"),
+    "`video`, FAST": ("video", "fast"),
+    "`video`": ("video", "exact"),
+}
+ROWS = {"Every frame": (inputs.RATE, 3), "2 frames/s": (2, 10)}
+"""The frames per second to analyze, and the video's length in groups of frames per core."""
+
+Labels = dict[int, list[int]]
+
+
+@dataclass(frozen=True, slots=True)
+class Contestant:
+    """A program, the arguments of its jobs, and the servers that work for it."""
+
+    program: Program
+    arguments: Mapping[str, Any]
+    servers: Sequence[psutil.Process] = ()
+
+    def run(self, video: Path, rate: float) -> tuple[dict[str, float], Labels]:
+        """Run a job, and return its measurement and the sorted labels of each frame."""
+        running = self.program.process
+        with tempfile.TemporaryDirectory() as out:
+            job = {"video": str(video), "rate": rate, "out": out, **self.arguments}
+            before, started = self._cpu_seconds(), time.perf_counter()
+            running.stdin.write(json.dumps(job).encode() + b"\n")
+            if not running.stdout.readline():
+                raise SystemExit(f"a contestant exited. Its log ends with:\n{self.program.log.read_text()[-4000:]}")
+            seconds, cpu_seconds = time.perf_counter() - started, self._cpu_seconds() - before
+            (results,) = Path(out).glob("*.jsonl")
+            records = [json.loads(line) for line in results.read_text().splitlines()]
+        labels = {record["frame"]: sorted(record["results"][0]["labels"]) for record in records}
+        return {"frames": len(records), "seconds": round(seconds, 3), "cpu_seconds": round(cpu_seconds, 3)}, labels
+
+    def _cpu_seconds(self) -> float:
+        """Return the CPU time of all processes, including ended children such as decoders."""
+        total = 0.0
+        for root in (self.program.process, *self.servers):
+            for each in (root, *root.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    total += sum(each.cpu_times()[:4])
+        return total
+
+
+def wait_for_plans(address: str, contestants: Sequence[Contestant], video: Path) -> list[str]:
+    """Run each contestant, which has a precision of its own, until the worker has its plan. Return the plans."""
+    with Client(address) as client:
+        for count, contestant in enumerate(contestants, 1):
+            while len(client.load_model(inputs.MODEL).plans) < count:
+                contestant.run(video, inputs.RATE)
+            while any(plan.state is PlanState.BUILDING for plan in client.load_model(inputs.MODEL).plans):
+                time.sleep(0.5)
+        return [f"{plan.precision.name}: {plan.name}" for plan in client.load_model(inputs.MODEL).plans]
+
+
+def measure(contestants: Mapping[str, Contestant], video: Path, rate: float, rounds: int) -> dict[str, Any]:
+    """Run the rounds of one row. `agreement` is the share of frames with the labels of the last contestant."""
+    taken: dict[str, list[dict[str, float]]] = {name: [] for name in contestants}
+    labels: dict[str, Labels] = {}
+    for number in range(rounds):
+        for name in list(contestants)[:: -1 if number % 2 else 1]:
+            measurement, labels[name] = contestants[name].run(video, rate)
+            taken[name].append(measurement)
+            print(f"{rate} frames/s, {name}: {measurement}", flush=True)
+    *_, reference = labels.values()
+    figures = {}
+    for name, found in labels.items():
+        if found.keys() != reference.keys():
+            raise SystemExit(f"{name} analyzed other frames than the others")
+        agreement = sum(found[frame] == reference[frame] for frame in found) / len(found)
+        figures[name] = {"rounds": taken[name], "agreement": round(agreement, 3)}
+    return figures
+
+
+def run(arguments: argparse.Namespace) -> dict[str, Any]:
+    cache = arguments.peers / "cache"
+    cache.mkdir(exist_ok=True)
+    model, sample = inputs.onnx_model(cache), inputs.video(1, cache)
+    videos = {
+        title: inputs.video(max(round(groups * arguments.length), 1) * CORES, cache)
+        for title, (_, groups) in ROWS.items()
+    }
+    with (
+        tempfile.TemporaryDirectory(prefix="headline-video-") as folder,
+        program(arguments.peers / "bin" / "python", "video.loops", work := Path(folder)) as loops,
+        program(sys.executable, "video.command", work) as command,
+        zoofleet_up(work / "up.log", {"ZOOFLEET_PLAN_CACHE": str(cache / "plans")}) as (up, address),
+    ):
+        everyone = {name: Contestant(loops, {"library": each, "model": str(model)}) for name, each in LOOPS.items()}
+        for name, (verb, precision) in COMMANDS.items():
+            options = ["--address", address, "--model", inputs.MODEL, "--precision", precision]
+            everyone[name] = Contestant(command, {"command": verb, "options": options}, [up])
+        plans = wait_for_plans(address, [everyone["`video`, FAST"], everyone["`video`"]], sample)
+        print(*plans, sep="; ", flush=True)
+        if arguments.prepare:
+            return {}
+        chosen = {name: each for name, each in everyone.items() if re.search(arguments.contestants, name)}
+        for contestant in chosen.values():
+            contestant.run(sample, inputs.RATE)
+        rows = {title: measure(chosen, videos[title], rate, arguments.rounds) for title, (rate, _) in ROWS.items()}
+    return {"date": date.today().isoformat(), "machine": str(Machine.here()), "plans": plans, "rows": rows}
+
+
+def table(rows: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the analyzed frames per second, with the ratio to the best loop, and the CPU time per analyzed frame."""
+
+    def per_frame(figures: Mapping[str, Any], field: str) -> float:
+        return sum(each[field] for each in figures["rounds"]) / sum(each["frames"] for each in figures["rounds"])
+
+    lines = [["", *(f"{title}: {unit}" for title in rows for unit in ("frames/s", "ratio", "CPU ms"))]]
+    lines.append(["---", *["--:"] * 3 * len(rows)])
+    for name in next(iter(rows.values())):
+        lines.append([name])
+        for row in rows.values():
+            seconds = per_frame(row[name], "seconds")
+            best = min((per_frame(row[loop], "seconds") for loop in LOOPS if loop in row), default=None)
+            ratio = "" if best is None else f"{best / seconds:.2f}"
+            lines[-1] += [f"{1 / seconds:.1f}", ratio, f"{1000 * per_frame(row[name], 'cpu_seconds'):.1f}"]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench headline-video", description=__doc__)
+    parser.add_argument("--contestants", default="", help="regular expression that selects contestants")
+    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=2, metavar="N")
+    parser.add_argument("--length", type=float, default=1.0, help="factor for the length of the videos")
+    parser.add_argument("--prepare", action="store_true", help="only make the video, the ONNX export and the plans")
+    parser.add_argument("--json", type=Path, default=Path("docs/data/headline-video.json"), help="results file")
+    parser.add_argument("--peers", type=Path, required=True, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if results := run(arguments):
+        arguments.json.write_text(json.dumps(results, indent=1) + "\n")
+        print(f"\n{table(results['rows'])}")
+
+
+if __name__ == "__main__":
+    main()

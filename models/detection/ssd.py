@@ -202,8 +202,10 @@ class SSD(Detector):
     ) -> list[Detection]:
         logits, codes, anchors = self._scores(batch, features)
         scores = of_wanted_labels(logits.softmax(dim=-1), limits)
+        # A box suppresses only weaker ones, so those below every limit need not enter. The margin covers rounding.
+        needed = 0.99 * min(limit.score_threshold for limit in limits) if limits else 0.0
         image, anchor, label, score = best_of_classes(
-            scores[:, :, 1:], count=self.topk_candidates, threshold=self.score_thresh
+            scores[:, :, 1:], count=self.topk_candidates, threshold=max(self.score_thresh, needed)
         )
         boxes = self.box_coder.decode(codes[image, anchor], anchors[anchor])
         found = choose(

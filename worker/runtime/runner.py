@@ -62,7 +62,7 @@ class Prepared:
         limits: which detections the item's task wants, of those that a detector finds.
         table: what the model takes for each byte of each channel, float32 (3, 256); None where `inputs` is that.
         states: what a stream keeps of each input's frame; empty where it keeps nothing.
-        reduced_size: (H, W) of the picture that the inputs were made from, if it was reduced while it was decoded.
+        reduced_size: (H, W) of the picture that the inputs were made from, if it was reduced before the model ran.
     """
 
     inputs: tuple[Tensor, ...]

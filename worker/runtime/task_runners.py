@@ -29,6 +29,7 @@ from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.plan import EXACT, Plan
 from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
+from zoofleet.worker.runtime.shrinking import is_worth_shrinking, shrink
 from zoofleet.worker.video.decoder_client import frames_of_clip
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 
@@ -232,7 +233,12 @@ class _DetectRunner(Runner[_DetectOptions]):
 
     def prepare(self, images: Iterable[Image.Image], options: _DetectOptions) -> Prepared:
         (image,) = images
-        return _at_original_size(self._of(self._picture(image), options, self._table), image)
+        picture, sizes = self._picture(image), self.module.transform.sizes
+        resized, _ = sizes(*_size(picture))
+        # The detector must leave the size as it is. A GPU resizes faster itself.
+        if self.device.type == "cpu" and is_worth_shrinking(_size(picture), resized) and sizes(*resized)[0] == resized:
+            return _at_original_size(self._of(shrink(picture, resized), options, None), image)
+        return _at_original_size(self._of(picture, options, self._table), image)
 
     def _taken(self, inputs: Sequence[Tensor], options: _DetectOptions) -> Prepared:
         (picture,) = inputs

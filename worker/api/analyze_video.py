@@ -11,7 +11,7 @@ import functools
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -187,7 +187,8 @@ class VideoCall:
         )
         filling = asyncio.create_task(self._fill(frames, requests, draining))
         try:
-            await self._analyze(frames)
+            with self._pipeline.batcher.beside_decoder() if self._max_delay is None else nullcontext():
+                await self._analyze(frames)
         finally:
             self._count_drops(frames)
             filling.cancel()

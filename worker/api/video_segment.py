@@ -78,7 +78,8 @@ class Segments:
             try:
                 state = task_state(task, options)
                 state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video
-                results = await self._analyze(state, frames, segment.first_frame + segment.context_count, deadline)
+                with self._pipeline.batcher.beside_decoder():
+                    results = await self._analyze(state, frames, segment.first_frame + segment.context_count, deadline)
             finally:
                 await asyncio.shield(frames.close())
         if segment.HasField("error"):

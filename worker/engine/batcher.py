@@ -7,7 +7,7 @@ import functools
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -157,6 +157,7 @@ class Batcher:
         self._measured = measured
         self.is_abandoned = False
         """Whether nobody waits for the device any more."""
+        self._video_count = 0
         self.costs = ItemCosts()
         """What items have cost the device."""
         self.measurements = Measurements()
@@ -202,6 +203,15 @@ class Batcher:
     def has_bulk_room(self) -> bool:
         """Whether bulk items may be prepared now."""
         return self._bytes < _BULK_ROOM * self._max_bytes or self._closed
+
+    @contextlib.contextmanager
+    def beside_decoder(self) -> Iterator[None]:
+        """Leave a thread to the process that decodes a video file. OpenMP's would only spin and take its core."""
+        self._video_count += 1
+        try:
+            yield
+        finally:
+            self._video_count -= 1
 
     def add(self, entry: Entry) -> None:
         """Queue an item. Blocks while `max_bytes` or more wait, until the device has taken some of them.
@@ -362,7 +372,12 @@ class Batcher:
         self._pass_time()
         if overtaker:
             lane.threads = 1
-        elif self._turns or self._expects_more() or any(other.threads for other in self._all if other is not lane):
+        elif (
+            self._turns
+            or self._video_count
+            or self._expects_more()
+            or any(other.threads for other in self._all if other is not lane)
+        ):
             lane.threads = self._threads // len(self._lanes)
         else:
             lane.threads = self._threads

@@ -34,8 +34,10 @@ COMMANDS = {
     "`video`, FAST": ("video", "fast"),
     "`video`": ("video", "exact"),
 }
-ROWS = {"Every frame": (inputs.RATE, 3), "2 frames/s": (2, 10)}
+ROWS = {"Every frame": (inputs.RATE, 2), "2 frames/s": (2, 8)}
 """The frames per second to analyze, and the video's length in groups of frames per core."""
+
+PAGE, DATA = Path("docs/benchmarks.md"), Path("docs/data/headline-video.json")
 
 Labels = dict[int, list[int]]
 
@@ -150,18 +152,27 @@ def table(rows: Mapping[str, Mapping[str, Any]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
+def write_page(results: Mapping[str, Any]) -> None:
+    """Replace the table between the page's markers."""
+    text = f"{table(results['rows'])}\n\n{results['machine']}. [{DATA.name}](data/{DATA.name}) has each round.\n"
+    between = re.compile(r"(?<=<!-- headline-video: begin -->\n).*(?=<!-- headline-video: end -->)", re.DOTALL)
+    PAGE.write_text(between.sub(lambda _: text, PAGE.read_text()))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench headline-video", description=__doc__)
     parser.add_argument("--contestants", default="", help="regular expression that selects contestants")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=2, metavar="N")
     parser.add_argument("--length", type=float, default=1.0, help="factor for the length of the videos")
     parser.add_argument("--prepare", action="store_true", help="only make the video, the ONNX export and the plans")
-    parser.add_argument("--json", type=Path, default=Path("docs/data/headline-video.json"), help="results file")
+    parser.add_argument("--json", type=Path, default=DATA, help=f"results file; the default also updates {PAGE}")
     parser.add_argument("--peers", type=Path, required=True, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if results := run(arguments):
         arguments.json.write_text(json.dumps(results, indent=1) + "\n")
         print(f"\n{table(results['rows'])}")
+        if arguments.json == DATA:
+            write_page(results)
 
 
 if __name__ == "__main__":

@@ -346,6 +346,12 @@ def test_a_batch_leaves_a_thread_to_an_item_that_is_on_its_way(lanes: Lanes) -> 
         assert lanes.began.get(timeout=60) == (number, 1)
 
 
+def test_a_batch_leaves_a_thread_to_a_video_decoder(lanes: Lanes) -> None:
+    with lanes.batcher.beside_decoder():
+        lanes.add(0)
+        assert lanes.began.get(timeout=60) == (0, 1)
+
+
 def test_two_batches_run_at_once_where_more_wait_than_one(lanes: Lanes) -> None:
     lanes.add(0)
     assert lanes.began.get(timeout=60) == (0, 2)

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from torch.nn import functional as F
+from torch.nn import functional
 
 from zoofleet.worker.runtime.shrinking import shrink
 
@@ -15,6 +15,6 @@ from zoofleet.worker.runtime.shrinking import shrink
 def test_shrinking_equals_interpolation(size, resized, is_planar):
     noise = torch.randint(256, (*size, 3), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     picture = noise.permute(2, 0, 1).contiguous() if is_planar else noise.permute(2, 0, 1)
-    expected = F.interpolate(picture[None] / 255, resized, mode="bilinear", align_corners=False)[0]
+    expected = functional.interpolate(picture[None] / 255, resized, mode="bilinear", align_corners=False)[0]
     # torch's pixel positions are float32, and differ in the last bit where it has no fused multiply-add.
     torch.testing.assert_close(shrink(picture, resized), expected, rtol=0, atol=max(size) * 2**-23)

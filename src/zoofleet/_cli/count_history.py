@@ -91,7 +91,7 @@ def print_table(rows: list[dict[str, Any]], zone_name: str) -> None:
         if row["in"] is None:
             result.add_row(start, name, "–", "–", "[red]no data[/]")
             continue
-        share = f"{math.floor(100 * row['observed_seconds'] / row['period_seconds'])}%"
+        share = f"{math.floor(100 * row['observed_seconds'] / row['period_seconds']) or '<1'}%"
         if row["end"] > now:
             share += " so far"
         elif share != "100%":

@@ -77,13 +77,12 @@ async def measure(work: Path, arguments: argparse.Namespace) -> bool:
     file, photos = exported("yolo11n", arguments) / "best.onnx", spread(arguments.photos, arguments.count)
     warmup, folder = copied(photos[:WARMUP_PHOTOS], work / "warmup"), copied(photos, work / "photos")
     rounds = defaultdict(list)
-    with ExitStack() as stack:
-        contestants: dict[str, Callable[[Path], Awaitable[int]]] = {
-            name: partial(asyncio.to_thread, ask, stack.enter_context(start(name, file, arguments))) for name in TARGETS
-        }
-        async with cluster(work, 1, CORES, has_weights=True) as servers:
+    async with cluster(work, 1, CORES, has_weights=True) as servers:
+        with ExitStack() as stack:
+            peers = {name: stack.enter_context(start(name, file, arguments)) for name in TARGETS}
+            contestants: dict[str, Callable[[Path], Awaitable[int]]] = {"zoofleet": partial(job, servers.client)}
+            contestants |= {name: partial(asyncio.to_thread, ask, peer) for name, peer in peers.items()}
             await servers.client.add_weights(MODEL, file)
-            contestants["zoofleet"] = partial(job, servers.client)
             for run in contestants.values():
                 await run(warmup)
             for _ in range(arguments.rounds):

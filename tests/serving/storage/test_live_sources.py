@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from unittest.mock import Mock
 
 import psutil
 import pytest
 
+from zoofleet._serving.storage import rtsp
 from zoofleet._serving.storage.rtsp import LiveSources
 
 
@@ -33,3 +35,13 @@ async def test_who_is_cancelled_at_any_step_leaves_no_listener(monkeypatch: pyte
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         assert listening() == before, f"after {steps} steps"
+
+
+async def test_a_frozen_event_loop_does_not_make_a_source_silent(monkeypatch):
+    monkeypatch.setattr(rtsp, "_IDLE_SECONDS", 0.01)
+    reader = asyncio.StreamReader()
+    receiving = asyncio.create_task(rtsp._Relay("rtsp://camera.example/a", reader, Mock())._receive())
+    await asyncio.sleep(0)
+    time.sleep(0.02)  # noqa: ASYNC251 - the freeze
+    asyncio.get_running_loop().call_later(0, reader.feed_data, b"video")  # after the timeout, as a socket may
+    assert await receiving == b"video"

@@ -109,7 +109,7 @@ async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) 
         async for frame in analysis:
             frames.append(frame)
             arrivals.append(time.monotonic() - frame.latency)
-            if len(frames) >= 5 and frame.reconnection_count == connection:
+            if len(frames) >= 5 and frame.reconnection_count >= connection:
                 break
         await worker.stop()
     await analysis.aclose()

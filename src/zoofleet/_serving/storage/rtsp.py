@@ -201,11 +201,15 @@ class _Relay:
 
     async def _receive(self) -> bytes:
         """Return the next bytes of the source, none at its end."""
-        try:
-            async with asyncio.timeout(_IDLE_SECONDS):
-                data = await self._reader.read(_CHUNK_BYTES)
-        except TimeoutError:
-            raise UnavailableError(f"{shown(self._uri)} sent nothing for {_IDLE_SECONDS:g} s") from None
+        data = None
+        # If this process was frozen, the first timeout expires although data is waiting.
+        for seconds in (0.9 * _IDLE_SECONDS, 0.1 * _IDLE_SECONDS):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    data = await self._reader.read(_CHUNK_BYTES)
+                break
+        if data is None:
+            raise UnavailableError(f"{shown(self._uri)} sent nothing for {_IDLE_SECONDS:g} s")
         if self._answers is not None:
             self._answers += data.replace(b"\r", b"")  # which FFmpeg leaves out wherever it stands
             if _LEADS_AWAY.search(self._answers) or len(self._answers) > _MAX_ANSWERS:

@@ -37,6 +37,7 @@ COMMANDS = {
 ROWS = {"Every frame": (inputs.RATE, 2), "2 frames/s": (2, 8)}
 """The frames per second to analyze, and the video's length in groups of frames per core."""
 
+WARMING_SECONDS = 90
 PAGE, DATA = Path("docs/benchmarks.md"), Path("docs/data/headline-video.json")
 
 Labels = dict[int, list[int]]
@@ -75,15 +76,19 @@ class Contestant:
         return total
 
 
-def wait_for_plans(address: str, contestants: Sequence[Contestant], video: Path) -> list[str]:
-    """Run each contestant, which has a precision of its own, until the worker has its plan. Return the plans."""
+def wait_for_plans(address: str, fast: Contestant, default: Contestant, video: Path) -> list[str]:
+    """Run jobs until both precisions have a searched plan, or EXACT has had its time to ask for one. Return them."""
     with Client(address) as client:
-        for count, contestant in enumerate(contestants, 1):
-            while len(client.load_model(inputs.MODEL).plans) < count:
-                contestant.run(video, inputs.RATE)
+        fast.run(video, inputs.RATE)
+        deadline = None
+        while True:
             while any(plan.state is PlanState.BUILDING for plan in client.load_model(inputs.MODEL).plans):
-                time.sleep(0.5)
-        return [f"{plan.precision.name}: {plan.name}" for plan in client.load_model(inputs.MODEL).plans]
+                time.sleep(0.2)
+            deadline = deadline or time.monotonic() + WARMING_SECONDS
+            default.run(video, inputs.RATE)
+            plans = client.load_model(inputs.MODEL).plans
+            if any(plan.milliseconds for plan in plans[1:]) or time.monotonic() > deadline:
+                return [f"{plan.precision.name}: {plan.name}" for plan in plans]
 
 
 def measure(contestants: Mapping[str, Contestant], video: Path, rate: float, rounds: int) -> dict[str, Any]:
@@ -123,13 +128,13 @@ def run(arguments: argparse.Namespace) -> dict[str, Any]:
         for name, (verb, precision) in COMMANDS.items():
             options = ["--address", address, "--model", inputs.MODEL, "--precision", precision]
             everyone[name] = Contestant(command, {"command": verb, "options": options}, [up])
-        plans = wait_for_plans(address, [everyone["`video`, FAST"], everyone["`video`"]], sample)
+        plans = wait_for_plans(address, everyone["`video`, FAST"], everyone["`video`"], sample)
         print(*plans, sep="; ", flush=True)
         if arguments.prepare:
             return {}
         chosen = {name: each for name, each in everyone.items() if re.search(arguments.contestants, name)}
         for contestant in chosen.values():
-            contestant.run(sample, inputs.RATE)
+            contestant.run(sample, 2)
         rows = {title: measure(chosen, videos[title], rate, arguments.rounds) for title, (rate, _) in ROWS.items()}
     return {"date": date.today().isoformat(), "machine": str(Machine.here()), "plans": plans, "rows": rows}
 

@@ -13,11 +13,12 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from tests.support import onnx_graphs
 from tests.support.docs import programs
 from tests.support.ports import free_port
 from tests.support.waiting import block_until
 
-from zoofleet import Classify, Client
+from zoofleet import Classify, Client, OnnxRecipe
 from zoofleet._formats.records import record_of
 from zoofleet.models import get_model
 
@@ -51,6 +52,9 @@ def test_curl_gets_the_record_of_a_job(cluster, media, tmp_path):
         job = client.create_job([tmp_path / "cat.jpg"], [Classify(MODEL, top_k=3, embed=True)])
         (expected,) = map(record_of, client.read_results(job.name))
         client.add_weights("shufflenet_v2_x0_5@parts", tmp_path / "parts.pth", categories=["nut", "bolt"])
+        (tmp_path / "colors.onnx").write_bytes(onnx_graphs.classifier())
+        recipe = {"onnx": OnnxRecipe("logits"), "preprocessing": onnx_graphs.SQUASH}
+        client.add_weights("onnx_classifier@colors", tmp_path / "colors.onnx", **recipe)
 
     lines = [line for block in programs("docs/http.md", "sh") for line in block.code.splitlines()]
     answers = [run(line.replace("localhost:50081", host).replace("resnet50", MODEL)) for line in lines]
@@ -67,6 +71,8 @@ def test_curl_gets_the_record_of_a_job(cluster, media, tmp_path):
     assert predict(MODEL, chunked)["labels"] == posted["labels"]
     assert "--data-binary" in predict(MODEL, "-d @cat.jpg", status=400)["error"]["message"]
 
+    Image.new("RGB", (32, 32), "blue").save(tmp_path / "blue.png")
+    assert predict("onnx_classifier@colors", "-F image=@blue.png", "top_k=1")["labels"] == [2]
     custom = predict("shufflenet_v2_x0_5@parts")
     assert (custom["model_name"], sorted(custom["categories"])) == ("shufflenet_v2_x0_5@parts", ["bolt", "nut"])
     assert predict(custom["model"])["labels"] == custom["labels"]

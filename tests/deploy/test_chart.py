@@ -46,7 +46,6 @@ EQUIVALENTS = {
     "worker.settings.ZOOFLEET_DEVICE_SHARERS=4,worker.settings.ZOOFLEET_WEIGHTS_MIRROR=https://weights.example.com",
     "mig": f"{INSECURE},{gpu('mig-1g.10gb', 2, '8Gi')},worker.replicas=2",
     "load-balancer": f"{SECURE},worker.replicas=2,deletionCost.enabled=true,loadBalancer.enabled=true,"
-    "http.enabled=true,"
     "networkPolicy.cloudIdentity=true",
 }
 """The values that give the same installation as a kustomize rendering."""
@@ -224,3 +223,15 @@ def test_the_chart_has_the_version_of_the_package() -> None:
     version = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text())["project"]["version"]
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == version
+
+
+def test_the_http_api_is_reachable_wherever_grpc_clients_are() -> None:
+    documents = helm("", f"--set={SECURE},http.enabled=true,loadBalancer.enabled=true")
+    found = {(each["kind"], each["metadata"]["name"]): each for each in documents}
+    assert found["ConfigMap", "zoofleet-scheduler"]["data"]["ZOOFLEET_HTTP_ADDRESS"] == "0.0.0.0:50081"
+    (container,) = found["Deployment", "zoofleet-scheduler"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": "http", "containerPort": 50081} in container["ports"]
+    for name in ("zoofleet", "zoofleet-public"):
+        assert {"name": "https", "port": 50081, "targetPort": "http"} in found["Service", name]["spec"]["ports"]
+    rules = found["NetworkPolicy", "zoofleet-scheduler"]["spec"]["ingress"]
+    assert {"from" in rule for rule in rules if {"protocol": "TCP", "port": 50081} in rule["ports"]} == {True, False}

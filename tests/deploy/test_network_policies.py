@@ -54,8 +54,8 @@ TABLE = """
     keda           scheduler                  50051                       keda,load-balancer
     outside        scheduler                  50051                       load-balancer
     stranger       scheduler                  50051                       load-balancer
-    client         scheduler                  50081                       http
-    outside        scheduler                  50081                       http
+    client         scheduler                  50081                       never
+    outside        scheduler                  50081                       never
     prometheus     scheduler                  9090                        monitoring
     prometheus     worker                     9090                        monitoring
     scheduler      gke-identity               988                         cloud-identity
@@ -83,7 +83,7 @@ FEATURES = {
     "production": "keda external-redis monitoring",
     "gateway": "monitoring",
     "shared-gpus": "keda",
-    "load-balancer": "external-redis load-balancer cloud-identity http",
+    "load-balancer": "external-redis load-balancer cloud-identity",
     "guide": "keda external-redis monitoring cloud-identity cameras",
     "chart-cpu-and-gpu": "keda",
     "chart-spot": "keda",

@@ -228,10 +228,12 @@ class Quantization:
         source_model: the float32 model. Custom weights are named by digest.
         calibration_images: the number of images that the activation ranges were measured on.
         held_out_images: the number of other images, which the models were compared on.
-        float_milliseconds: the median CPU time per image in eager float32, on one thread.
+        float_milliseconds: the median CPU time per image in eager float32, on one thread. For an ONNX model, the
+            elapsed time of its float32 graph.
         int8_milliseconds: the same in INT8.
         agreement: from 0 to 1, the share of top-1 classes, of pixels, or of detections with a score of at least 0.5
-            that both models agree on. None if neither detected anything.
+            that both models agree on. None if neither detected anything. For a model without classes, the mean cosine
+            similarity of the embeddings.
     """
 
     source_model: str

@@ -8,6 +8,7 @@ and caches mosaics, ONNX exports and plans in build/headline-peers, or in $BENCH
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import os
 import re
@@ -18,7 +19,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from datetime import date
-from functools import cache as cache_calls
 from itertools import cycle, groupby, islice
 from pathlib import Path
 from typing import Any
@@ -73,16 +73,19 @@ ROWS = {
     "empty-web": Row("Empty model, web", EMPTY, 250),
 }
 RESULTS, PAGE = Path("docs/data/headline.json"), Path("docs/benchmarks.md")
-WARMING_SECONDS = 60.0
-"""How long jobs may run until the default precision has the plan of a search. It may never need one."""
+WARMING_SECONDS = 4.0
+"""How long jobs run at most until the default precision has taken a search's plan from the cache."""
 TIE = 1e-4
 
 
 @contextmanager
 def zoofleet(
-    model: str, submit: Program, sample: Path, cache: Path
+    model: str, submit: Program, sample: Path, cache: Path, *, searches: bool
 ) -> Iterator[tuple[dict[str, Contestant | Command], str]]:
-    """Start a cluster for one model, and yield its contestants and plans once those are ready."""
+    """Start a cluster for one model, and yield its contestants and plans once those are ready.
+
+    Without `searches`, the default precision gets the plan of an earlier search if the cache has one.
+    """
     environment = {"ZOOFLEET_PLAN_CACHE": str(cache / "plans")}
     if model == EMPTY:
         environment |= {"PYTHONPATH": str(HERE / "empty_model"), "ZOOFLEET_EXACT_ENGINE": "eager"}
@@ -96,19 +99,21 @@ def zoofleet(
         if model == EMPTY:
             yield {DEFAULT: default}, ""
             return
-        fast.run(sample)  # which starts a search, unless its result is cached
+        if searches:
+            fast.run(sample)  # which starts a search, unless its result is cached
         deadline = None
         while True:
             while any(plan.state is PlanState.BUILDING for plan in client.load_model(name).plans):
                 time.sleep(0.2)
-            deadline = deadline or time.monotonic() + WARMING_SECONDS
-            default.run(sample)
-            searched = client.load_model(name).plans[1:]
-            if any(plan.milliseconds for plan in searched) or time.monotonic() > deadline:
+            exact = [plan for plan in client.load_model(name).plans[int(searches) :] if plan.milliseconds]
+            if exact or (deadline and time.monotonic() > deadline):
                 break
+            default.run(sample)
+            deadline = deadline or time.monotonic() + WARMING_SECONDS
+        found = zip((FAST, DEFAULT) if searches else (DEFAULT,), client.load_model(name).plans, strict=False)
         plans = "; ".join(
-            f"{who}: {plan.name}" + (f" (search failed: {plan.message})" if plan.state is PlanState.FAILED else "")
-            for who, plan in zip((FAST, DEFAULT), client.load_model(name).plans, strict=False)
+            f"{who}: {plan.name}" + ("" if plan.milliseconds else f" (without a search: {plan.message or 'none ran'})")
+            for who, plan in found
         )
         print(f"{model}: {plans}", flush=True)
         log = submit.log.with_name("command.log")
@@ -218,14 +223,15 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
     with tempfile.TemporaryDirectory(prefix="headline-") as folder, ExitStack() as programs:
         work = Path(folder)
         submit = programs.enter_context(program(sys.executable, "submit", work))
-        peer = cache_calls(lambda name: programs.enter_context(program(python, f"peers.{PEERS[name]}", work)))
+        peer = functools.cache(lambda name: programs.enter_context(program(python, f"peers.{PEERS[name]}", work)))
         for model, group in groupby(rows, lambda key: rows[key].model):
             keys = list(group)
             with ExitStack() as cluster:
                 ours, plans = {}, ""
                 if {FAST, DEFAULT} & {*names}:
                     sample = first_part(photos[keys[0]], work / model)
-                    ours, plans = cluster.enter_context(zoofleet(model, submit, sample, cache))
+                    searches = arguments.prepare or FAST in names
+                    ours, plans = cluster.enter_context(zoofleet(model, submit, sample, cache, searches=searches))
                 job = {"weights": str(cache / f"{model}.pt")}
                 entered = [name for name in names if model != EMPTY or name in (DEFAULT, RAY, DAFT)]
                 for key in [] if arguments.prepare or not entered else keys:

@@ -37,7 +37,8 @@ def video(groups: int, cache: Path) -> Path:
 def _encode(path: Path) -> None:
     from demo import world
 
-    scene = world.scene(5, width=960, height=540, count=(4, 4), speed=3.0, frames=GROUP)
+    # At the size of its training images, the detector is sure enough for different scalers to agree.
+    scene = world.scene(5, count=(4, 4), speed=1.0, frames=GROUP)
     with av.open(path, "w") as writer:
         stream = writer.add_stream("libx264", rate=RATE, options={"g": str(GROUP), "b": "5M"})  # else x264's defaults
         stream.width, stream.height, stream.pix_fmt = 1920, 1080, "yuv420p"

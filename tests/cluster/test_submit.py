@@ -319,18 +319,18 @@ def test_shards_give_the_results_of_a_folder(submit):
 
 def test_annotated_images_are_limited_with_a_notice_and_can_be_drawn_later(submit, address):
     Path("many").mkdir()
-    for index in range(103):
+    for index in range(5):
         shutil.copyfile("scene.jpg", f"many/{index}.jpg")
 
     def drawn():
         names = sorted(record["annotated"] for record in records() if "annotated" in record)
-        assert len(records()) == 103 and all(Path("out", name).is_file() for name in names)
+        assert len(records()) == 5 and all(Path("out", name).is_file() for name in names)
         return len(names)
 
-    notice = submit("many").stdout.splitlines()[-1]
-    assert drawn() == 100 and notice.startswith("3 results not annotated because of --annotate-limit")
+    notice = submit("many", "--annotate-limit", "2").stdout.splitlines()[-1]
+    assert drawn() == 2 and notice.startswith("3 results not annotated because of --annotate-limit")
     command = [PYTHON, "-m", *notice.partition("To draw all: ")[2].split(), "-a", address]
     subprocess.run(command, capture_output=True, timeout=600, check=True)
-    assert drawn() == 103
-    assert "101 results not annotated" in submit("many", "--annotate-limit", "2").stdout and drawn() == 2
-    assert "not annotated" not in submit("many", "--annotate", "--skip-done", "out").stdout and drawn() == 103
+    assert drawn() == 5
+    assert "4 results not annotated" in submit("many", "--annotate-limit", "1").stdout and drawn() == 1
+    assert "not annotated" not in submit("many", "--annotate", "--skip-done", "out").stdout and drawn() == 5

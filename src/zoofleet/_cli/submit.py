@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import unquote
 
 import typer
@@ -30,9 +30,6 @@ from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 if TYPE_CHECKING:
     from zoofleet import Client, Line, Zone
     from zoofleet._cli.results.output import ResultWriter
-
-_PICTURE_LIMIT: Final = 100
-"""Drawing an image costs as much CPU time as a small model, so by default only the first results are drawn."""
 
 
 class _OutputFormat(Enum):
@@ -135,10 +132,7 @@ def submit(
         ),
     ] = None,
     annotate_limit: Annotated[
-        int | None,
-        typer.Option(
-            min=0, help=f"Maximum number of annotated images. Default: {_PICTURE_LIMIT}, or no limit with --annotate."
-        ),
+        int | None, typer.Option(min=0, help="Maximum number of annotated images. Default: no limit.")
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
     pool: Pool = "",
@@ -224,11 +218,10 @@ def submit(
             draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
             if not draws or manifest:
                 warn_unused(context, "when no images are annotated", "annotate_limit")
-            limit = _PICTURE_LIMIT if annotate_limit is None and not annotate else annotate_limit
             pictures, merges = picture_of if draws else None, is_among(out, earlier)
-            writer = ResultWriter(out, pictures, found.items, merges=merges, picture_limit=limit)
+            writer = ResultWriter(out, pictures, found.items, merges=merges, picture_limit=annotate_limit)
             stack.enter_context(closed_on_sigterm(writer))
-            if limit is None and draws and writer.file.merges and not manifest:
+            if annotate and annotate_limit is None and draws and writer.file.merges and not manifest:
                 job_options["skip_done"] = [*job_options["skip_done"], AnnotatedOutput(out)]
         try:
             runs = in_turn(client, queue) if is_table and not detach else queue()

@@ -21,7 +21,7 @@ from zoofleet._formats.identity import needs_by_source
 from zoofleet._formats.records import attachment_of, record_of
 from zoofleet._media.image.images import decode_image
 from zoofleet._values.pictures import annotate
-from zoofleet._values.results import Outcome, Result
+from zoofleet._values.results import Classification, Outcome, Result
 from zoofleet._wire.sources import LocalSources
 from zoofleet.errors import ZoofleetError
 
@@ -30,6 +30,9 @@ _MAX_PICTURE_SIDE: Final = 1600
 
 _MIN_PICTURE_SIDE: Final = 720
 """Large JPEGs are decoded at a reduced scale for drawing, down to this shorter side in pixels."""
+
+_MIN_THUMBNAIL_SIDE: Final = 160
+"""The same for classifications, which mark nothing in the image, and whose models can cost less than drawing."""
 
 _DRAWING_THREADS: Final = min(os.cpu_count() or 1, 4)
 
@@ -173,11 +176,10 @@ def closed_on_sigterm(writer: ResultWriter) -> Iterator[ResultWriter]:
 
 
 def _annotated(path: Path, outcome: Outcome, target: Path) -> dict[str, str]:
+    side = _MIN_THUMBNAIL_SIDE if isinstance(outcome, Classification) else _MIN_PICTURE_SIDE
     try:
         # No pixel limit: a worker has accepted the image.
-        image = decode_image(
-            path.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2, min_side=_MIN_PICTURE_SIDE
-        )
+        image = decode_image(path.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2, min_side=side)
         picture = annotate(outcome, image)
     except (OSError, ValueError, ZoofleetError) as error:
         return {"annotation_error": str(error)}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -79,6 +79,21 @@ class Style:
 @cache
 def _font(size: int) -> Font:
     return ImageFont.load_default(size)
+
+
+def draw_text(canvas: Image.Image, xy: tuple[int, int], text: str, color: Color, font: Font, anchor: str) -> None:
+    """Write one line as `ImageDraw.text` does. Faster for text that repeats between pictures, such as categories."""
+    mask, left, top = _rendered(text, font, anchor)
+    canvas.paste(color, (xy[0] + left, xy[1] + top), mask)
+
+
+@lru_cache(4096)
+def _rendered(text: str, font: Font, anchor: str) -> tuple[Image.Image, int, int]:
+    """Return a text's opacity, and its offset from the anchor in pixels."""
+    left, top, right, bottom = map(round, font.getbbox(text, anchor=anchor))
+    mask = Image.new("L", (right - left, bottom - top))
+    ImageDraw.Draw(mask).text((-left, -top), text, fill=255, font=font, anchor=anchor)
+    return mask, left, top
 
 
 def colors_by_name(names: Iterable[str], known: Mapping[str, Color] | None = None) -> dict[str, Color]:

@@ -32,6 +32,7 @@ from zoofleet._media.drawing.primitives import (
     draw_box,
     draw_keypoints,
     draw_tag,
+    draw_text,
     paint_mask,
     shorten,
 )
@@ -166,15 +167,10 @@ def draw_classification(image: Image.Image, labels: Sequence[str], scores: Float
         top = image.height + pad + i * row
         middle = top + row // 2
         name = shorten(label, style.font, name_width)
-        draw.text((pad, middle), name, fill=LIGHT if i == 0 else MUTED, font=style.font, anchor="lm")
+        ink = LIGHT if i == 0 else MUTED
+        draw_text(canvas, (pad, middle), name, ink, style.font, "lm")
         fraction = min(float(score), 1.0) if score > 0 else 0.0  # also for NaN
-        draw.text(
-            (image.width - pad, middle),
-            f"{fraction:.1%}",
-            fill=LIGHT if i == 0 else MUTED,
-            font=style.font,
-            anchor="rm",
-        )
+        draw_text(canvas, (image.width - pad, middle), f"{fraction:.1%}", ink, style.font, "rm")
         if bar[1] > bar[0]:
             half = max(1, row // 6)
             draw.rectangle((bar[0], middle - half, bar[1], middle + half), fill=(52, 56, 63))

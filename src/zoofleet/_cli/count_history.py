@@ -83,11 +83,13 @@ def print_table(rows: list[dict[str, Any]], zone_name: str) -> None:
     has_shift = len({row["start"].utcoffset() for row in rows}) > 1
     sums: dict[str, tuple[int, int]] = {}
     now = datetime.now(UTC)
+    lines, zones = ({row["name"] for row in rows if row["kind"] == kind} for kind in ("line", "zone"))
     for row in rows:
         start = f"{row['start']:%Y-%m-%d}"
         if row["period_seconds"] <= 3600:
             start += f" {row['start']:%H:%M}" + (f" {row['start']:%z}" if has_shift else "")
-        name = escape(", ".join(filter(None, (row["name"], row["model"], row["category"]))))
+        kind = row["kind"] if row["name"] in lines and row["name"] in zones else None
+        name = escape(", ".join(filter(None, (row["name"], kind, row["model"], row["category"]))))
         if row["in"] is None:
             result.add_row(start, name, "–", "–", "[red]no data[/]")
             continue

@@ -18,6 +18,7 @@ from tests.support.scheduler.recorded_streams import MODEL
 from tests.support.webhook_receiver import SECRET
 
 from zoofleet import AsyncClient, CountHistory
+from zoofleet._cli.count_history import print_table
 from zoofleet._wire.time_zones import local_time_zone
 from zoofleet.errors import InvalidArgumentError, LeaseLostError, NotFoundError, SourceUnavailableError
 from zoofleet.scheduler.monitoring import stream_metrics
@@ -288,3 +289,12 @@ async def test_the_command(served):
     table = (await run(*counts)).stdout
     assert all(text in table for text in ("02:00 +0200", "02:00 +0100", "no data", "sum"))
     assert "1 inside at the last frame" in (await run("show")).stdout
+
+
+def test_the_table_sums_a_line_and_a_zone_of_one_name_apart(capsys):
+    start = datetime(2026, 1, 1, tzinfo=UTC)
+    row = {"start": start, "end": start + timedelta(hours=1), "period_seconds": HOUR, "observed_seconds": HOUR}
+    row |= {"name": "door", "model": None, "category": None, "out": 0}
+    print_table([row | {"kind": "line", "in": 3}, row | {"kind": "zone", "in": 4}], "UTC")
+    printed = [line.split() for line in capsys.readouterr().out.splitlines() if "sum" in line]
+    assert printed == [["sum", "door,", "line", "3", "0"], ["sum", "door,", "zone", "4", "0"]]

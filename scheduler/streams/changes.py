@@ -18,8 +18,9 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.streams.output import StreamOutputs
 from zoofleet.scheduler.streams.recorder import Recorder
 from zoofleet.scheduler.streams.store import Change, Lease, StoredStream, StreamStore
+from zoofleet.scheduler.streams.visits import end_visits
 from zoofleet.scheduler.streams.webhook import Webhooks
-from zoofleet.v1.streams_pb2 import Stream
+from zoofleet.v1.streams_pb2 import Stream, StreamRecord
 
 _log: Final = logging.getLogger(__name__)
 
@@ -51,22 +52,27 @@ class StreamChanges:
             ZoofleetError: as `StreamStore.put`.
         """
         planned = await self._store.plan(streams, create=create)
-        leases: list[Lease] = []
+        changing = [(old, new) for old, new in zip(planned, streams, strict=True) if old is not None]
+        refusable = [(old, new) for old, new in changing if not force and _removes_destination(old.settings, new)]
+        leases: dict[str, Lease] = {}
 
-        async def finish(stream: StoredStream, settings: Stream) -> None:
-            leases.append(lease := await self._store.seize(stream, 2 * self._patience))
-            await self._end(lease, settings)
-            await self._flush(lease, settings, force=force)
+        async def finish(stream: StoredStream, settings: Stream, *, keep_visits: bool = False) -> None:
+            leases[stream.key] = lease = await self._store.seize(stream, 2 * self._patience)
+            has_exits = not keep_visits and _ends_visits(lease.stream, settings)
+            await self._end(lease, lease.stream.settings if keep_visits else settings)
+            await self._flush(lease, settings, force=force, has_exits=has_exits)
 
         try:
-            finishing = [finish(old, new) for old, new in zip(planned, streams, strict=True) if old is not None]
-            await _all(finishing)
-            return await self._store.put_all(streams, leases, create=create)
+            # Exits cannot be undone, so they follow the checks. Streams that cannot refuse are interrupted last.
+            await _all([finish(old, new, keep_visits=True) for old, new in refusable])
+            await _all([finish(old, new) for old, new in refusable if _ends_visits(leases[old.key].stream, new)])
+            await _all([finish(old, new) for old, new in changing if old.key not in leases])
+            return await self._store.put_all(streams, list(leases.values()), create=create)
         except LeaseLostError:
             raise UnavailableError("another call changed the camera at the same time; try again") from None
         finally:
             with suppress(ZoofleetError):  # then they expire
-                await asyncio.shield(self._store.release(leases))
+                await asyncio.shield(self._store.release(list(leases.values())))
 
     async def delete(self, tenant: str, name: str, *, force: bool) -> None:
         """Pause a stream, end its visits, wait for its output and webhook unless `force` is set, and delete it.
@@ -75,28 +81,32 @@ class StreamChanges:
             FailedPreconditionError: they have not caught up. The stream stays paused.
         """
         stream = await self._store.set_paused(tenant, name, paused=True)
-        if not force and any(
-            zone.enter_count > zone.exit_count for each in stream.status.counts for zone in each.zones
-        ):
-            try:
-                lease = await self._store.seize(stream, self._patience)
-                await self._end(lease, Stream())
-            except LeaseLostError:
-                raise UnavailableError("another call changed the camera at the same time; try again") from None
-            await self._store.release([lease])
-            stream = await self._store.get(tenant, name)
+        if not force:
+            stream = await self._flushed(stream)  # first, because exits cannot be undone
+            if _ends_visits(stream, Stream()):
+                try:
+                    lease = await self._store.seize(stream, self._patience)
+                    await self._end(lease, Stream())
+                except LeaseLostError:
+                    raise UnavailableError("another call changed the camera at the same time; try again") from None
+                await self._store.release([lease])
+                stream = await self._flushed(await self._store.get(tenant, name))
+        await self._store.delete(stream)
+
+    async def _flushed(self, stream: StoredStream) -> StoredStream:
+        """Return a paused stream once its lease holder has written and delivered everything."""
         deadline = time.monotonic() + self._patience
-        while not (force or stream.is_flushed):
+        while not stream.is_flushed:
             if time.monotonic() > deadline:
                 shown = stream.to_proto()
                 reason = shown.output.error.message or shown.webhook.error.message or "still in progress"
                 raise FailedPreconditionError(
-                    f"stream {name!r} is paused, but has records that are not written or delivered yet ({reason}); "
-                    f"{_DISCARD}"
+                    f"stream {stream.name!r} is paused, but has records that are not written or delivered yet "
+                    f"({reason}); {_DISCARD}"
                 )
             await asyncio.sleep(_POLL_SECONDS)
-            stream = await self._store.get(tenant, name)
-        await self._store.delete(stream)
+            stream = await self._store.get(stream.settings.tenant, stream.name)
+        return stream
 
     async def _end(self, lease: Lease, settings: Stream) -> None:
         try:
@@ -105,9 +115,10 @@ class StreamChanges:
         except TimeoutError:
             raise UnavailableError("Redis is unavailable or full; try again") from None
 
-    async def _flush(self, lease: Lease, settings: Stream, *, force: bool) -> None:
+    async def _flush(self, lease: Lease, settings: Stream, *, force: bool, has_exits: bool) -> None:
         """Send what is pending to the old output and webhook. What they refuse goes to their successors, if any."""
         before = lease.stream.settings
+        outcome = "visits of removed zones have ended, but no settings were" if has_exits else "nothing was"
 
         async def attempt(flush: Callable[[Lease], Awaitable[None]], pending: str, *, is_removed: bool) -> None:
             try:
@@ -119,7 +130,7 @@ class StreamChanges:
                 reason = str(error) or "still in progress"
                 if is_removed and not force:
                     raise FailedPreconditionError(
-                        f"nothing was changed, because camera {lease.stream.name!r} has {pending} yet ({reason}); "
+                        f"{outcome} changed, because camera {lease.stream.name!r} has {pending} yet ({reason}); "
                         f"{_DISCARD}"
                     ) from None
                 _log.warning("%s changes with %s yet: %s", before.name, pending, reason)
@@ -132,6 +143,19 @@ class StreamChanges:
             is_removed = not settings.HasField("webhook")
             attempts.append(attempt(self._webhooks.flush, "events that are not delivered", is_removed=is_removed))
         await _all(attempts)
+
+
+def _removes_destination(before: Stream, after: Stream) -> bool:
+    """Return whether a change removes the output or the webhook."""
+    return (before.HasField("output") and not after.HasField("output")) or (
+        before.HasField("webhook") and not after.HasField("webhook")
+    )
+
+
+def _ends_visits(stream: StoredStream, settings: Stream) -> bool:
+    """Return whether these settings remove a zone that has objects in it."""
+    latest = StreamRecord.FromString(stream.fields.get(b"latest", b""))
+    return bool(end_visits(latest.frame.checkpoint, stream.settings.tasks, settings.tasks))
 
 
 async def _all(steps: Sequence[Awaitable[None]]) -> None:

@@ -22,10 +22,13 @@ from zoofleet.errors import (
     SourceUnavailableError,
 )
 from zoofleet.scheduler.streams.changes import StreamChanges
+from zoofleet.scheduler.streams.history import events_in
+from zoofleet.scheduler.streams.log import START
 from zoofleet.scheduler.streams.store import StreamStore
 from zoofleet.scheduler.streams.visits import end_visits
+from zoofleet.scheduler.streams.webhook import Webhooks
 from zoofleet.v1 import vision_pb2
-from zoofleet.v1.streams_pb2 import Outage
+from zoofleet.v1.streams_pb2 import Outage, StreamRecord
 
 
 @pytest.fixture
@@ -87,7 +90,7 @@ async def test_a_removed_output_and_webhook_get_everything_and_the_exits(
     assert (left["time"], left["frame"], left["model"]) == (crossing["time"], None, MODEL)
     written = rows(tmp_path)
     assert [event["type"] for row in written for event in row.get("events") or ()] == ["enter", "in", "exit"]
-    assert len(written) == 5 and written[-1]["outage"]["cause"] == ("paused" if is_paused else "updated")
+    assert len(written) == 6 and written[-1]["outage"]["cause"] == ("paused" if is_paused else "updated")
     assert (await streams.get("default", "door")).is_paused == is_paused
 
 
@@ -138,6 +141,46 @@ async def test_what_cannot_be_flushed_blocks_its_removal_and_goes_to_a_successor
     await (await put(task(DOOR), **{part: broken})).cross(time.time() - 10)
     assert not (await put(task(DOOR), force=True)).lease.stream.settings.HasField(part)
     assert not (await put(task(DOOR), webhook=hook)).lease.stream.pending_events
+
+
+async def open_visits(streams, name):
+    """Return the entries minus the exits among a stream's records."""
+    page = await streams.read(await streams.get("default", name), START, 100)
+    types = Counter(event.type for each in page.entries for _, event in events_in(StreamRecord.FromString(each.data)))
+    return types[vision_pb2.COUNT_EVENT_TYPE_ENTER] - types[vision_pb2.COUNT_EVENT_TYPE_EXIT]
+
+
+@pytest.mark.parametrize("part", ["output", "webhook"])
+async def test_a_refused_change_ends_no_visit(streams, config, hook, receiver, tmp_path, part):
+    (tmp_path / "file").touch()
+    receiver.status = 500
+    changes, broken = StreamChanges(streams, config), {"output": {"uri": (tmp_path / "file").as_uri()}, "webhook": hook}
+    cameras = {"door": {part: broken[part]}, "other": {}, "written": {"output": {"uri": (tmp_path / "out").as_uri()}}}
+    feeds = {}
+    for name, fields in cameras.items():
+        await changes.apply([settings(config, task(BAY), name=name, **fields)], create=True, force=False)
+        feeds[name] = await Feed.take(streams, name)
+        await feeds[name].cross(time.time() - 10)
+    with pytest.raises(FailedPreconditionError, match="nothing was changed, because camera 'door'"):
+        await changes.apply([settings(config, task(DOOR), name=name) for name in cameras], create=True, force=False)
+    await feeds["other"].frame(time.time())  # it was not even interrupted
+    impatient = replace(config, lease=0.1, redis_timeout=0.05)
+    with pytest.raises(FailedPreconditionError, match="is paused"):
+        await StreamChanges(streams, impatient).delete("default", "door", force=False)
+    assert [await open_visits(streams, name) for name in cameras] == [1, 1, 1]
+
+    await changes.apply([settings(config, task(DOOR), name=name) for name in cameras], create=True, force=True)
+    assert [await open_visits(streams, name) for name in cameras] == [0, 0, 0]
+
+
+async def test_a_webhook_that_refuses_only_the_exits_is_not_removed(streams, config, put, hook, receiver):
+    feed = await put(task(BAY), webhook=hook)
+    await feed.cross(time.time() - 10)
+    await Webhooks(streams, config).flush(feed.lease)
+    receiver.status = 500
+    with pytest.raises(FailedPreconditionError, match="visits of removed zones have ended, but no settings were"):
+        await put(task(DOOR))
+    assert (await streams.get("default", "door")).pending_events == 1
 
 
 async def test_settings_stay_if_a_frame_was_committed_after_the_flush(streams, config, put):

@@ -13,7 +13,7 @@ def end_visits(
     checkpoint: vision_pb2.Checkpoint, before: Sequence[vision_pb2.Task], after: Sequence[vision_pb2.Task]
 ) -> list[EndedVisit]:
     """Remove the visits of zones that a change of tasks removes from a checkpoint, and count and return their exits."""
-    places = places_in(checkpoint, [(task.model, task.video) for task in after])
+    places = places_in(checkpoint, [(task.model, task.detect.categories, task.video) for task in after])
     kept = {(place, zone.name) for place, task in zip(places, after, strict=True) for zone in task.video.zones}
     ended = []
     for place, counts in enumerate(checkpoint.counts):

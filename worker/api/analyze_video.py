@@ -123,7 +123,8 @@ class VideoCall:
         saved = live.resume_from
         next_id = saved.next_track_id if 0 < saved.next_track_id <= _MAX_TRACK_ID else 1
         self._tasks = [task_state(task, each, next_id) for task, each in zip(tasks, options, strict=True)]
-        places = places_in(saved, [(str(task.model), each) for task, each in zip(tasks, options, strict=True)])
+        models, filters = [str(task.model) for task in tasks], [task.detect.categories for task in header.tasks]
+        places = places_in(saved, list(zip(models, filters, options, strict=True)))
         for state, place in zip(self._tasks, places, strict=True):
             if state.tracker is not None and place is not None:
                 has_tracks = place < len(saved.tracking) and saved.HasField("time")

@@ -52,20 +52,25 @@ def restored_track(saved: vision_pb2.TrackState) -> Track:
 
 
 def places_in(
-    checkpoint: vision_pb2.Checkpoint, tasks: Sequence[tuple[str, vision_pb2.VideoTaskOptions]]
+    checkpoint: vision_pb2.Checkpoint, tasks: Sequence[tuple[str, Sequence[str], vision_pb2.VideoTaskOptions]]
 ) -> list[int | None]:
-    """Return for each model and its options the position of its state in a checkpoint, or None.
+    """Return for each model, category filter and options the position of its state in a checkpoint, or None.
 
-    Tasks may have been added, removed or reordered. The names of lines and zones decide, then the model.
+    Tasks may have been added, removed or reordered. The names of lines and zones decide, then the model. Among equals,
+    a task that could have produced the state comes first, so that unchanged tasks keep theirs.
     """
     fits = []
     for earlier, counts in enumerate(checkpoint.counts):
         state = checkpoint.tracking[earlier] if earlier < len(checkpoint.tracking) else vision_pb2.TrackingState()
         names = {each.name for regions in (counts.lines, counts.zones, state.lines) for each in regions}
-        for place, (model, options) in enumerate(tasks):
-            is_named = any(each.name in names for regions in (options.lines, options.zones) for each in regions)
+        seen = {each.category for regions in (counts.lines, counts.zones) for each in regions}
+        seen.update(category for track in state.tracks for category in track.votes)
+        for place, (model, categories, options) in enumerate(tasks):
+            own = {each.name for regions in (options.lines, options.zones) for each in regions}
+            is_named = bool(names & own)
             if options.track and (is_named or model == state.model):
-                fits.append((is_named, model == state.model, place == earlier, -place, -earlier))
+                likeness = not categories or seen <= set(categories), names <= own, state.lines == options.lines
+                fits.append((is_named, model == state.model, likeness, place == earlier, -place, -earlier))
     places: list[int | None] = [None] * len(tasks)
     for *_, place, earlier in sorted(fits, reverse=True):
         if places[-place] is None and -earlier not in places:

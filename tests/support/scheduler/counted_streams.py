@@ -73,7 +73,7 @@ class Feed:
         saved = self.recorder.checkpoint or vision_pb2.Checkpoint()
         self._origin = saved.time.ToMilliseconds() / 1000 or time
         self._trackers = [TrackedTask(0.5, each.video, saved.next_track_id or 1) for each in self._tasks]
-        places = places_in(saved, [(each.model, each.video) for each in self._tasks])
+        places = places_in(saved, [(each.model, each.detect.categories, each.video) for each in self._tasks])
         for tracker, place in zip(self._trackers, places, strict=True):
             if place is not None:
                 tracker.restore(saved.counts[place], saved.tracking[place])

@@ -257,9 +257,36 @@ def test_totals_follow_their_task_to_another_position():
         VideoTask(DETECT, **regions).to_proto() for regions in ({"lines": [DOOR]}, {"zones": [LOWER]}, {})
     )
     saved = vision_pb2.Checkpoint(counts=[{"lines": [{"name": "door"}]}, {"zones": [{"name": "lower"}]}])
-    assert places_in(saved, [("new", plain), ("b", zone), ("a", door)]) == [None, 1, 0]
+    assert places_in(saved, [("new", (), plain), ("b", (), zone), ("a", (), door)]) == [None, 1, 0]
     saved = vision_pb2.Checkpoint(counts=[saved.counts[0]] * 2, tracking=[{"model": "a"}, {"model": "b"}])
-    assert places_in(saved, [("b", door), ("a", door), ("c", door)]) == [1, 0, None]
+    assert places_in(saved, [("b", (), door), ("a", (), door), ("c", (), door)]) == [1, 0, None]
+
+
+@pytest.mark.parametrize("difference", ["categories", "names", "position"])
+def test_tasks_that_share_a_model_and_a_name_keep_their_own_totals(difference):
+    def task(category, number):
+        lines = [Line("door", (0, 0.5 + number / 10), (1, 0.5)) if difference == "position" else DOOR]
+        zones = [Zone(category, LOWER.points)] if difference == "names" else []
+        options = VideoTask(DETECT, lines=lines, zones=zones).to_proto()
+        return "a", [category] if difference == "categories" else [], options
+
+    def saved(*names):
+        checkpoint = vision_pb2.Checkpoint()
+        for name in names:
+            options = tasks[name][2]
+            checkpoint.tracking.add(model="a", lines=options.lines)
+            checkpoint.counts.add(
+                lines=[{"name": "door", "category": name}],
+                zones=[{"name": zone.name, "category": name} for zone in options.zones],
+            )
+        return checkpoint
+
+    tasks = {name: task(name, number) for number, name in enumerate(["car", "person"])}
+    car, person = tasks.values()
+    assert places_in(saved("car", "person"), [car, person]) == [0, 1]
+    assert places_in(saved("car", "person"), [person, car]) == [1, 0]
+    assert places_in(saved("car", "person"), [person]) == [1]
+    assert places_in(saved("person"), [car, person]) == [None, 0]
 
 
 def test_a_damaged_checkpoint_is_refused():

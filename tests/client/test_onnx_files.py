@@ -12,7 +12,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from zoofleet import OnnxRecipe, Preprocessing
-from zoofleet._catalog import ModelName
+from zoofleet._catalog import ModelName, category_lists
 from zoofleet._client.label_files import Labels, read_labels
 from zoofleet._client.onnx_models import Description, fetch_onnx
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, NotFoundError, WeightsUnavailableError
@@ -85,6 +85,54 @@ def test_ultralytics_metadata_is_enough(fetch, tmp_path):
 def test_final_detections(fetch, tmp_path, metadata):
     path = save(tmp_path / "best.onnx", {"output0": [1, 300, 6]}, YOLO | metadata)
     assert fetch("detector", path)[1].recipe.outputs == "yolo-final"
+
+
+COCO = {name: each for each, name in enumerate(category_lists()["coco"]) if each and name != "N/A"}
+
+
+def coco_file(**ids):
+    return {"categories": [{"id": each, "name": name} for name, each in ids.items()]}
+
+
+@pytest.fixture
+def named(fetch, tmp_path):
+    """Return the labels of a detector with NMS, whose outputs do not show how many classes it has."""
+
+    def call(names, categories=None):
+        metadata = YOLO | {"names": repr(dict(enumerate(names))), "end2end": "True"}
+        path = save(tmp_path / "best.onnx", {"output0": [1, 300, 6]}, metadata)
+        return fetch("detector", path, labels=read_labels(categories) if categories else Labels())[1].labels
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("own", "given", "names", "ids"),
+    [
+        (COCO, None, COCO, COCO.values()),
+        (COCO, "coco", COCO, COCO.values()),
+        ([str(label) for label in range(80)], "coco", COCO, COCO.values()),
+        (["dog", "person"], "coco", ["dog", "person"], [18, 1]),
+        (["nut", "hex_bolt"], coco_file(**{"Hex bolt": 1, "nut": 2}), ["nut", "Hex bolt"], [2, 1]),
+        (["nut", "bolt"], coco_file(bolt=0, nut=1), ["nut", "bolt"], [1, 0]),
+        (["bolt", "nut"], coco_file(parts=0, bolt=1, nut=2), ["bolt", "nut"], [1, 2]),
+        (["bolt", "nut"], ["background", "bolt", "nut"], ["bolt", "nut"], []),
+        (["0", "1"], coco_file(nut=7, bolt=3), ["bolt", "nut"], [3, 7]),
+    ],
+)
+def test_categories_never_shift_the_models_classes(named, own, given, names, ids):
+    labels = named(own, given)
+    assert (labels.names, labels.ids) == (tuple(names), tuple(ids))
+
+
+def test_a_list_renames_the_classes_in_its_order(named):
+    assert named(["a", "b"], ["c", "d"]) == Labels(("c", "d"))
+    swapped = named(["a", "b"], ["b", "a"])
+    assert swapped.names == ("b", "a")
+    assert "label 0 is now 'b', but the model's files call it 'a'" in swapped.notes[0]
+    for given in (["c"], ["c", "d", "e"], "coco"):
+        with pytest.raises(InvalidArgumentError, match="but the model has 2: a, b"):
+            named(["a", "b"], given)
 
 
 def test_a_dynamic_pose_model(fetch, tmp_path):

@@ -2,12 +2,14 @@
 
 import contextlib
 import io
+import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import av
 import numpy as np
+import onnx
 import psutil
 import pytest
 import tritonclient.grpc as triton
@@ -16,7 +18,18 @@ from tests.support import onnx_graphs as graphs
 from tests.support.client.up import Up
 from tests.support.onnx_graphs import CHANNELS, COLORS, LETTERBOX, SQUASH, UNIT, picture
 
-from zoofleet import Classify, Client, Detect, OnnxRecipe, Precision, Preprocessing, Segment, VideoTask
+from zoofleet import (
+    Classify,
+    Client,
+    Detect,
+    OnnxRecipe,
+    Output,
+    OutputFormat,
+    Precision,
+    Preprocessing,
+    Segment,
+    VideoTask,
+)
 from zoofleet.errors import (
     DeadlineExceededError,
     InvalidArgumentError,
@@ -108,6 +121,18 @@ def test_detectors_find_the_rectangles(client, add, outputs, graph, preprocessin
     model = add(f"onnx_detector@{outputs}", graph, outputs, preprocessing, categories=COLORS).model
     check_scenes(client, model)
     assert job(client, [SCENE], Detect(model, categories=["green"], max_detections=1))[0].categories == ("green",)
+
+
+def test_a_coco_file_in_another_order_gives_its_ids(client, add, tmp_path):
+    graph = onnx.load_model_from_string(graphs.yolo())
+    metadata = {"task": "detect", "stride": "32", "imgsz": "[64, 64]", "names": "{0: 'red', 1: 'green'}"}
+    onnx.helper.set_model_props(graph, metadata)
+    categories = {"categories": [{"id": 0, "name": "green"}, {"id": 1, "name": "red"}]}
+    model = add("onnx_detector@ids", graph.SerializeToString(), "yolo", LETTERBOX, categories=categories).model
+    assert client.detect(picture(red=RED), model=model).categories == ("red",)
+    output = Output(tmp_path.as_uri(), OutputFormat.COCO)
+    client.wait_output(client.create_job([picture(red=RED)], [Detect(model)], output=output).name)
+    assert [row["category_id"] for row in json.loads((tmp_path / "part-00000.json").read_text())] == [1]
 
 
 def test_masks_and_keypoints_are_in_the_images_pixels(client, add, detector):

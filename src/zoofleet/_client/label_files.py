@@ -9,7 +9,7 @@ import os
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -32,13 +32,15 @@ _LITERAL: Final = re.compile(r"""\s*(?:\w+\s*=\s*)?(\{.*|[\[(]\s*["'{\[(].*|\[[\
 class Labels:
     """Class names, with their ids if the source has ids, and the keypoint names of a COCO file.
 
-    `notes` tell the user how a file was read, if another reading was possible.
+    `notes` tell the user how a file was read, if another reading was possible. `is_dataset` is true for COCO's
+    categories, whose ids and order need not be a model's.
     """
 
     names: tuple[str, ...] = ()
     ids: tuple[int, ...] = ()
     keypoint_names: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    is_dataset: bool = field(default=False, compare=False)
 
 
 def read_labels(source: Categories) -> Labels:
@@ -172,7 +174,8 @@ def _from_rows(rows: list[Any]) -> Labels:
         return _indexed(rows, ())
     keypoints = max((row.get("keypoints") or () for row in rows), key=len)
     ids = [row["id"] for row in rows] if any("id" in row for row in rows) else []
-    return replace(_indexed([row["name"] for row in rows], ids), keypoint_names=tuple(map(_name, keypoints)))
+    labels = _indexed([row["name"] for row in rows], ids)
+    return replace(labels, keypoint_names=tuple(map(_name, keypoints)), is_dataset=True)
 
 
 def _name(value: Any) -> str:

@@ -738,7 +738,7 @@ class WeightsSpec(message.Message):
     @builtins.property
     def category_ids(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
         """An id per category, as in a COCO file, or empty. The ids are the labels if the highest id is the model's last
-        label; otherwise they only order the names.
+        label; otherwise they only order the names. They never reorder the names of an ONNX model.
         """
 
     @builtins.property

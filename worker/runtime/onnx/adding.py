@@ -89,11 +89,8 @@ async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequenc
     }
     child = Child(f"{__package__}.graph_check", "checking the ONNX file", "export it again", _CHECK_SECONDS)
     report = await child.run(folder, request, 5 * size, threads=1)
-    if ids:
-        rows = sorted(zip(ids, config.categories, strict=True))
-        has_ids = model.info.task != "classification" and rows[-1][0] != len(rows) - 1
-        ids, categories = zip(*rows, strict=True)
-        config = replace(config, categories=categories, category_ids=tuple(ids) if has_ids else ())
+    if model.info.task != "classification" and list(ids) != list(range(len(ids))):
+        config = replace(config, category_ids=tuple(ids))
     config = replace(config, preprocessing=_with_input(config.preprocessing, report["shape"]))
     config.preprocessing.check_onnx(model.info.task)
     proving = asyncio.create_task(asyncio.to_thread(_prove, folder, model, config, report, worker))
@@ -200,7 +197,7 @@ class _Trial:
 
     def _with_ids_as_labels(self, config: CustomConfig, classes: int) -> CustomConfig:
         """Name the unused labels of a model that was trained on ids with gaps, such as COCO's."""
-        if config.category_ids[-1] != classes - 1:
+        if max(config.category_ids) != classes - 1 or len(config.categories) == classes:
             return config
         self.notes.append("the category ids are the labels")
         by_id = dict(zip(config.category_ids, config.categories, strict=True))

@@ -15,7 +15,7 @@ from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import CONVENTIONS, YOLO_CONVENTIONS
 from zoofleet._client.checkpoints import Source, open_source
-from zoofleet._client.label_files import Labels
+from zoofleet._client.onnx_models.class_names import class_names
 from zoofleet._client.onnx_models.description import Description
 from zoofleet._client.onnx_models.graph import Graph, read_graph, shown
 from zoofleet._client.onnx_models.timm import from_timm
@@ -140,15 +140,12 @@ def _completed(model: ModelName, graph: Graph, found: Description, given: Descri
     if recipe.outputs == "yolo":
         _check_orientation(graph, recipe.output_names)
     preprocessing = _overridden(found.preprocessing, given.preprocessing)
-    labels = given.labels if given.labels.names or recipe.outputs == "embedding" else found.labels
+    labels = given.labels if recipe.outputs == "embedding" else class_names(found.labels, given.labels, recipe.outputs)
     keypoint_names = given.labels.keypoint_names or found.labels.keypoint_names
     labels = replace(labels, keypoint_names=keypoint_names if recipe.keypoint_shape else ())
     activation = given.activation or (found.activation if recipe.outputs == "logits" else "")
     complete = Description(recipe, preprocessing, labels, activation, found.doubts, found.notes)
     _check_complete(model, graph, complete)
-    if labels.ids:
-        ids, names = zip(*sorted(zip(labels.ids, labels.names, strict=True)), strict=True)
-        complete = replace(complete, labels=Labels(names, ids, labels.keypoint_names, labels.notes))
     return complete
 
 

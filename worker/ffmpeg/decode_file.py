@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.hardware import cuda_decoder
-from zoofleet._media.video.references import is_disposable
+from zoofleet._media.video.references import LossDetector, is_disposable
 from zoofleet._media.video.segments import Codec, EncodedPacket, decode
 from zoofleet._media.video.videos import Frame, VideoReader, sampled
 from zoofleet._wire.sampling import FrameTimes, every, key, rule
@@ -297,11 +297,14 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
     for run in _needed(segment, taken, places):
         # Frames that are shown before the first key frame need packets that were left out.
         first = places.get(run.start, 0) if run.start else 0
+        losses = LossDetector(codec.name, codec.extradata)
+        is_intact = not any(losses.follows_loss(segment.packets[packet].data) for packet in run)
         skipped = {
             packet - run.start
             for packet in run
+            if is_intact
             # A packet without a frame of its own may be its neighbor's other field.
-            if all(each in places for each in (packet - 1, packet, packet + 1))
+            and all(each in places for each in (packet - 1, packet, packet + 1))
             and places[packet] not in taken
             and is_disposable(codec.name, codec.extradata, segment.packets[packet].data)
         }

@@ -14,7 +14,7 @@ from av.packet import Packet
 from av.video.frame import VideoFrame
 
 from zoofleet._media.video.arriving import ArrivingVideo
-from zoofleet._media.video.references import is_disposable
+from zoofleet._media.video.references import LossDetector, is_disposable
 from zoofleet._media.video.segments import CHECKED_KEYS, Codec, is_predictable, stands_alone
 from zoofleet._media.video.videos import VideoReader
 from zoofleet._wire.sampling import FrameTimes, Times
@@ -33,7 +33,8 @@ class SparseReader(VideoReader):
     are skipped.
 
     That a packet gives a frame, and which one, follows from its times, counted on from a key frame that has come out of
-    the decoder. Where packets do not say enough, or are damaged, all are decoded up to the next such frame.
+    the decoder. Where packets do not say enough, are damaged or follow a lost reference frame, all are decoded up to
+    the next such frame.
 
     Args:
         file: the encoded video, seekable or still arriving, which the caller closes after the reader; or the URL of a
@@ -90,8 +91,12 @@ class SparseReader(VideoReader):
 
     def _packets(self, container: InputContainer) -> Iterator[Packet[Any] | str]:
         """Yield the packets that are to be decoded."""
+        context = self._stream.codec_context
+        losses = LossDetector(context.codec.canonical_name, context.extradata)
         for packet in super()._packets(container):
-            if isinstance(packet, str) or (packet.size and not self._says_enough(packet)):
+            if isinstance(packet, str) or (
+                packet.size and (losses.follows_loss(packet) or not self._says_enough(packet))
+            ):
                 self._lose_count()
                 yield from self._due()
                 yield packet

@@ -7,13 +7,14 @@ from functools import cache
 from tempfile import TemporaryFile
 from types import SimpleNamespace
 
+import av
 import pytest
 from tests.support.video_files import video
 
 from zoofleet import Classify, VideoTask
 from zoofleet._client.video_segments import video_tasks
 from zoofleet._media.video.cutting import read_index
-from zoofleet._media.video.references import is_disposable
+from zoofleet._media.video.references import LossDetector, is_disposable
 from zoofleet._media.video.videos import VideoReader
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet.worker.ffmpeg.decode_file import Takers, decode_segment
@@ -45,6 +46,35 @@ def read(reader, options):
     return [described(frame) for frame in frames if takers.of(frame)], len(frames), reader.decoded_count
 
 
+def read_segments(data, task):
+    """Return the wanted frames of a job, and the numbers of decoded and missing frames."""
+    options = task.video.SerializeToString()
+    file, found = io.BytesIO(data), []
+    output = SimpleNamespace(write=lambda frame, _: found.append(described(frame)), decoded_count=0)
+    output.count = lambda: setattr(output, "decoded_count", output.decoded_count + 1)
+    decoded = missing = 0
+    for item in SegmentedVideo("a", read_index(file), [task]).items(file):
+        with TemporaryFile() as sent:
+            sent.write(item.media[0].segment.SerializeToString())
+            sent.seek(0)
+            end = decode_segment(os.dup(sent.fileno()), output, options=options, max_pixels=10**6)
+        missing += end["missing_count"]
+        decoded, output.decoded_count = decoded + output.decoded_count, 0
+    return found, decoded, missing
+
+
+def without(data, container, lost):
+    """Return a video without the packets at some positions."""
+    file = io.BytesIO()
+    with av.open(io.BytesIO(data)) as source, av.open(file, "w", format=container) as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for position, packet in enumerate(source.demux(video=0)):
+            if packet.size and position not in lost:
+                packet.stream = stream
+                target.mux(packet)
+    return file.getvalue()
+
+
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("sampling", [{"frames_per_second": 2}, {"frame_step": 7}, {"frame_step": 31}], ids=str)
 def test_sampled_frames_equal_those_of_a_full_decode(kind, sampling):
@@ -56,17 +86,8 @@ def test_sampled_frames_equal_those_of_a_full_decode(kind, sampling):
     assert found == expected and length == total == 70 * kind[2]
     assert decoded < 0.7 * total
 
-    file, found = io.BytesIO(data), []
-    output = SimpleNamespace(write=lambda frame, _: found.append(described(frame)), decoded_count=0)
-    output.count = lambda: setattr(output, "decoded_count", output.decoded_count + 1)
-    decoded = 0
-    for item in SegmentedVideo("a", read_index(file), [task]).items(file):
-        with TemporaryFile() as sent:
-            sent.write(item.media[0].segment.SerializeToString())
-            sent.seek(0)
-            end = decode_segment(os.dup(sent.fileno()), output, options=options[0], max_pixels=10**6)
-        assert end == {"missing_count": 0}
-        decoded, output.decoded_count = decoded + output.decoded_count, 0
+    found, decoded, missing = read_segments(data, task)
+    assert missing == 0
     assert found == expected and decoded < 0.7 * total
 
 
@@ -85,3 +106,55 @@ def test_sampled_frames_equal_those_of_a_full_decode(kind, sampling):
 def test_only_well_formed_packets_without_references_are_disposable(packet, expected):
     assert is_disposable("h264", b"\1\x64\0\x28\xff", packet) is expected
     assert not is_disposable("hevc", b"\1\x64\0\x28\xff", packet)
+
+
+@pytest.mark.parametrize("container", ["mpegts", "matroska"])
+@pytest.mark.parametrize(
+    ("parameters", "lost"),
+    [("b-pyramid=normal", {13}), ("open-gop=1", {21}), ("b-pyramid=none", {24}), ("b-pyramid=none", {23, 24, 25})],
+    ids=["reference", "open key frame", "key frame", "burst"],
+)
+def test_sampling_changes_nothing_after_a_lost_reference_frame(container, parameters, lost, monkeypatch):
+    data = without(encoded(container, parameters, 1), container, lost)
+    (task,) = video_tasks([VideoTask(Classify("resnet18"), frame_step=5)])
+    options = [task.video.SerializeToString()]
+    expected, _, _ = read(VideoReader(io.BytesIO(data)), options)
+    found, _, _ = read(SparseReader(io.BytesIO(data), 10**6, None, Takers(options).of), options)
+    assert found == expected
+
+    found, _, _ = read_segments(data, task)
+    monkeypatch.setattr("zoofleet.worker.ffmpeg.decode_file.is_disposable", lambda *_: False)
+    assert found == read_segments(data, task)[0]
+
+
+@pytest.mark.parametrize("container", ["mp4", "mpegts"])
+@pytest.mark.parametrize("parameters", ["cqm=jvt", "8x8dct=0", "ref=16", "interlaced=1", "open-gop=1:slices=2"])
+def test_only_a_lost_reference_frame_is_a_loss(container, parameters):
+    with av.open(io.BytesIO(encoded(container, parameters, 1))) as source:
+        extradata = source.streams.video[0].codec_context.extradata
+        packets = [bytes(packet) for packet in source.demux(video=0) if packet.size]
+
+    def losses(packets):
+        detector = LossDetector("h264", extradata)
+        return [position for position, packet in enumerate(packets) if detector.follows_loss(packet)]
+
+    assert losses(packets) == losses(packets[7:]) == []
+    assert losses(packet for packet in packets if not is_disposable("h264", extradata, packet)) == []
+    assert losses(packets[:5] + packets[6:]) == [5]
+
+
+@pytest.mark.parametrize("unit", [b"\x67", b"\x67\x64\0\x28\0\0", b"\x41", b"\x41\0\0"])
+def test_a_damaged_header_counts_as_a_loss(unit):
+    assert LossDetector("h264", b"\0\0\1\x67\x42\0\x28\xc0").follows_loss(b"\0\0\1" + unit)
+
+
+def test_scaling_matrices_before_the_width_of_frame_numbers_are_read():
+    def unit(header, bits):
+        bits = bits.replace(" ", "").ljust(128, "1")
+        return b"\0\0\1" + header + int(bits, 2).to_bytes(16, "big")
+
+    # High profile, 4:2:0. One matrix has 16 deltas, one ends early at a delta of -8. Frame numbers have 6 bits.
+    parameters = unit(b"\x67", f"01100100 00000000 00101000 1 010 1 1 0 1 1{'1' * 16} 1000010001 000000 011")
+    detector = LossDetector("h264", parameters)
+    found = [detector.follows_loss(unit(b"\x41", f"111{number:06b}")) for number in (62, 63, 0, 1, 3, 4)]
+    assert found == [False, False, False, False, True, False]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
-__all__ = ["is_disposable"]
+from av.packet import Packet
+
+__all__ = ["LossDetector", "is_disposable"]
 
 _START_CODE: Final = re.compile(b"\0\0\1(.)", re.DOTALL)
 
@@ -15,6 +17,16 @@ _SLICE: Final = 0x01
 
 _ACCOMPANYING: Final = (0x06, 0x09, 0x0C)
 """The headers of supplemental information, access unit delimiters and filler data."""
+
+_IDR_SLICE: Final = 5
+_SEQUENCE_PARAMETERS: Final = 7
+_IS_REFERENCE: Final = 0x60
+
+_BASIC_PROFILES: Final = (66, 77, 88)
+"""Baseline, Main and Extended, whose parameter sets have no chroma format or scaling matrices."""
+
+_HEAD_BYTES: Final = 1100
+"""Enough for a sequence parameter set with every scaling matrix."""
 
 
 def is_disposable(codec: str, extradata: bytes | None, packet: bytes) -> bool:
@@ -29,20 +41,110 @@ def is_disposable(codec: str, extradata: bytes | None, packet: bytes) -> bool:
     """
     if codec != "h264":
         return False
-    if extradata and extradata[0] == 1 and len(extradata) > 4:
-        headers = set(_headers(packet, (extradata[4] & 3) + 1))
-    else:
-        headers = {match[1][0] for match in _START_CODE.finditer(packet)}
-    return headers.difference(_ACCOMPANYING) == {_SLICE}
+    return {unit[0] for unit in _units(extradata, packet)}.difference(_ACCOMPANYING) == {_SLICE}
 
 
-def _headers(packet: bytes, length_bytes: int) -> Iterator[int]:
-    """Yield the header of each length-prefixed NAL unit, or -1 for one that does not fit."""
+class LossDetector:
+    """Detects lost H.264 reference frames by gaps in `frame_num` (ITU-T H.264, section 7.4.3).
+
+    After a loss, skipping any frame can change the pixels of the others, and which of them the decoder returns.
+
+    Args:
+        codec: the codec, as FFmpeg names it. No loss is detected in other codecs.
+        extradata: the stream's, with its parameter sets.
+    """
+
+    def __init__(self, codec: str, extradata: bytes | None) -> None:
+        self._is_h264 = codec == "h264"
+        self._extradata = extradata
+        self._number_bits = 0
+        self._reference: int | None = None
+        """The `frame_num` of the last reference frame."""
+        if self._is_h264 and extradata:
+            # In MP4's configuration record, the first sequence parameter set starts at byte 8.
+            self._read(iter([extradata[8:]]) if _length_bytes(extradata) else _units(None, extradata))
+
+    def follows_loss(self, packet: bytes | Packet[Any]) -> bool:
+        """Return whether a reference frame is missing just before a packet. Call it for each, in decoding order."""
+        return self._is_h264 and self._read(_units(self._extradata, bytes(packet)))
+
+    def _read(self, units: Iterator[bytes]) -> bool:
+        try:
+            for unit in units:
+                kind = unit[0] & 0x1F
+                if kind == _SEQUENCE_PARAMETERS:
+                    self._number_bits = _number_bits(_Bits(unit))
+                elif kind in (_SLICE, _IDR_SLICE) and self._number_bits:
+                    bits = _Bits(unit)
+                    bits.skip_codes(3)  # first macroblock, slice type, picture parameter set
+                    number, last = bits.read(self._number_bits), self._reference
+                    modulus = 1 << self._number_bits
+                    self._reference = number if unit[0] & _IS_REFERENCE else (number - 1) % modulus
+                    return kind != _IDR_SLICE and last is not None and (number - last) % modulus > 1
+        except (IndexError, ValueError):  # a damaged header
+            return True
+        return False
+
+
+class _Bits:
+    """Reads the fields of a NAL unit. Raises `ValueError` at its end."""
+
+    def __init__(self, unit: bytes) -> None:
+        data = unit[1:].replace(b"\0\0\3", b"\0\0")
+        self._value, self._left = int.from_bytes(data, "big"), 8 * len(data)
+
+    def read(self, count: int) -> int:
+        self._left -= count
+        value = self._value >> self._left
+        self._value -= value << self._left
+        return value
+
+    def code(self) -> int:
+        """Read an unsigned Exp-Golomb code."""
+        return self.read(2 * (self._left - self._value.bit_length()) + 1) - 1
+
+    def skip_codes(self, count: int) -> None:
+        for _ in range(count):
+            self.code()
+
+
+def _number_bits(bits: _Bits) -> int:
+    """Return the width of `frame_num` from a sequence parameter set (section 7.3.2.1.1)."""
+    profile = bits.read(24) >> 16
+    bits.skip_codes(1)
+    if profile not in _BASIC_PROFILES:
+        is_444 = bits.code() == 3
+        if is_444:
+            bits.read(1)  # separate color planes, which FFmpeg does not decode
+        bits.skip_codes(2)
+        bits.read(1)
+        for matrix in range((12 if is_444 else 8) * bits.read(1)):
+            scale = 8
+            for _ in range((16 if matrix < 6 else 64) * bits.read(1)):
+                code = bits.code()
+                scale = (scale + ((code + 1) // 2 if code % 2 else -code // 2)) % 256
+                if not scale:
+                    break
+    return min(bits.code(), 12) + 4
+
+
+def _length_bytes(extradata: bytes | None) -> int:
+    """Return the size of the length before each NAL unit, or 0 if start codes separate them."""
+    return (extradata[4] & 3) + 1 if extradata and extradata[0] == 1 and len(extradata) > 4 else 0
+
+
+def _units(extradata: bytes | None, packet: bytes) -> Iterator[bytes]:
+    """Yield the first bytes of each NAL unit, or an invalid header for one that does not fit."""
+    length_bytes = _length_bytes(extradata)
+    if not length_bytes:
+        for match in _START_CODE.finditer(packet):
+            yield packet[match.start(1) : match.start(1) + _HEAD_BYTES]
+        return
     start = 0
     while start < len(packet):
         body = start + length_bytes
         start = body + int.from_bytes(packet[start:body], "big")
         if not body < start <= len(packet):
-            yield -1
+            yield b"\xff"
             return
-        yield packet[body]
+        yield packet[body : min(start, body + _HEAD_BYTES)]

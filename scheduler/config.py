@@ -297,15 +297,6 @@ class SchedulerConfig(LimitSettings):
         minimum=0,
         panel=_LIMITS,
     )
-    onnx_models: str = setting(
-        "auto",
-        "Allow tenants to add and run ONNX models. An ONNX file is a program that workers run without a sandbox "
-        "(docs/security.md), so auto allows them only if the scheduler has no authentication.",
-        metavar="AUTO|YES|NO",
-        matches=lambda value: value in ("auto", "yes", "no"),
-        accepts="auto, yes or no",
-        panel="Security",
-    )
     max_job_items: int = setting(1_000_000, "Maximum items per job.", unit="items", minimum=1, panel=_LIMITS)
     max_manifest_items: int = setting(
         10_000_000, "Maximum items per manifest job.", unit="items", minimum=1, panel=_LIMITS
@@ -501,4 +492,13 @@ class SchedulerConfig(LimitSettings):
         unit="seconds",
         more_than=0,
         panel=_REDIS,
+    )
+    onnx_models: str = setting(
+        "auto",
+        "Allow tenants to add and run ONNX models. An ONNX file is a program that workers run without a sandbox "
+        "(docs/security.md), so auto allows them only if the scheduler has no authentication.",
+        metavar="AUTO|YES|NO",
+        matches=lambda value: value in ("auto", "yes", "no"),
+        accepts="auto, yes or no",
+        panel="Security",
     )

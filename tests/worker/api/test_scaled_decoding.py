@@ -88,7 +88,10 @@ async def test_only_scaled_images_say_fast_and_keep_their_coordinates(address, k
         assert (found.label_map == expected.label_map).mean() > 0.99
 
 
-async def test_frames_are_scaled_only_if_every_task_is_fast(address):
+async def test_frames_are_scaled_only_if_every_task_is_fast(address, monkeypatch):
+    # The detector's own shrinking would mark the result as FAST too.
+    monkeypatch.setattr("zoofleet.worker.runtime.task_runners.is_worth_shrinking", lambda *_: False)
+
     async def first_result(precision):
         tasks = [Detect(DETECTOR, precision=Precision.FAST), Classify(CLASSIFIER, precision=precision)]
         async with AsyncClient(address) as client:

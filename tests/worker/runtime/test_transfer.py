@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -114,6 +115,8 @@ PICTURES = [
 
 class Network(torch.nn.Module):
     """What runners ask of a model beside its outputs."""
+
+    transform = SimpleNamespace(sizes=lambda height, width: ((height, width), (height, width)))
 
     @staticmethod
     def batch_key(height: int, width: int) -> tuple[int, int]:

@@ -70,12 +70,15 @@ def home(up, tmp_path_factory):
     model = get_model(BUILDER)
     model.fc = torch.nn.Linear(model.fc.in_features, 3)
     optimizer, labels = torch.optim.Adam(model.parameters(), 1e-3), torch.arange(24) % 3
-    for _ in range(60):
+    # Rounding differs between CPUs, so the training must converge from any start, not just from this seed.
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-2, total_steps=90)
+    for _ in range(90):
         optimizer.zero_grad()
         batch = torch.stack([PRESET(drawn(label, rng)) for label in labels.tolist()])
         torch.nn.functional.cross_entropy(model(batch), labels).backward()
         optimizer.step()
-    torch.optim.swa_utils.update_bn([batch], model)
+        schedule.step()
+    torch.optim.swa_utils.update_bn([torch.stack([PRESET(drawn(index % 3, rng)) for index in range(240)])], model)
     torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, home / "drawn.pth")
     (home / "drawn.txt").write_bytes("\r\n".join([*SHAPES, ""]).encode("utf-8-sig"))
     for label, name in enumerate(SHAPES):

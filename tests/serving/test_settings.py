@@ -107,7 +107,7 @@ def another(each: Setting) -> tuple[str, object]:
         return str(value), value
     if each.name == "webhook_prefixes":
         return "http://a/ https://b/", ("http://a/", "https://b/")
-    if each.metavar == "YES|NO":
+    if each.metavar in ("YES|NO", "AUTO|YES|NO"):
         return ("no", "no") if each.default == "yes" else ("yes", "yes")
     text = TEXTS[each.metavar]
     return text, VALUES.get(each.metavar, text)

@@ -79,6 +79,11 @@ typedef struct {
     int32_t bicubic;  // 0: bilinear
 } zoofleet_resize_axis;
 
+// One bilinear resizing of an image (height, width, 3). The strides are in bytes, and may be negative.
+typedef struct {
+    int64_t height, width, row_stride, column_stride, out_height, out_width;
+} zoofleet_bilinear_params;
+
 // One labelling of pixels by logits (channels, height, width), or (height, width, channels) where
 // interleaved.
 typedef struct {
@@ -203,6 +208,14 @@ ZOOFLEET_API int64_t zoofleet_resize_axis_taps(const zoofleet_resize_axis* axis,
 ZOOFLEET_API int32_t zoofleet_resize_bytes(const zoofleet_resize_axis* rows,
                                            const zoofleet_resize_axis* columns, const uint8_t* image,
                                            int64_t row_stride, int64_t column_stride, uint8_t* output);
+
+// Resizes image / 255 like torch's `interpolate` without antialiasing: output (3, out_height, out_width).
+ZOOFLEET_API int32_t zoofleet_bilinear_torch(const zoofleet_bilinear_params* params, const uint8_t* image,
+                                             float* output);
+
+// Resizes like OpenCV's `resize`, to the bit: output (out_height, out_width, 3).
+ZOOFLEET_API int32_t zoofleet_bilinear_opencv(const zoofleet_bilinear_params* params, const uint8_t* image,
+                                              uint8_t* output);
 
 // Looks `count` images (pixels, 3) up in table (3, 256): output (count, 3, pixels), or (count, pixels, 3)
 // where interleaved.

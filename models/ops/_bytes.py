@@ -6,7 +6,7 @@ Images are uint8 (3, H, W) with interleaved channels, that is, with strides (1, 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -15,7 +15,7 @@ from torch import Tensor
 
 from zoofleet.models.ops import _library
 
-__all__ = ["look_up", "resize_bytes"]
+__all__ = ["look_up", "resize_bytes", "resize_like_opencv", "resize_like_torch"]
 
 
 def resize_bytes(
@@ -41,14 +41,48 @@ def resize_bytes(
     Raises:
         ValueError: `pixels` is not as above.
     """
-    if pixels.dtype != np.uint8 or pixels.shape[2:] != (3,) or pixels.strides[2] != 1:
-        raise ValueError(f"pixels is {pixels.shape} {pixels.dtype}, not interleaved (H, W, 3) of uint8")
+    _check_pixels(pixels)
     output = torch.empty_strided((3, *crop[2:]), (1, 3 * crop[3], 3), dtype=torch.uint8, pin_memory=pin_memory)
     rows = _library.ResizeAxis(pixels.shape[0], size[0], crop[0], crop[2], bicubic)
     columns = _library.ResizeAxis(pixels.shape[1], size[1], crop[1], crop[3], bicubic)
     kernel = _library.cpu.zoofleet_resize_bytes
     _library.check(kernel(rows, columns, pixels.ctypes.data, *pixels.strides[:2], output.data_ptr()))
     return output
+
+
+def resize_like_torch(pixels: npt.NDArray[np.uint8], size: tuple[int, int]) -> Tensor:
+    """Resize uint8 (H, W, 3) to float32 (3, h, w) in [0, 1], without converting the whole image.
+
+    It equals torch's bilinear `interpolate` of `pixels / 255` without antialiasing, within float32 rounding.
+
+    Raises:
+        ValueError: `pixels` is not as for `resize_bytes`.
+    """
+    return _bilinear(_library.cpu.zoofleet_bilinear_torch, pixels, torch.empty(3, *size, dtype=torch.float32))
+
+
+def resize_like_opencv(pixels: npt.NDArray[np.uint8], size: tuple[int, int]) -> Tensor:
+    """Resize uint8 (H, W, 3) to uint8 (3, h, w), interleaved, with the bytes of OpenCV's bilinear `resize`.
+
+    torch and Pillow round differently, which changes a fifth of all values by one level.
+
+    Raises:
+        ValueError: `pixels` is not as for `resize_bytes`.
+    """
+    output = torch.empty_strided((3, *size), (1, 3 * size[1], 3), dtype=torch.uint8)
+    return _bilinear(_library.cpu.zoofleet_bilinear_opencv, pixels, output)
+
+
+def _bilinear(kernel: Callable[..., int], pixels: npt.NDArray[np.uint8], output: Tensor) -> Tensor:
+    _check_pixels(pixels)
+    params = _library.BilinearParams(*pixels.shape[:2], *pixels.strides[:2], *output.shape[1:])
+    _library.check(kernel(params, pixels.ctypes.data, output.data_ptr()))
+    return output
+
+
+def _check_pixels(pixels: npt.NDArray[np.uint8]) -> None:
+    if pixels.dtype != np.uint8 or pixels.shape[2:] != (3,) or pixels.strides[2] != 1:
+        raise ValueError(f"pixels is {pixels.shape} {pixels.dtype}, not interleaved (H, W, 3) of uint8")
 
 
 def look_up(

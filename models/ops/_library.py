@@ -109,6 +109,19 @@ class ResizeAxis(ctypes.Structure):
     _fields_ = (("full", c_int64), ("out", c_int64), ("start", c_int64), ("count", c_int64), ("bicubic", c_int32))
 
 
+class BilinearParams(ctypes.Structure):
+    """The C structure `zoofleet_bilinear_params`."""
+
+    _fields_ = (
+        ("height", c_int64),
+        ("width", c_int64),
+        ("row_stride", c_int64),
+        ("column_stride", c_int64),
+        ("out_height", c_int64),
+        ("out_width", c_int64),
+    )
+
+
 class ResizeTaps(ctypes.Structure):
     """The C structure `zoofleet_resize_taps`."""
 
@@ -193,6 +206,8 @@ _SIGNATURES: Final = {
     "zoofleet_resize_normalize": (c_int32, (*_RESIZE, c_int32, c_void_p)),
     "zoofleet_resize_axis_taps": (c_int64, (_AXIS, c_void_p, c_void_p)),
     "zoofleet_resize_bytes": (c_int32, (_AXIS, _AXIS, c_void_p, c_int64, c_int64, c_void_p)),
+    "zoofleet_bilinear_torch": (c_int32, (ctypes.POINTER(BilinearParams), c_void_p, c_void_p)),
+    "zoofleet_bilinear_opencv": (c_int32, (ctypes.POINTER(BilinearParams), c_void_p, c_void_p)),
     "zoofleet_look_up": (None, (c_void_p, c_int64, c_int64, c_void_p, c_int32, c_void_p)),
     "zoofleet_upsampled_argmax": (c_int32, (*_ARGMAX, c_int32, c_void_p)),
     "zoofleet_compress_runs": (c_int32, (c_void_p, c_void_p, c_int64, *_ENCODED)),

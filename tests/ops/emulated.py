@@ -38,6 +38,15 @@ def build(target: Path, source: Path = ROOT / "csrc" / "kernels.cu") -> Path:
     return target
 
 
+def sanitized(folder: Path, source: str) -> Path:
+    """Build one file of csrc/ with sanitizers, into a library that takes all other kernels from the installed one."""
+    options = ["-std=c++17", "-O1", "-g1", "-fPIC", f"-fsanitize={_SANITIZERS}", "-fno-sanitize-recover=all"]
+    library, others = folder / "watched.so", Path(_library.cpu._name)
+    command = ["g++", *options, "-shared", ROOT / "csrc" / source, "-Wl,--no-as-needed", others]
+    subprocess.run([*command, f"-Wl,-rpath,{others.parent}", "-o", library], check=True)
+    return library
+
+
 def load(path: Path, *, falling: bool) -> _cuda.Kernels:
     """Return emulated kernels whose threads take turns in rising or in falling order."""
     library = ctypes.CDLL(str(path), mode=ctypes.RTLD_GLOBAL)

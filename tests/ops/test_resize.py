@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -155,10 +153,7 @@ def test_bytes_of_any_view_equal_pillows(mode):
 @pytest.mark.slow
 def test_sanitizers_find_nothing(tmp_path, monkeypatch):
     """Upright views take the AVX2 code where there is any, and rotated ones the portable code."""
-    options = ["-std=c++17", "-O1", "-g1", "-fPIC", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
-    library, installed = tmp_path / "watched.so", Path(_library.cpu._name)
-    command = ["g++", *options, "-shared", emulated.ROOT / "csrc" / "resize.cpp", "-Wl,--no-as-needed", installed]
-    subprocess.run([*command, f"-Wl,-rpath,{installed.parent}", "-o", library], check=True)
+    library = emulated.sanitized(tmp_path, "resize.cpp")
     monkeypatch.setenv(_library.OVERRIDE, str(library))
     result = emulated.run_watched(library, __file__, "-k", "any_view")
     assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout[-5000:] + result.stderr[-5000:]

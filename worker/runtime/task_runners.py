@@ -25,11 +25,11 @@ from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError
 from zoofleet.models.detection import Detector, Limits
 from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
+from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.plan import EXACT, Plan
 from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
-from zoofleet.worker.runtime.shrinking import is_worth_shrinking, shrink
 from zoofleet.worker.video.decoder_client import frames_of_clip
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 
@@ -37,6 +37,8 @@ __all__ = ["published", "runner_type"]
 
 _WITHOUT_BACKBONE: Final = MappingProxyType({"weights_backbone": None})
 """Builders that take weights for the backbone alone would fetch its default ones."""
+
+_LEAST_SHRUNK_PIXELS: Final = 500_000
 
 _FLOW_STEP: Final = 8
 """RAFT's features have an eighth of the image's sides, which must be whole (Teed and Deng 2020, section 3.1)."""
@@ -236,8 +238,9 @@ class _DetectRunner(Runner[_DetectOptions]):
         picture, sizes = self._picture(image), self.module.transform.sizes
         resized, _ = sizes(*_size(picture))
         # The detector must leave the size as it is. A GPU resizes faster itself.
-        if self.device.type == "cpu" and is_worth_shrinking(_size(picture), resized) and sizes(*resized)[0] == resized:
-            return _at_original_size(self._of(shrink(picture, resized), options, None), image)
+        if self.device.type == "cpu" and _is_worth_shrinking(_size(picture), resized) and sizes(*resized)[0] == resized:
+            shrunk = resize_like_torch(picture.permute(1, 2, 0).numpy(), resized)
+            return _at_original_size(self._of(shrunk, options, None), image)
         return _at_original_size(self._of(picture, options, self._table), image)
 
     def _taken(self, inputs: Sequence[Tensor], options: _DetectOptions) -> Prepared:
@@ -291,6 +294,11 @@ def _at_original_size(prepared: Prepared, image: Image.Image) -> Prepared:
         if size == prepared.image_size
         else replace(prepared, image_size=size, reduced_size=prepared.image_size)
     )
+
+
+def _is_worth_shrinking(size: tuple[int, int], resized: tuple[int, int]) -> bool:
+    """Return whether resizing from bytes is faster than the detector's own, given both sizes (H, W)."""
+    return size[0] * size[1] >= max(4 * resized[0] * resized[1], _LEAST_SHRUNK_PIXELS)
 
 
 def _size(picture: Tensor) -> tuple[int, int]:

@@ -90,7 +90,7 @@ async def test_only_scaled_images_say_fast_and_keep_their_coordinates(address, k
 
 async def test_frames_are_scaled_only_if_every_task_is_fast(address, monkeypatch):
     # The detector's own shrinking would mark the result as FAST too.
-    monkeypatch.setattr("zoofleet.worker.runtime.task_runners.is_worth_shrinking", lambda *_: False)
+    monkeypatch.setattr("zoofleet.worker.runtime.task_runners._is_worth_shrinking", lambda *_: False)
 
     async def first_result(precision):
         tasks = [Detect(DETECTOR, precision=Precision.FAST), Classify(CLASSIFIER, precision=precision)]

@@ -16,8 +16,7 @@ from torch import Tensor
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._media.image.array_image import pixels_of
 from zoofleet.errors import ItemTooLargeError
-from zoofleet.models.ops._bytes import resize_bytes
-from zoofleet.worker.runtime.onnx.opencv_resize import resize_like_opencv
+from zoofleet.models.ops._bytes import resize_bytes, resize_like_opencv
 from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS
 
 __all__ = ["OnnxInput", "Placement"]
@@ -117,9 +116,7 @@ class OnnxInput:
         if interpolation != "bilinear-opencv":
             return resize_bytes(pixels, size, crop, bicubic=interpolation == "bicubic")
         top, left, height, width = crop
-        return torch.from_numpy(resize_like_opencv(pixels, size)[top : top + height, left : left + width]).permute(
-            2, 0, 1
-        )
+        return resize_like_opencv(pixels, size)[:, top : top + height, left : left + width]
 
 
 def _by_shorter_side(height: int, width: int, side: int, max_size: int | None) -> tuple[int, int]:

@@ -66,13 +66,15 @@ class Archive:
             InvalidArgumentError: nothing can read the store's URL.
         """
         while True:
+            had_trouble = bool(self._trouble)
             try:
                 await self._blobs.join()
                 if self._blobs.is_open:
-                    if self._trouble:
+                    if had_trouble:
                         await self._blobs.sign()  # a disk that is full can still be read
                     await self._archive()
-                self._note("")
+                if had_trouble:  # a failure that `clean` has noted meanwhile is newer than this round's checks
+                    self._note("")
             except FailedPreconditionError:
                 raise
             except ZoofleetError as error:

@@ -174,6 +174,25 @@ async def test_results_stay_in_redis_while_the_store_is_away(
     assert len(await cluster.client.results(name)) == 2100
 
 
+async def test_an_outage_that_the_cleanup_sees_first_is_not_reported_as_over(cluster, tmp_path, caplog, monkeypatch):
+    blobs = tmp_path / "blobs"
+    await cluster.start(blob_uri=str(blobs))
+
+    async def interrupted(archive):
+        if blobs.is_dir():
+            blobs.rename(tmp_path / "away")
+            blobs.touch()
+            archive._note("the cleanup has failed")
+
+    await until(lambda: cluster.store.call("GET", keys.BLOB_STORE))
+    caplog.set_level("INFO")
+    monkeypatch.setattr(Archive, "_archive", interrupted)
+    await further_calls(Archive, "_note", 4)
+    assert [message for message in caplog.messages if "available" in message] == [
+        "the blob store is unavailable; results stay in Redis: the cleanup has failed"
+    ]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_timeouts")
 async def test_a_chunk_waits_for_a_store_that_is_away(cluster: Cluster, tmp_path: Path) -> None:

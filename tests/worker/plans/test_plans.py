@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -74,7 +75,8 @@ def config(tmp_path: Path, **settings: Any) -> WorkerConfig:
 
 def status_of(runner: Runner[Any]) -> PlanStatus:
     deadline = time.monotonic() + SECONDS
-    while runner.plans[()].state is PlanState.BUILDING and time.monotonic() < deadline:
+    while runner.plans[()].state is PlanState.BUILDING:
+        assert time.monotonic() < deadline, "the search has not ended"
         time.sleep(0.02)
     return runner.plans[()]
 
@@ -193,21 +195,24 @@ def test_a_compiler_that_hangs_is_ended_and_the_failure_is_remembered(
 
 @pytest.mark.slow
 def test_time_in_which_a_search_waits_for_the_cpu_does_not_count() -> None:
-    def computing(seconds: float, niceness: int) -> subprocess.Popen[bytes]:
+    def computing(seconds: float) -> subprocess.Popen[bytes]:
         program = (
-            f"import os, time; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); os.nice({niceness})\n"
+            "import os, time; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])\n"
             f"while time.process_time() < {seconds}: pass\n"
             "print('done')"
         )
         return subprocess.Popen([sys.executable, "-S", "-c", program], stdout=subprocess.PIPE)
 
-    with computing(SECONDS, 0) as serving, computing(0.4, 10) as searching:  # which gets a tenth of the core
-        try:
-            assert planner_module._output_of(searching, 2.0) == b"done\n"
-            with pytest.raises(subprocess.TimeoutExpired):  # what it computes does count
-                planner_module._output_of(serving, 0.5)
-        finally:
-            serving.kill()
+    with ExitStack() as stack:
+        serving = [stack.enter_context(computing(SECONDS)) for _ in range(9)]
+        for each in serving:
+            stack.callback(each.kill)
+        searching = stack.enter_context(computing(0.4))  # which gets a tenth of the core
+        assert planner_module._output_of(searching, 2.0) == b"done\n"
+        for each in serving[1:]:
+            each.kill()
+        with pytest.raises(subprocess.TimeoutExpired):  # what it computes does count
+            planner_module._output_of(serving[0], 0.5)
 
 
 @pytest.mark.slow

@@ -66,6 +66,7 @@ class Chunk:
         digest: the digest of its task.
         tenant: the field of an item that says whose it is, serialized.
         weight: for how many plain items each of its items is taken.
+        is_video: whether its items are segments of videos.
         waiting: its items that have no result yet, by index.
         waiting_bytes: the size of those items together.
         committed: the number of results that are committed.
@@ -83,6 +84,7 @@ class Chunk:
     digest: str = field(init=False)
     tenant: bytes = field(init=False)
     weight: int = field(init=False)
+    is_video: bool = field(init=False)
     waiting: dict[int, LeasedItem] = field(init=False)
     waiting_bytes: int = field(init=False)
     committed: int = 0
@@ -96,7 +98,7 @@ class Chunk:
     def __post_init__(self) -> None:
         task = vision_pb2.Task.FromString(self.lease.task)
         self.model, self.digest, self.weight = task.model, task_digest(task), weight_of(task)
-        self.model_name = task.model_name
+        self.model_name, self.is_video = task.model_name, task.HasField("video")
         self.tenant = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant)
         self.waiting = {item.index: item for item in self.lease.items}
         self.waiting_bytes = sum(item.size for item in self.lease.items)

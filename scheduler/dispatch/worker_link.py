@@ -308,7 +308,9 @@ class WorkerLink:
         waiting: Counter[str] = Counter()
         for chunk in chunks:
             waiting[chunk.model] += chunk.weight * len(chunk.waiting)
-        if self._pace.is_busy(waiting, self.worker.window):
+        running = [chunk for chunk in chunks if chunk.waiting]
+        wants_segment = len(running) == 1 and running[0].is_video and self._pace.outruns_decoder(running[0].model)
+        if not wants_segment and self._pace.is_busy(waiting, self.worker.window):
             return 0
         if sum(chunk.waiting_bytes for chunk in chunks) >= self._config.inflight_bytes:
             return 0

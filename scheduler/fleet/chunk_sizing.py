@@ -24,6 +24,9 @@ _LEAST_CHUNK: Final = 16
 _CHUNKS: Final = 4
 """Chunks into which a window is divided, so that a worker has the next one while it answers the last."""
 
+_LIGHT_FRAME_SECONDS: Final = 0.05
+"""Device time of a frame up to which one video decoder may not keep a worker busy."""
+
 
 class Pace:
     """What items cost one worker, as of a heartbeat.
@@ -66,6 +69,13 @@ class Pace:
     def chunk(self, window: int) -> int:
         """Return the most items of a chunk for a worker that may hold `window`."""
         return min(self._chunk_items, max(_LEAST_CHUNK, window // _CHUNKS))
+
+    def outruns_decoder(self, model: str) -> bool:
+        """Return whether a model is so fast that the worker should decode two segments of video at once.
+
+        For a slower one, the second segment would only be withheld from other workers.
+        """
+        return 0 < self._item_seconds.get(model, 0.0) <= _LIGHT_FRAME_SECONDS
 
     def is_busy(self, waiting: Mapping[str, int], window: int) -> bool:
         """Return whether the worker, which works on `window` items at once, has enough with so many of each model.

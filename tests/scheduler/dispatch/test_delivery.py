@@ -9,13 +9,15 @@ import signal
 
 import pytest
 from tests.support.scheduler import queue_steps
-from tests.support.scheduler.cluster import Cluster
+from tests.support.scheduler.cluster import Cluster, messages
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
-from tests.support.waiting import until
+from tests.support.waiting import further_calls, until
 
+from zoofleet._values.segment_items import segment_item
+from zoofleet.scheduler.dispatch.dispatcher import Dispatcher
 from zoofleet.scheduler.store import keys
-from zoofleet.v1 import fleet_pb2, jobs_pb2
+from zoofleet.v1 import fleet_pb2, jobs_pb2, vision_pb2
 
 SUCCEEDED = jobs_pb2.Job.STATE_SUCCEEDED
 
@@ -37,6 +39,18 @@ async def test_a_job_ends_with_a_result_for_each_item_and_task(cluster: Cluster)
     assert job.create_time.ToMilliseconds() <= job.start_time.ToMilliseconds() <= job.end_time.ToMilliseconds()
     assert job.expire_time.ToMilliseconds() - job.end_time.ToMilliseconds() == 24 * 3600 * 1000
     assert len(cluster.executions()) == 202
+
+
+@pytest.mark.parametrize(("milliseconds", "count"), [(10, 2), (1000, 1)])
+async def test_a_worker_gets_two_segments_of_video_only_for_a_fast_model(cluster, milliseconds, count):
+    await cluster.start()
+    await cluster.start_worker("a", "--loaded", MODEL, "--item-milliseconds", str(milliseconds))
+    job = jobs_pb2.Job(tasks=[{"model": MODEL, "video": {}}])
+    items = [segment_item("a.mp4", start, start + 1, vision_pb2.VideoSegment()) for start in range(4)]
+    await cluster.client.jobs.CreateJob(messages(job, items))
+    await until(lambda: len(cluster.executions()) >= count)
+    await further_calls(Dispatcher, "_sweep", 5)
+    assert len(cluster.executions()) == count
 
 
 @pytest.mark.slow

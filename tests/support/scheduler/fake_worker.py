@@ -4,6 +4,7 @@ An item's data is a word and arguments: `poison` kills the process, `freeze` sto
 `bad` is an error result, `away 2` is one that may pass the first two times that any worker begins with such an item,
 `large` a result of 3 MiB, `torn` one whose worker dies in the middle of it, `waiting` the item's
 `waiting_count` as its label, anything else a label made of its checksum.
+A segment of a video is never answered.
 The data of an item with a URI are the name at its end. Each item that begins is noted in the log, a line
 each: worker, the data. It knows batches with `--batches` only, and notes their sizes.
 """
@@ -63,7 +64,9 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
         self.running = asyncio.Semaphore(arguments.parallel)
         self.streams = 0
         for model in arguments.loaded:
-            self.status.loaded_models.add(model=model, worker=self.name, memory_bytes=1)
+            self.status.loaded_models.add(
+                model=model, worker=self.name, memory_bytes=1, item_milliseconds=arguments.item_milliseconds
+            )
 
     def note(self, text: str) -> None:
         with self.arguments.log.open("a") as log:
@@ -120,6 +123,7 @@ class FakeWorker(vision_pb2_grpc.VisionServicer, models_pb2_grpc.ModelsServicer)
         try:
             async with self.running:
                 data = item.media[0].data or unquote(item.media[0].uri.rpartition("/")[2]).encode()
+                data = b"sleep 3600" if item.media[0].HasField("segment") else data
                 text = data[:40].decode("latin-1")
                 word, *arguments = text.split() or [""]
                 self.note(f"item {text}")
@@ -290,6 +294,7 @@ if __name__ == "__main__":
     parser.add_argument("--log", required=True, type=Path)
     parser.add_argument("--builders", nargs="*", default=["resnet50", "mobilenet_v3_large"])
     parser.add_argument("--loaded", nargs="*", default=[])
+    parser.add_argument("--item-milliseconds", type=float, default=0)
     parser.add_argument("--extended", action="store_true")
     parser.add_argument("--level", type=int, default=0)
     parser.add_argument("--pool", default="")

@@ -139,7 +139,9 @@ class GeneralizedRCNNTransform(nn.Module):
         sizes = [self._resized(*_size(image), m) for image, m in zip(images, min_sizes, strict=True)]
         tensor = images[0].new_zeros((len(images), len(self.image_mean), *self._padded(sizes)))
         for i, (image, (h, w)) in enumerate(zip(images, sizes, strict=True)):
-            if math.prod(_size(image)) > max(_LARGE_PIXELS, h * w):
+            if _size(image) == (h, w):
+                resized = ((image - mean) / std)[None]
+            elif math.prod(_size(image)) > max(_LARGE_PIXELS, h * w):
                 resized = (F.interpolate(image[None], (h, w), mode="bilinear", align_corners=False) - mean) / std
             else:
                 resized = F.interpolate(((image - mean) / std)[None], (h, w), mode="bilinear", align_corners=False)

@@ -81,6 +81,12 @@ def _font(size: int) -> Font:
     return ImageFont.load_default(size)
 
 
+@lru_cache(4096)
+def text_width(text: str, font: Font) -> float:
+    """Return a line's width in pixels."""
+    return font.getlength(text)
+
+
 def draw_text(canvas: Image.Image, xy: tuple[int, int], text: str, color: Color, font: Font, anchor: str) -> None:
     """Write one line as `ImageDraw.text` does. Faster for text that repeats between pictures, such as categories."""
     mask, left, top = _rendered(text, font, anchor)
@@ -246,8 +252,8 @@ def add_legend(image: Image.Image, rows: Sequence[tuple[str, Color]], style: Sty
 def shorten(text: str, font: Font, width: float) -> str:
     """Return the text on one line, cut off with an ellipsis where it is wider than `width` pixels."""
     text = " ".join(text.split())[:200]
-    if font.getlength(text) <= width:
+    if text_width(text, font) <= width:
         return text
-    while text and font.getlength(text + "…") > width:
+    while text and text_width(text + "…", font) > width:
         text = text[:-1]
     return text.rstrip() + "…"

@@ -35,6 +35,7 @@ from zoofleet._media.drawing.primitives import (
     draw_text,
     paint_mask,
     shorten,
+    text_width,
 )
 from zoofleet._media.flows import UNKNOWN
 from zoofleet._media.image.pixels import to_rgb
@@ -160,7 +161,7 @@ def draw_classification(image: Image.Image, labels: Sequence[str], scores: Float
     canvas = Image.new("RGB", (image.width, image.height + len(labels) * row + 2 * pad), DARK)
     canvas.paste(to_rgb(image))
     draw = ImageDraw.Draw(canvas)
-    percent_width = round(draw.textlength("100.0%", font=style.font))
+    percent_width = round(text_width("100.0%", style.font))
     name_width = max(1, round(0.55 * image.width) - 2 * pad)
     bar = (round(0.55 * image.width), image.width - percent_width - 2 * pad)
     for i, (label, score) in enumerate(zip(labels, scores, strict=True)):

@@ -137,10 +137,10 @@ class Frame:
                 pixels = hdr.tone_map(deep, source.color_trc, source.color_primaries)
             elif source.interlaced_frame or source.format.components[0].bits > _BYTE:
                 pixels = _in_rgb(source, "rgb24", size).to_ndarray()
-            elif size is not None:
-                pixels = source.reformat(*size, format="rgb24", interpolation="AREA").to_ndarray()
+            elif size is not None:  # by default, PyAV starts a thread per core for each frame
+                pixels = source.reformat(*size, format="rgb24", interpolation="AREA", threads=1).to_ndarray()
             else:
-                pixels = source.to_ndarray(format="rgb24")
+                pixels = source.to_ndarray(format="rgb24", threads=1)
             rotation, mirrored = self.orientation()
             return np.rot90(pixels[::-1] if mirrored else pixels, round(rotation / _QUARTER_TURN) % 4)
 

@@ -27,7 +27,8 @@ from zoofleet.worker.engine.full_images import FullImages
 from zoofleet.worker.engine.items import Item, UnreadItem
 from zoofleet.worker.engine.postprocess_pool import Encoders
 from zoofleet.worker.engine.preprocess_pool import Decoders
-from zoofleet.worker.plans.planner import Planner, Serving
+from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.plans.search_client import Serving
 from zoofleet.worker.runtime.devices import find_device, use_threads
 from zoofleet.worker.runtime.loading import warm_up
 from zoofleet.worker.runtime.memory import is_out_of_memory

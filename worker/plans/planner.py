@@ -5,23 +5,17 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import json
 import logging
-import os
 import queue
-import signal
-import subprocess
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-import psutil
 import torch
 from torch import Tensor, nn
 
@@ -38,7 +32,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans import calibrated, pauses, regions
+from zoofleet.worker.plans import calibrated, regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
@@ -46,8 +40,9 @@ from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.engines.onnx_runtime import import_onnxruntime
 from zoofleet.worker.plans.first_batch import Validation, built_on_first_batch, validated
 from zoofleet.worker.plans.first_plan import Prospect, prospect_of
-from zoofleet.worker.plans.trial import START, Request, Trial, best_of, float32_name
-from zoofleet.worker.runtime import child_memory, loading
+from zoofleet.worker.plans.search_client import MODEL_COPIES, SearchProcesses, Serving
+from zoofleet.worker.plans.trial import Request, Trial, best_of, float32_name
+from zoofleet.worker.runtime import loading
 from zoofleet.worker.runtime.devices import free_memory
 from zoofleet.worker.runtime.memory import release_memory
 from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
@@ -55,7 +50,7 @@ from zoofleet.worker.runtime.runner import Runner
 from zoofleet.worker.runtime.transfer import transfer_for
 from zoofleet.worker.runtime.weights_cache import PLANS, WeightsCache
 
-__all__ = ["Planner", "Serving"]
+__all__ = ["Planner"]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -75,15 +70,7 @@ _RETRY_SECONDS: Final = 60.0
 """Wait before a search is repeated that was interrupted or lacked memory, and found no plan. It doubles each time."""
 
 _CONTEXT_BYTES: Final = 1 << 30
-_MODEL_COPIES: Final = 3
-"""Memory that a search needs: on a GPU its CUDA context and activations, and anywhere copies of the model."""
-
-_COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.search_process")
-
-_INTERRUPTS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-
-_LAST_WORDS: Final = 300
-"""Characters of what a process that failed wrote at last, which its error quotes."""
+"""Memory that a search needs on a GPU for its CUDA context and activations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,19 +95,6 @@ class _Progress:
     is_looked_up: bool = False
     is_searched: bool = False
     validations: list[Validation] = field(default_factory=list)
-
-
-@dataclass(frozen=True, slots=True)
-class Serving:
-    """The worker whose GPU a search shares.
-
-    Attributes:
-        evict_idle: evicts an idle model other than the given one, and returns whether there was one.
-        between_batches: calls a function on behalf of a model while no batch is in flight.
-    """
-
-    evict_idle: Callable[[ModelName], bool]
-    between_batches: Callable[[ModelName, Callable[[], None]], Future[None]]
 
 
 class Planner:
@@ -149,7 +123,7 @@ class Planner:
         self._wishes: queue.SimpleQueue[_Wish | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._children: set[subprocess.Popen[bytes]] = set()
+        self._processes = SearchProcesses(config.plan_timeout, serving)
         self._is_stopped = False
         self._starting = threading.Lock()
         self._progress: weakref.WeakKeyDictionary[Runner[Any], dict[tuple[int, ...], _Progress]]
@@ -281,8 +255,7 @@ class Planner:
         with self._lock:
             self._is_stopped = True
             self._wishes.put(None)
-            for child in self._children:
-                _kill(child)
+        self._processes.close()
         if self._thread is not None:
             self._thread.join()
 
@@ -343,7 +316,7 @@ class Planner:
         """Free GPU memory for the search process."""
         if self._serving is not None:
             release_memory(runner.device)
-            needed = _CONTEXT_BYTES + _MODEL_COPIES * loading.memory_bytes(runner)
+            needed = _CONTEXT_BYTES + MODEL_COPIES * loading.memory_bytes(runner)
             while free_memory(runner.device) < needed and self._serving.evict_idle(runner.name):
                 pass
 
@@ -425,12 +398,7 @@ class Planner:
         engines: Mapping[str, str] | None = None,
         is_urgent: bool = False,
     ) -> tuple[list[Trial], str]:
-        """Climb the ladder in a process. Return the rungs that it came to, and why it ended early, if it did.
-
-        Raises:
-            ResourceExhaustedError: too little memory is free to start it.
-            UnavailableError: it was terminated, which says nothing about the model.
-        """
+        """Run the search of a cache key; see `SearchProcesses.run`."""
         request = Request(
             key["model"],
             tuple(key["shape_class"]),
@@ -443,73 +411,7 @@ class Planner:
             engines=engines or {},
             is_urgent=is_urgent,
         )
-        with (folder / "log").open("w+b") as log, contextlib.ExitStack() as stack:
-            reservation = stack.enter_context(self._reserve(ModelName.parse(request.model), is_optional=is_optional))
-            if self._serving is not None:
-                between_batches = functools.partial(self._serving.between_batches, ModelName.parse(request.model))
-                request = replace(request, pauses=stack.enter_context(pauses.granting(between_batches)))
-            with self._child_of(request, folder, log) as child:
-                try:
-                    reservation.watch(child.pid)
-                    written = _output_of(child, self._config.plan_timeout)
-                    failure = "" if child.returncode == 0 else f"the process exited with code {child.returncode}"
-                except subprocess.TimeoutExpired:
-                    _kill(child)
-                    written, _ = child.communicate()
-                    failure = f"timed out after {self._config.plan_timeout:g} s (plan_timeout)"
-            log.seek(0)
-            said = log.read().decode(errors="replace")[-_LAST_WORDS:].strip()
-        if -child.returncode in _INTERRUPTS:
-            raise UnavailableError(f"the plan search for {request.model} was interrupted")
-        trials, rung = [], START
-        for line in written.splitlines():
-            with contextlib.suppress(ValueError):  # cut off
-                fields = json.loads(line)
-                if "begins" in fields:
-                    rung = fields["begins"]
-                else:
-                    trials.append(Trial.from_json(fields))
-        if child.returncode and reservation.was_killed:
-            return [*trials, Trial(rung, message="the worker ran out of memory", is_out_of_memory=True)], ""
-        return trials, f"at {rung}, {failure}" + (f": {said}" if child.returncode > 0 else "") if failure else ""
-
-    def _reserve(self, model: ModelName, *, is_optional: bool) -> child_memory.Reservation:
-        """Wait until the host has memory for a model's search."""
-        size, action = _MODEL_COPIES * 4 * model.info.num_params, f"the plan search for {model}"
-        while (reservation := child_memory.reserve(size, action, is_optional=is_optional)) is None:
-            if self._is_stopped:
-                raise UnavailableError("the worker is shutting down")
-            time.sleep(child_memory.RETRY_SECONDS)
-        return reservation
-
-    @contextlib.contextmanager
-    def _child_of(self, request: Request, folder: Path, log: Any) -> Iterator[subprocess.Popen[bytes]]:
-        """Start the process that builds. It ends with this one, since it holds the other end of a pipe."""
-        environment = {**os.environ, "TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"), "TMPDIR": str(folder)}
-        reader, writer = os.pipe()
-        try:
-            with self._lock:
-                if self._is_stopped:
-                    raise InternalError("the worker is shutting down")
-                child = subprocess.Popen(
-                    [*_COMMAND, request.to_json()],
-                    stdin=reader,
-                    stdout=subprocess.PIPE,
-                    stderr=log,
-                    env=environment,
-                    pass_fds=() if request.pauses is None else (request.pauses,),
-                    process_group=0,  # no session of its own, with which Linux shares the CPU whatever its niceness
-                )
-                self._children.add(child)
-            try:
-                yield child
-            finally:
-                _kill(child)
-                with self._lock:
-                    self._children.remove(child)
-        finally:
-            os.close(reader)
-            os.close(writer)
+        return self._processes.run(request, is_optional=is_optional)
 
     def _status(
         self, entry: Entry, runner: Runner[Any], wish: _Wish, folder: Path, threads: int
@@ -583,30 +485,3 @@ def _weights_digest(runner: Runner[Any]) -> str:
             digest.update(f"{name} {value.dtype} {tuple(value.shape)}".encode())
             digest.update(value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().data)
     return digest.hexdigest()
-
-
-def _output_of(child: subprocess.Popen[bytes], timeout: float) -> bytes:
-    """Wait until a process ends, and return what it wrote.
-
-    Raises:
-        subprocess.TimeoutExpired: it has taken `timeout` seconds, without those in which it waited for a busy CPU.
-    """
-    left, before = timeout, 0.0
-    while left > 0:
-        step = min(left, 1.0)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            return child.communicate(timeout=step)[0]
-        with contextlib.suppress(psutil.NoSuchProcess):  # a compiler that has just ended
-            family = [first := psutil.Process(child.pid), *first.children(recursive=True)]
-            used = sum(sum(each.cpu_times()[:4]) for each in family)  # its own, and that of its ended children
-            if any(each.status() == psutil.STATUS_RUNNING for each in family):
-                step = min(step, max(used - before, 0.0))
-            before = used
-        left -= step
-    raise subprocess.TimeoutExpired(child.args, timeout)
-
-
-def _kill(child: subprocess.Popen[bytes]) -> None:
-    """End a process and its compilers."""
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(child.pid, signal.SIGKILL)

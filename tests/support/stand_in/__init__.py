@@ -24,7 +24,7 @@ from tests.support.stand_in import cuda, driver, modes
 from tests.support.stand_in.state import Gpu, gpu, local
 
 from zoofleet.models.ops import _cuda
-from zoofleet.worker.plans import planner
+from zoofleet.worker.plans import search_client
 from zoofleet.worker.runtime.transfer import transfer_for
 
 __all__ = ["COMMAND", "Gpu", "installed", "running"]
@@ -61,7 +61,7 @@ def installed() -> Iterator[Gpu]:
         mock.patch.object(_cuda, "_driver", driver.load),
         mock.patch.dict(_cuda._found, clear=True),
         mock.patch.object(_cuda.Kernels, "enqueue", counted),
-        mock.patch.object(planner, "_COMMAND", (*COMMAND, planner._COMMAND[-1])),
+        mock.patch.object(search_client, "_COMMAND", (*COMMAND, search_client._COMMAND[-1])),
         mock.patch.object(threading.Thread, "_bootstrap_inner", run_with_modes),
         modes.entered(),
     ):

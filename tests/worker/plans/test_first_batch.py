@@ -19,7 +19,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
-from zoofleet.worker.plans import planner as planner_module
+from zoofleet.worker.plans import search_client
 from zoofleet.worker.plans.engines.winograd import WinogradEngine
 from zoofleet.worker.plans.first_batch import Validation, built_on_first_batch
 from zoofleet.worker.plans.first_plan import prospect_of
@@ -207,7 +207,7 @@ def test_a_first_plan_stays_within_the_memory_budget(tmp_path):
 
 
 async def test_waiting_items_switch_to_the_plan_of_a_search(planner, engine, monkeypatch):
-    monkeypatch.setattr(planner_module, "_COMMAND", (PYTHON, CHILD, "pretends"))
+    monkeypatch.setattr(search_client, "_COMMAND", (PYTHON, CHILD, "pretends"))
     runner = load(CLASSIFIER)
     items = scenes(runner, 2)
     planner.consider(runner, (), 0, 0.0)
@@ -222,7 +222,7 @@ async def test_waiting_items_switch_to_the_plan_of_a_search(planner, engine, mon
 
 
 async def test_other_weights_start_with_the_engines_that_a_search_chose(planner, tmp_path, monkeypatch):
-    monkeypatch.setattr(planner_module, "_COMMAND", (PYTHON, CHILD, "pretends"))
+    monkeypatch.setattr(search_client, "_COMMAND", (PYTHON, CHILD, "pretends"))
     searched = load("mobilenet_v3_small@random")
     planner.consider(searched, (), 10**6, 1.0)
     await until(lambda: searched.exact_plans[()].state is PlanState.READY)

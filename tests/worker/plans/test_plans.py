@@ -32,6 +32,7 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.plans import planner as planner_module
+from zoofleet.worker.plans import search_client
 from zoofleet.worker.plans.assembly import Part, assemble
 from zoofleet.worker.plans.cache import Entry as Found
 from zoofleet.worker.plans.cache import PlanCache
@@ -82,12 +83,12 @@ def status_of(runner: Runner[Any]) -> PlanStatus:
 
 
 def faulty(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
-    monkeypatch.setattr(planner_module, "_COMMAND", (PYTHON, CHILD, fault))
+    monkeypatch.setattr(search_client, "_COMMAND", (PYTHON, CHILD, fault))
 
 
 def never(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let no search be made: what is asked for must come from the cache."""
-    monkeypatch.setattr(planner_module, "_COMMAND", ("false",))
+    monkeypatch.setattr(search_client, "_COMMAND", ("false",))
 
 
 def prepared(runner: Runner[Any], count: int) -> list[Prepared]:
@@ -129,7 +130,7 @@ def test_the_plain_plan_serves_until_a_faster_one_is_found_and_kept(
 
 
 def test_a_terminated_search_is_not_cached(runner, search, tmp_path, monkeypatch):
-    monkeypatch.setattr(planner_module, "_COMMAND", ("sh", "-c", "kill -TERM $$"))
+    monkeypatch.setattr(search_client, "_COMMAND", ("sh", "-c", "kill -TERM $$"))
     assert "interrupted" in search(runner).message
     assert not list((tmp_path / "cache").glob("*/entry.json"))
     faulty(monkeypatch, "pretends")
@@ -141,7 +142,7 @@ async def test_a_search_is_postponed_until_it_fits_into_memory(runner, search, m
     faulty(monkeypatch, "pretends")
     monkeypatch.setattr(planner_module, "_RETRY_SECONDS", 0.1)
     with monkeypatch.context() as short:
-        short.setattr(planner_module.child_memory, "available_host_memory", lambda: 500 << 20)
+        short.setattr(search_client.child_memory, "available_host_memory", lambda: 500 << 20)
         assert "MiB are free" in search(runner).message
     await until(lambda: runner.plans[()].state is PlanState.READY)
 
@@ -208,11 +209,11 @@ def test_time_in_which_a_search_waits_for_the_cpu_does_not_count() -> None:
         for each in serving:
             stack.callback(each.kill)
         searching = stack.enter_context(computing(0.4))  # which gets a tenth of the core
-        assert planner_module._output_of(searching, 2.0) == b"done\n"
+        assert search_client._output_of(searching, 2.0) == b"done\n"
         for each in serving[1:]:
             each.kill()
         with pytest.raises(subprocess.TimeoutExpired):  # what it computes does count
-            planner_module._output_of(serving[0], 0.5)
+            search_client._output_of(serving[0], 0.5)
 
 
 @pytest.mark.slow
@@ -222,9 +223,9 @@ def test_a_search_ends_with_its_worker(tmp_path: Path) -> None:
 import torch, sys
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans import planner
+from zoofleet.worker.plans import planner, search_client
 from zoofleet.worker.runtime.loading import make_runner
-planner._COMMAND = (sys.executable, {CHILD!r}, "hangs")
+search_client._COMMAND = (sys.executable, {CHILD!r}, "hangs")
 config = WorkerConfig(threads=1, plan_cache={str(tmp_path / "cache")!r})
 runner = make_runner(ModelName.parse({NAME!r}), torch.device("cpu"), config)
 planner.Planner(config).ask(runner, ())

@@ -11,7 +11,7 @@ from zoofleet._catalog.custom import CustomConfig
 from zoofleet.errors import InternalError, InvalidWeightsError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.recovery import Recovery
-from zoofleet.worker.plans import planner
+from zoofleet.worker.plans import planner, search_client
 from zoofleet.worker.plans.calibrated import PLAN
 from zoofleet.worker.plans.quantization import _agreement
 from zoofleet.worker.runtime.transfer import transfer_for
@@ -42,7 +42,7 @@ def test_only_quantized_weights_need_the_newer_format():
 
 
 def test_a_failed_build_is_an_error_and_is_not_cached(tmp_path, monkeypatch):
-    monkeypatch.setattr(planner, "_COMMAND", ("false",))
+    monkeypatch.setattr(search_client, "_COMMAND", ("false",))
     with pytest.raises(InvalidWeightsError, match=r"INT8 engine .* cannot be built"):
         planner.Planner(WorkerConfig(weights_cache=str(tmp_path))).load_int8(SimpleNamespace(name=NAME))
     assert not list(tmp_path.rglob("entry.json"))

@@ -83,8 +83,8 @@ void resize_fixed(const zoofleet_bilinear_params& p, const uint8_t* image, uint8
                 return (sum >> 4) * weight >> 16;
             };
             for (int64_t c = 0; c < kColors; ++c) {
-                const int32_t sum =
-                    weighted(image + row.first + c, down.first) + weighted(image + row.second + c, down.second);
+                const int32_t sum = weighted(image + row.first + c, down.first) +
+                                    weighted(image + row.second + c, down.second);
                 *output++ = static_cast<uint8_t>((sum + 2) >> 2);
             }
         }

@@ -28,9 +28,9 @@ TASK = vision_pb2.Task(model="squeezenet1_1@random")
 
 
 @functools.cache
-def large_video() -> bytes:
+def large_video(pixels: str = "yuv420p") -> bytes:
     """Frames that take some megabytes and milliseconds each."""
-    return video("matroska", "libx264", options={"preset": "ultrafast"}, count=6, size=(1920, 1080))
+    return video("matroska", "libx264", options={"preset": "ultrafast"}, count=6, size=(1920, 1080), pixels=pixels)
 
 
 @pytest.mark.parametrize(
@@ -75,11 +75,13 @@ async def test_a_decoder_that_dies_ends_its_own_stream(
     await until(lambda: not decoders())
 
 
-@pytest.mark.parametrize("most", [12_000_000, 20_000_000], ids=["no-frame", "no-thread"])
-async def test_a_decoder_that_takes_too_much_memory_says_so(monkeypatch: pytest.MonkeyPatch, most: int) -> None:
+@pytest.mark.parametrize(
+    ("most", "pixels"), [(12_000_000, "yuv420p"), (30_000_000, "yuv420p10le")], ids=["8-bit", "10-bit"]
+)
+async def test_a_decoder_that_takes_too_much_memory_says_so(monkeypatch, most, pixels):
     monkeypatch.setattr(decoder_process, "_LEAST_BYTES", most)
     monkeypatch.setattr(decoder_process, "_BYTES_PER_PIXEL", 0)
-    _, error = await decoded(large_video())
+    _, error = await decoded(large_video(pixels))
     assert type(error) is ItemTooLargeError
     assert "memory" in str(error)
 

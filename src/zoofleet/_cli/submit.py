@@ -147,10 +147,10 @@ def submit(
     folder, in natural order.
 
     Videos run as a job of their own, in segments on several workers, with one
-    line per frame. If all models classify clips and no frame option is given,
-    each video is one item. --manifest may name a video or a pattern such as
-    's3://bucket/*.mp4'. To treat a list or folder manifest as videos, pass a
-    frame option such as --frame-step 1.
+    line per frame and model. If all models classify clips and no frame option
+    is given, each video is one item. --manifest may name a video or a pattern
+    such as 's3://bucket/*.mp4'. To treat a list or folder manifest as videos,
+    pass a frame option such as --frame-step 1.
 
     A manifest may have millions of items; the total grows while the scheduler
     reads it. Paths for --manifest, its --skip-done and --output-uri are on the

@@ -18,6 +18,7 @@ from tests.support.scheduler.queue_steps import MODEL
 from tests.support.waiting import until
 
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._wire.calls import Ending
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet.scheduler import Scheduler, SchedulerConfig
@@ -73,8 +74,12 @@ class Client:
     async def create(
         self, items: Iterable[bytes | vision_pb2.Item], *models: str, request_id: str = "", **fields: Any
     ) -> str:
-        job = await self.jobs.CreateJob(messages(job_of(*models, **fields), items, request_id))
-        return str(job.name)
+        call = self.jobs.CreateJob(messages(job_of(*models, **fields), items, request_id))
+        ending = Ending(call)
+        try:
+            return str((await call).name)
+        except grpc.aio.AioRpcError as error:  # a write that races with a refusal replaces its status
+            raise ending.restore(error) from None
 
     async def get(self, name: str) -> jobs_pb2.Job:
         job: jobs_pb2.Job = await self.jobs.GetJob(jobs_pb2.GetJobRequest(name=name))

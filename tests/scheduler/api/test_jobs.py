@@ -150,7 +150,7 @@ async def test_the_same_request_makes_one_job(cluster: Cluster) -> None:
     both = await asyncio.gather(*(client.create([b"c"], request_id=str(uuid.UUID(int=1))) for _ in range(4)))
     assert len(set(both)) == 1
     for items, fields in (([b"a"], {}), ([b"a", b"c"], {}), ([b"a", b"b"], {"priority": 1})):
-        error = await failure(client.jobs.CreateJob(messages(job_of(**fields), items, request_id)))
+        error = await failure(client.upload(messages(job_of(**fields), items, request_id)))
         assert type(error) is errors.AlreadyExistsError and "request_id" in str(error)
     assert len((await client.jobs.ListJobs(jobs_pb2.ListJobsRequest())).jobs) == 2
 
@@ -158,13 +158,13 @@ async def test_the_same_request_makes_one_job(cluster: Cluster) -> None:
 async def test_quotas_tell_when_to_try_again(cluster: Cluster) -> None:
     await cluster.start(max_tenant_jobs=1, max_job_items=5, max_tenant_bytes=1000)
     client = cluster.client
-    error = await failure(client.jobs.CreateJob(messages(job_of(), [b"x"] * 6)))
+    error = await failure(client.upload(messages(job_of(), [b"x"] * 6)))
     assert isinstance(error, errors.ResourceExhaustedError) and "5 items" in str(error)
-    error = await failure(client.jobs.CreateJob(messages(job_of(), [bytes(900)] * 2)))
+    error = await failure(client.upload(messages(job_of(), [bytes(900)] * 2)))
     assert isinstance(error, errors.ResourceExhaustedError) and error.retry_after
     request_id = str(uuid.uuid4())
     name = await client.create([b"x"], request_id=request_id)
-    error = await failure(client.jobs.CreateJob(messages(job_of(), [b"x"])))
+    error = await failure(client.upload(messages(job_of(), [b"x"])))
     assert isinstance(error, errors.ResourceExhaustedError) and error.retry_after
     assert await client.create([b"x"], request_id=request_id) == name  # nothing new, so nothing to refuse
     await client.create([b"x"], tenant="other")

@@ -63,7 +63,7 @@ def listing(names: Iterable[str]) -> list[str]:
 
 
 async def create(client: RawClient, uri: str, *models: str, request_id: str = "", **fields: Any) -> str:
-    job = await client.jobs.CreateJob(
+    job = await client.upload(
         iter(
             [
                 jobs_pb2.CreateJobRequest(spec=jobs_pb2.JobSpec(job=job_of(*models, **fields), request_id=request_id)),
@@ -296,7 +296,7 @@ async def test_items_and_a_manifest_do_not_go_together(cluster: Cluster, tmp_pat
     item.item.media.add(data=b"x")
     for messages in ([spec, item, manifest], [spec, manifest, item], [spec, manifest, manifest]):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await cluster.client.jobs.CreateJob(iter(messages))
+            await cluster.client.upload(iter(messages))
         assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
     assert await left_over(cluster.store) <= {"bytes", "mending"}
 

@@ -90,7 +90,7 @@ async def check(client: Client, name: str, folder: Path) -> jobs_pb2.Job:
 
 async def failure(client: Client, output: jobs_pb2.Output, **fields: Any) -> errors.ZoofleetError:
     with pytest.raises(errors.ZoofleetError) as caught, typed_errors():
-        await client.jobs.CreateJob(messages(job_of(output=output, **fields), [b"x"]))
+        await client.upload(messages(job_of(output=output, **fields), [b"x"]))
     return caught.value
 
 

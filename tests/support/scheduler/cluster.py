@@ -74,10 +74,15 @@ class Client:
     async def create(
         self, items: Iterable[bytes | vision_pb2.Item], *models: str, request_id: str = "", **fields: Any
     ) -> str:
-        call = self.jobs.CreateJob(messages(job_of(*models, **fields), items, request_id))
+        job = await self.upload(messages(job_of(*models, **fields), items, request_id))
+        return str(job.name)
+
+    async def upload(self, requests: Any) -> jobs_pb2.Job:
+        """Call `CreateJob`, and keep the status of a refusal as the product's client does."""
+        call = self.jobs.CreateJob(requests)
         ending = Ending(call)
         try:
-            return str((await call).name)
+            return await call
         except grpc.aio.AioRpcError as error:  # a write that races with a refusal replaces its status
             raise ending.restore(error) from None
 

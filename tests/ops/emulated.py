@@ -38,13 +38,16 @@ def build(target: Path, source: Path = ROOT / "csrc" / "kernels.cu") -> Path:
     return target
 
 
-def sanitized(folder: Path, source: str) -> Path:
-    """Build one file of csrc/ with sanitizers, into a library that takes all other kernels from the installed one."""
+def assert_pass_sanitized(folder: Path, source: str, count: int, *arguments: str) -> None:
+    """Assert that `count` tests pass with one file of csrc/ under sanitizers; other kernels are the installed ones."""
     options = ["-std=c++17", "-O1", "-g1", "-fPIC", f"-fsanitize={_SANITIZERS}", "-fno-sanitize-recover=all"]
     library, others = folder / "watched.so", Path(_library.cpu._name)
     command = ["g++", *options, "-shared", ROOT / "csrc" / source, "-Wl,--no-as-needed", others]
     subprocess.run([*command, f"-Wl,-rpath,{others.parent}", "-o", library], check=True)
-    return library
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(_library.OVERRIDE, str(library))
+        result = run_watched(library, *arguments)
+    assert result.returncode == 0 and f"{count} passed" in result.stdout, result.stdout[-5000:] + result.stderr[-5000:]
 
 
 def load(path: Path, *, falling: bool) -> _cuda.Kernels:

@@ -8,7 +8,6 @@ import torch
 from tests.ops import emulated
 from torch.nn import functional
 
-from zoofleet.models.ops import _library
 from zoofleet.models.ops._bytes import resize_like_opencv, resize_like_torch
 
 
@@ -42,8 +41,5 @@ def test_planar_pixels_are_refused(resize):
 
 
 @pytest.mark.slow
-def test_sanitizers_find_nothing(tmp_path, monkeypatch):
-    library = emulated.sanitized(tmp_path, "bilinear.cpp")
-    monkeypatch.setenv(_library.OVERRIDE, str(library))
-    result = emulated.run_watched(library, __file__, "-k", "equal")
-    assert result.returncode == 0 and "12 passed" in result.stdout, result.stdout[-5000:] + result.stderr[-5000:]
+def test_sanitizers_find_nothing(tmp_path):
+    emulated.assert_pass_sanitized(tmp_path, "bilinear.cpp", 12, __file__, "-k", "equal")

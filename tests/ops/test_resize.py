@@ -12,7 +12,7 @@ from tests.ops import emulated
 from torch import Tensor
 
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.models.ops import _library, _reference, resize_normalize
+from zoofleet.models.ops import _reference, resize_normalize
 from zoofleet.models.ops._bytes import look_up, resize_bytes
 
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
@@ -151,12 +151,9 @@ def test_bytes_of_any_view_equal_pillows(mode):
 
 
 @pytest.mark.slow
-def test_sanitizers_find_nothing(tmp_path, monkeypatch):
+def test_sanitizers_find_nothing(tmp_path):
     """Upright views take the AVX2 code where there is any, and rotated ones the portable code."""
-    library = emulated.sanitized(tmp_path, "resize.cpp")
-    monkeypatch.setenv(_library.OVERRIDE, str(library))
-    result = emulated.run_watched(library, __file__, "-k", "any_view")
-    assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout[-5000:] + result.stderr[-5000:]
+    emulated.assert_pass_sanitized(tmp_path, "resize.cpp", 2, __file__, "-k", "any_view")
 
 
 @pytest.mark.parametrize("memory_format", [torch.channels_last, torch.contiguous_format])

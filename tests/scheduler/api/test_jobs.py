@@ -16,7 +16,7 @@ from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
 from tests.support.waiting import until
 
 from zoofleet import errors
-from zoofleet._wire.calls import Ending, typed_errors
+from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.status import from_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -32,10 +32,7 @@ async def failure(call: Any) -> ZoofleetError:
 
 
 async def create_failure(client: Client, *requests: jobs_pb2.CreateJobRequest) -> ZoofleetError:
-    call = client.jobs.CreateJob(iter(requests))
-    with pytest.raises(ZoofleetError) as caught, typed_errors(Ending(call)):
-        await call
-    return caught.value
+    return await failure(client.upload(iter(requests)))
 
 
 def spec(request_id: str = "", **fields: Any) -> jobs_pb2.CreateJobRequest:

@@ -39,17 +39,23 @@ def test_a_full_disk_is_named_and_jobs_resume_when_there_is_space(tmp_path, medi
                     with pytest.raises(ResourceExhaustedError, match=r"data disk is almost full .* --manifest"):
                         client.create_job((os.urandom(size) for _ in range(40_000_000 // size)), [TASK])
                     assert "redis-server" not in up.log.read_text()
-                job = patient.create_job([(media / "rocket.jpg").read_bytes()] * 3, [TASK])
-                patient.pause_job(job.name)
 
-                fill(up.data_dir / "ballast")
-                block_until(lambda: f"the disk that holds {up.data_dir}" in up.log.read_text(), "up names the disk")
+                worker = up.child("worker")
+                worker.suspend()  # a finished item's blob is deleted, which would free space
+                try:
+                    job = patient.create_job([(media / "rocket.jpg").read_bytes()] * 3, [TASK])
+                    fill(up.data_dir / "ballast")
+                    with suppress(UnavailableError):  # Redis exits when a write needs another page
+                        for number in range(1000):
+                            client.update_job(job.name, priority=number % 2)
+                    block_until(lambda: f"the disk that holds {up.data_dir}" in up.log.read_text(), "up names the disk")
+                finally:
+                    worker.resume()
                 with pytest.raises(UnavailableError, match="its disk is full"):
                     client.get_job(job.name)
                 assert not [process for process in up.children() if process.name() == "redis-server"]
 
                 (up.data_dir / "ballast").unlink()
-                patient.resume_job(job.name)
                 assert [result.error for result in patient.read_results(job.name)] == [None] * 3
                 assert up.log.read_text().count("restarting redis-server") == 1
         finally:

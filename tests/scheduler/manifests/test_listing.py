@@ -13,6 +13,7 @@ from tests.support.waiting import until
 from zoofleet import AsyncClient, Classify, ClassifyClip, EstimateFlow, JobState, Manifest
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._serving.storage.storage import Storage
+from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
@@ -68,6 +69,17 @@ async def test_a_folder_manifest_selects_what_submit_does_from_any_item_on(tmp_p
     assert (len(items), skipped) == (len(taken), Counter(inputs.left.values()))
     for start in range(1, len(items) + 1):
         assert await rest_of(storage, spec, items[:start]) == (items[start:], skipped)
+
+
+@pytest.mark.parametrize("target", ["bad.jpg", "1.jpg/below", "missing", "x" * 300])
+def test_a_link_that_cannot_be_followed_is_an_item(tmp_path, target):
+    make(tmp_path, ["1.jpg", "z.jpg"], b"\x89PNG")
+    (tmp_path / "bad.jpg").symlink_to(target)
+    top = f"{tmp_path.as_uri()}/"
+    storage = Storage([top])
+    assert listed(storage, spec_of(top)) == ([f"{top}1.jpg", f"{top}bad.jpg", f"{top}z.jpg"], {})
+    with pytest.raises((InvalidArgumentError, NotFoundError, PermissionDeniedError)):
+        storage.read(f"{top}bad.jpg", 9)
 
 
 def test_buckets_are_filtered_by_name_and_patterns_with_a_suffix_are_not():

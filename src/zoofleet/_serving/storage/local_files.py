@@ -226,12 +226,19 @@ def _entries(folder: int) -> Iterator[str]:
                     # A folder that may not be read is listed like a file, whose reader then learns why.
                     is_open = os.access(entry.name, os.R_OK | os.X_OK, dir_fd=readable)
                     yield f"{entry.name}/" if is_open else entry.name
-                elif entry.is_dir():
-                    yield entry.name + LINK_MARK
-                elif entry.is_file() or entry.is_symlink():
+                elif entry.is_symlink():
+                    yield entry.name + LINK_MARK if _links_to_folder(entry) else entry.name
+                elif entry.is_file():
                     yield entry.name
     finally:
         os.close(readable)
+
+
+def _links_to_folder(link: os.DirEntry[str]) -> bool:
+    try:
+        return link.is_dir()
+    except OSError:  # such as a loop, which fails one item instead of the listing
+        return False
 
 
 def _sync(folder: int) -> None:

@@ -192,6 +192,8 @@ def test_a_long_strip_is_refused():
         (Preprocessing(resize_mode="squash"), (0, 3, 0, 0), "set input_size"),
         (Preprocessing(320, resize_mode="letterbox"), (1, 3, 640, 640), "takes only 640 x 640"),
         (Preprocessing(resize_mode="shorter-side"), (1, 3, 800, 800), "shorter-side gives other sizes"),
+        (Preprocessing(200, resize_mode="letterbox", stride=32), (0, 3, 0, 0), "multiples of the stride, 32"),
+        (Preprocessing(64, input_width=200, resize_mode="letterbox", stride=32), (0, 3, 0, 0), "is 200 x 64"),
         (Preprocessing(resize_size=200, resize_mode="center-crop"), (1, 3, 224, 224), "at least the input size"),
     ],
 )

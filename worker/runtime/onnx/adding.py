@@ -119,6 +119,11 @@ def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
     columns = given.input_width or (width if height != width else 0) or rows
     if height not in (0, rows) or width not in (0, columns):
         raise InvalidArgumentError(f"the input size is {columns} x {rows}, but {fixed}", "input_size")
+    if given.stride and (rows % given.stride or columns % given.stride):
+        raise InvalidArgumentError(
+            f"the input size (--input-size) is {columns} x {rows}; accepted: multiples of the stride, {given.stride}",
+            "input_size",
+        )
     if given.resize_size and given.resize_size < max(rows, columns):
         raise InvalidArgumentError(
             f"resize_size is {given.resize_size}; accepted: at least the input size, {max(rows, columns)}",

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
+from contextlib import suppress
 from unittest.mock import Mock
+from urllib.parse import urlsplit
 
 import psutil
 import pytest
+from tests.support.waiting import TIMEOUT
 
 from zoofleet._serving.storage import rtsp
 from zoofleet._serving.storage.rtsp import LiveSources
@@ -35,6 +39,22 @@ async def test_who_is_cancelled_at_any_step_leaves_no_listener(monkeypatch: pyte
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         assert listening() == before, f"after {steps} steps"
+
+
+@pytest.mark.parametrize("steps", range(8))
+async def test_a_connection_that_arrives_as_the_relay_ends_is_closed(monkeypatch, steps):
+    async def connect(*_):
+        return asyncio.StreamReader(), Mock()
+
+    monkeypatch.setattr(LiveSources, "_connect", connect)
+    with socket.socket() as player:
+        async with LiveSources(["rtsp://"], []).relay("rtsp://camera.example/a") as url:
+            player.connect(("127.0.0.1", urlsplit(url).port))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+        player.setblocking(False)
+        with suppress(ConnectionResetError):
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(player, 1), TIMEOUT) == b""
 
 
 async def test_a_frozen_event_loop_does_not_make_a_source_silent(monkeypatch):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+import socket
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -77,15 +78,9 @@ class LiveSources:
             source = await self._connect(parts, checked_fingerprint(fingerprint, uri))
         relay = _Relay(uri, *source)
         try:
-            # Not listening yet: who is cancelled as it begins to would leave it behind.
-            server = await asyncio.start_server(relay.accept, "127.0.0.1", 0, start_serving=False)
-            async with server:
-                port = server.sockets[0].getsockname()[1]
-                login, at, _ = parts.netloc.rpartition("@")
-                relay.server = server
-                await server.start_serving()
-                yield parts._replace(scheme="rtsp", netloc=f"{login}{at}127.0.0.1:{port}").geturl()
-                relay.check()
+            login, at, _ = parts.netloc.rpartition("@")
+            yield parts._replace(scheme="rtsp", netloc=f"{login}{at}127.0.0.1:{relay.listen()}").geturl()
+            relay.check()
         finally:
             await relay.close()
 
@@ -131,7 +126,7 @@ class _Relay:
     """Passes bytes between FFmpeg and a source."""
 
     def __init__(self, uri: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.server: asyncio.Server | None = None
+        self._listener: socket.socket | None = None
         self._uri = uri
         self._reader = reader
         self._writer = writer
@@ -139,8 +134,8 @@ class _Relay:
         """What the source has answered so far; None once it plays."""
         self._error: Exception | None = None
         self._serving: asyncio.Task[None] | None = None
-        self._player: asyncio.StreamWriter | None = None
-        """The connection to FFmpeg."""
+        self._player: socket.socket | None = None
+        """The connection from FFmpeg, until `_serve` takes it over."""
 
     def check(self) -> None:
         """Raise what has ended the connection, if it was not FFmpeg or if FFmpeg's error would not name the remedy."""
@@ -159,16 +154,32 @@ class _Relay:
                 "supported; set the camera to MD5"
             )
 
-    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve FFmpeg until one side ends, and nobody else on this machine."""
-        if self._serving is not None or self.server is None:
-            writer.close()
-            return
-        self.server.close()
-        self._player = writer
-        self._serving = asyncio.create_task(self._serve(reader, writer))
+    def listen(self) -> int:
+        """Accept one connection, FFmpeg's, at the returned port of 127.0.0.1."""
+        # An asyncio.Server would leak a connection that arrives just as it is closed.
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
+        return int(self._listener.getsockname()[1])
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            self._player, _ = listener.accept()
+        except OSError as error:
+            self._error = error
+        else:
+            self._serving = asyncio.create_task(self._serve())
+        self._stop_listening()
+
+    def _stop_listening(self) -> None:
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener.close()
+            self._listener = None
+
+    async def _serve(self) -> None:
+        player, self._player = self._player, None
+        reader, writer = await asyncio.open_connection(sock=player)
         asking = asyncio.create_task(self._ask(reader))
         try:
             while data := await self._receive():
@@ -183,13 +194,13 @@ class _Relay:
 
     async def close(self) -> None:
         """End both connections, and take none that FFmpeg has only begun."""
-        self.server = None
+        self._stop_listening()
         self._writer.close()
+        if self._player is not None:  # a task that is cancelled before its first step closes nothing
+            self._player.close()
         if self._serving is not None:
             self._serving.cancel()
             await asyncio.gather(self._serving, return_exceptions=True)
-        if self._player is not None:  # a task that is cancelled before its first step closes nothing
-            self._player.close()
 
     async def _ask(self, reader: asyncio.StreamReader) -> None:
         with suppress(OSError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import socket
@@ -27,3 +28,12 @@ def free_port() -> int:
         if len(_reserved) > _MAX_RESERVED:
             os.close(_reserved.popleft())
         return port
+
+
+async def close_server(server: asyncio.Server) -> None:
+    """Close a server whose clients may still connect. `close` alone leaks a connection that has just been accepted."""
+    for listener in server.sockets:
+        asyncio.get_running_loop().remove_reader(listener.fileno())
+    for _ in range(3):  # the steps from `accept` to the connection's handler
+        await asyncio.sleep(0)
+    server.close()

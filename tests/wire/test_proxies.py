@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 import grpc.aio
 import pytest
+from tests.support.ports import close_server
 
 from zoofleet import AsyncClient
 from zoofleet._serving.auth.settings import SecuritySettings
@@ -40,6 +41,7 @@ async def requests(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[asyncio.Que
         for name in ("http_proxy", "https_proxy"):
             monkeypatch.setenv(name, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
         yield lines
+        await close_server(proxy)
 
 
 @pytest.fixture

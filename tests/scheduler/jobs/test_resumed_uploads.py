@@ -13,6 +13,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from tests.support.ports import close_server
 from tests.support.scheduler.cluster import Cluster, job_of, messages
 from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import MODEL, left_over, stored_bytes
@@ -45,7 +46,7 @@ class Cutter:
         try:
             yield self
         finally:
-            server.close()
+            await close_server(server)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         there, back = await asyncio.open_connection(self.host, self.port)

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, TypeAlias
 
+from tests.support.ports import close_server
+
 Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _READ: Final = 256 * 1024
@@ -56,7 +58,7 @@ class FaultProxy:
         """Listen no more and end all connections."""
         self.heal()
         if self._server is not None:
-            self._server.close()
+            await close_server(self._server)
         while self._passing:
             self.cut()
             await asyncio.wait(self._passing, timeout=0.1)

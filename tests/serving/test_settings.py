@@ -7,7 +7,6 @@ import dataclasses
 import functools
 import os
 import re
-import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -17,6 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 from tests.support.forked import PYTHON
+from tests.support.ports import free_port
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -280,9 +280,7 @@ app()
 @pytest.fixture
 def worker(tmp_path: Path) -> Iterator[tuple[str, Path]]:
     """A worker process all of whose settings are variables: its address, and a file with the sizes of its batches."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     variables = {
         "ZOOFLEET_WORKER_ADDRESS": address,
         "ZOOFLEET_STANDALONE": "1",

@@ -10,7 +10,6 @@ import asyncio
 import os
 import random
 import re
-import socket
 import subprocess
 import sys
 import tempfile
@@ -21,6 +20,7 @@ from pathlib import Path
 import grpc.aio
 import psutil
 from tests.support.camera import Camera
+from tests.support.ports import free_port
 from tests.support.video_files import KINDS
 from tests.support.waiting import until
 from tests.support.worker.calls import analyze
@@ -114,8 +114,7 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=500)
     parser.add_argument("--seed", type=int, default=random.randrange(1000))
     arguments = parser.parse_args()
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     with tempfile.TemporaryDirectory() as folder:
         camera = Camera(Path(folder))
         command = [sys.executable, "-m", "zoofleet", "worker", "--standalone", "--address", address]

@@ -7,11 +7,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from tests.support.worker.calls import small_clip
 
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
+
+
+@pytest.fixture(autouse=True)
+def seed() -> None:
+    """Give each test the same random numbers, whatever ran before it."""
+    torch.manual_seed(0)
 
 
 @pytest.fixture

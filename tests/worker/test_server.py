@@ -19,6 +19,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from PIL import Image
 from tests.support.forked import PYTHON
 from tests.support.odd_media import clip_with_latin1_tags, odd_images
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from tests.support.worker.calls import item, run
 
@@ -52,9 +53,7 @@ def small(path: Path) -> bytes:
 @contextlib.asynccontextmanager
 async def process(grace: float) -> AsyncIterator[tuple[Process, str]]:
     """A worker process, once it is healthy, and its address."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     program = (PYTHON, "-c", _PROGRAM, address, str(grace))
     worker = await asyncio.create_subprocess_exec(*program, stderr=asyncio.subprocess.PIPE)
     try:

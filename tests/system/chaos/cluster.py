@@ -9,7 +9,6 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -23,6 +22,7 @@ from typing import Any, Final
 
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
+from tests.support.ports import free_port
 from tests.system.chaos.checks import Emptying
 from tests.system.chaos.plans import ITEM_ID
 from tests.system.chaos.proxy import FaultProxy
@@ -62,17 +62,6 @@ _REACH: Final = 8.0
 _AT_FDCWD: Final = -100
 _EXCHANGE: Final = 2
 """RENAME_EXCHANGE of renameat2(2)."""
-
-
-def _free_ports(count: int) -> list[int]:
-    """Ports that nobody listens at, below those that outgoing connections take while a process is down."""
-    ports: list[int] = []
-    while len(ports) < count:
-        port = random.randint(20_000, 30_000)
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            ports.append(port)
-    return ports
 
 
 class Child:
@@ -176,7 +165,7 @@ class Cluster:
         self._redis_thread = ThreadPoolExecutor(1)
         self._keepers: list[asyncio.Task[None]] = []
         self.redis_proxies = [FaultProxy(self._connect_redis) for _ in range(2)]
-        ports = _free_ports(5)
+        ports = [free_port() for _ in range(5)]
         self.scheduler_addresses = [f"127.0.0.1:{port}" for port in ports[:2]]
         self.fronts = [_proxy_to(port) for port in ports[:2]]
         self.worker_proxies = [_proxy_to(port) for port in ports[2:]]

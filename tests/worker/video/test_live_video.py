@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import socket
 import time
 from collections.abc import AsyncIterator, Iterator
 from itertools import pairwise
@@ -13,6 +12,7 @@ import psutil
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from tests.support.camera import Camera
+from tests.support.ports import free_port
 from tests.support.worker import slow_live
 from tests.support.worker.calls import analyze
 from tests.system.video_soak import soak
@@ -95,8 +95,7 @@ async def test_key_frames_of_a_camera_are_where_they_are_among_all(worker: Worke
 
 @pytest.mark.slow
 async def test_a_camera_is_watched_on_where_the_worker_restarts(camera: Camera) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     config = WorkerConfig(schedulers=(), device="cpu", threads=1, uri_prefixes=(camera.uri,), address=address)
     client = AsyncClient(address)
     task = VideoTask(Detect("ssdlite320_mobilenet_v3_large@SHAPES_V1", score_threshold=0, max_detections=3), track=True)

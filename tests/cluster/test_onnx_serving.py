@@ -17,6 +17,7 @@ from PIL import Image
 from tests.support import onnx_graphs as graphs
 from tests.support.client.up import Up
 from tests.support.onnx_graphs import CHANNELS, COLORS, LETTERBOX, SQUASH, UNIT, picture
+from tests.support.waiting import block_until
 
 from zoofleet import (
     Classify,
@@ -279,7 +280,12 @@ def test_a_killed_process_is_replaced_and_an_unloaded_one_ends(up, client, class
     assert job(client, [BLUE], Classify(classifier))[0].categories[0] == "blue"
     (process,) = processes(worker) - killed
     check_scenes(client, detector)
-    loaded = [one for model in client.list_models() for one in model.loaded_models if one.model.startswith("onnx_")]
-    assert {plan.name for one in loaded for plan in one.plans} == {"ONNX Runtime CPU"}
+    pinned = [client.get_weights(model).pinned_model for model in (classifier, detector)]
+
+    def loaded():
+        return [one for model in client.list_models() for one in model.loaded_models if one.model in pinned]
+
+    block_until(lambda: len(loaded()) == 2, "no heartbeat reports both models")
+    assert {plan.name for one in loaded() for plan in one.plans} == {"ONNX Runtime CPU"}
     client.unload_model(classifier)
     assert not process.is_running()

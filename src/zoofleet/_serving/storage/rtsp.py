@@ -165,6 +165,7 @@ class _Relay:
     def _accept(self, listener: socket.socket) -> None:
         try:
             self._player, _ = listener.accept()
+            self._player.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or small packets would wait
         except OSError as error:
             self._error = error
         else:

@@ -17,13 +17,18 @@ from zoofleet._serving.storage import rtsp
 from zoofleet._serving.storage.rtsp import LiveSources
 
 
-async def test_who_is_cancelled_at_any_step_leaves_no_listener(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def sources(monkeypatch: pytest.MonkeyPatch) -> LiveSources:
+    """Live sources that connect at once and send nothing."""
+
     async def connect(*_: object) -> tuple[asyncio.StreamReader, Mock]:
         return asyncio.StreamReader(), Mock()
 
     monkeypatch.setattr(LiveSources, "_connect", connect)
-    sources = LiveSources(["rtsp://"], [])
+    return LiveSources(["rtsp://"], [])
 
+
+async def test_who_is_cancelled_at_any_step_leaves_no_listener(sources: LiveSources) -> None:
     async def watch() -> None:
         async with sources.relay("rtsp://camera.example/a"):
             await asyncio.Event().wait()
@@ -42,13 +47,9 @@ async def test_who_is_cancelled_at_any_step_leaves_no_listener(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("steps", range(8))
-async def test_a_connection_that_arrives_as_the_relay_ends_is_closed(monkeypatch, steps):
-    async def connect(*_):
-        return asyncio.StreamReader(), Mock()
-
-    monkeypatch.setattr(LiveSources, "_connect", connect)
+async def test_a_connection_that_arrives_as_the_relay_ends_is_closed(sources, steps):
     with socket.socket() as player:
-        async with LiveSources(["rtsp://"], []).relay("rtsp://camera.example/a") as url:
+        async with sources.relay("rtsp://camera.example/a") as url:
             player.connect(("127.0.0.1", urlsplit(url).port))
             for _ in range(steps):
                 await asyncio.sleep(0)

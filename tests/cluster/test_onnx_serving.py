@@ -280,12 +280,12 @@ def test_a_killed_process_is_replaced_and_an_unloaded_one_ends(up, client, class
     assert job(client, [BLUE], Classify(classifier))[0].categories[0] == "blue"
     (process,) = processes(worker) - killed
     check_scenes(client, detector)
-    pinned = [client.get_weights(model).pinned_model for model in (classifier, detector)]
+    pinned = {client.get_weights(model).pinned_model for model in (classifier, detector)}
 
     def loaded():
-        return [one for model in client.list_models() for one in model.loaded_models if one.model in pinned]
+        return [one for model in client.list_models() for one in model.loaded_models if one.model.startswith("onnx_")]
 
-    block_until(lambda: len(loaded()) == 2, "no heartbeat reports both models")
+    block_until(lambda: pinned <= {one.model for one in loaded()}, "no heartbeat reports both models")
     assert {plan.name for one in loaded() for plan in one.plans} == {"ONNX Runtime CPU"}
     client.unload_model(classifier)
     assert not process.is_running()

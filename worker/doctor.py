@@ -39,7 +39,7 @@ def _gpus() -> Iterator[Finding]:
         yield Finding("CUDA", Verdict.ABSENT, "no GPU; workers run on the CPU")
         return
     try:
-        from zoofleet.worker.runtime.gpu_probe import probe
+        from zoofleet.worker.runtime.device.gpu_probe import probe
     except KernelLibraryError:  # reported for the CPU
         return
     findings = [probe(index) for index in range(count or 1)]

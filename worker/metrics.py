@@ -14,8 +14,8 @@ from zoofleet._serving.telemetry.metrics import build_info, counter, gauge, hist
 from zoofleet.worker.api.custom_weights import WorkerWeights
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.engine.pipeline import Pipeline
-from zoofleet.worker.runtime.devices import device_memory
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.device.devices import device_memory
 from zoofleet.worker.runtime.onnx import process
 
 __all__ = ["WorkerMetrics"]

@@ -48,10 +48,10 @@ from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.registration import Registration
-from zoofleet.worker.runtime.devices import device_memory, divide_memory, find_device, free_memory, runs_on
-from zoofleet.worker.runtime.host_offload import HostTier
-from zoofleet.worker.runtime.memory import trim_pinned
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.host_offload import HostTier
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.device.devices import device_memory, divide_memory, find_device, free_memory, runs_on
+from zoofleet.worker.runtime.device.memory import trim_pinned
 
 if TYPE_CHECKING:
     from zoofleet._serving.telemetry.metrics import MetricsServer

@@ -53,9 +53,9 @@ def worker(settings: dict[str, Any]) -> None:
     import torch
 
     from zoofleet.worker import WorkerConfig, serve
-    from zoofleet.worker.runtime import model_cache as residency
-    from zoofleet.worker.runtime import task_runners as runners
-    from zoofleet.worker.runtime.runner import Prepared
+    from zoofleet.worker.runtime.cache import model_cache as residency
+    from zoofleet.worker.runtime.runners import task_runners as runners
+    from zoofleet.worker.runtime.runners.runner import Prepared
 
     seconds, seconds_by_model = settings.pop("seconds"), settings.pop("seconds_by_model", {})
     scores = torch.zeros(1000)

@@ -28,8 +28,8 @@ from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.plans.trial import Trial
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.plan import EXACT, PlanState
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.runners.plan import EXACT, PlanState
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "docs" / "data" / "plans.json"

@@ -31,8 +31,8 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.engine.items import DecodedItem
 from zoofleet.worker.engine.pipeline import Pipeline, Spec
-from zoofleet.worker.runtime.model_cache import Residency
-from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.runners.task_runners import runner_type
 
 SIDE = 128
 """Pixels a side of each image."""

@@ -24,7 +24,7 @@ from zoofleet.worker.plans.assembly import assemble
 from zoofleet.worker.plans.candidates import DTYPES, Rung
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
-from zoofleet.worker.runtime.loading import runner_of
+from zoofleet.worker.runtime.cache.loading import runner_of
 
 WEIGHTS: Final = "https://huggingface.co/timm/{}.a1_in1k/resolve/main/model.safetensors"
 BUILDERS: Final = ("resnet18", "resnet50")

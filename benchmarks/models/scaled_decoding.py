@@ -28,9 +28,9 @@ from zoofleet._evaluate import open_dataset
 from zoofleet.models import _hub, get_model
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.items import EncodedItem
-from zoofleet.worker.runtime.loading import make_runner, runner_of
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.runner import Runner
+from zoofleet.worker.runtime.cache.loading import make_runner, runner_of
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Runner
 
 CPU: Final = torch.device("cpu")
 DETECTOR: Final = "ssdlite320_mobilenet_v3_large@SHAPES_V1"

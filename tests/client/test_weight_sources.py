@@ -15,7 +15,7 @@ from zoofleet._client.checkpoints import fetch_checkpoint
 from zoofleet._client.label_files import read_labels
 from zoofleet._client.timm_config import _described
 from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
-from zoofleet.worker.runtime.labels import with_labels
+from zoofleet.worker.runtime.weights.labels import with_labels
 
 NAMES = ("boulon, M6", "ナット", "шайба")
 DETECTOR = "fasterrcnn_resnet50_fpn"

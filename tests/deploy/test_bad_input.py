@@ -11,7 +11,7 @@ import pytest
 
 from zoofleet._catalog.download import fetch
 from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
-from zoofleet.worker.runtime.devices import find_device
+from zoofleet.worker.runtime.device.devices import find_device
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "kubernetes.md").read_text(encoding="utf-8")
 

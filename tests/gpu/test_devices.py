@@ -17,7 +17,7 @@ from zoofleet._local import up
 from zoofleet._serving.findings import Verdict
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.worker.doctor import look_at_devices
-from zoofleet.worker.runtime.devices import find_device
+from zoofleet.worker.runtime.device.devices import find_device
 from zoofleet.worker.server import POISONED_EXIT_CODE
 
 TASK = Classify("squeezenet1_1@random")

@@ -13,7 +13,7 @@ from tests.support.worker.calls import small_clip
 from tests.support.worker.on_gpu import picture, serving
 
 from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FlowEncoding, Segment, _catalog
-from zoofleet.worker.runtime import loading
+from zoofleet.worker.runtime.cache import loading
 
 FAMILIES = [name for name in reference.smallest_of_each_file() if not name.startswith("quantized_")]
 QUICK = ("shufflenet_v2_x0_5",)

@@ -17,7 +17,7 @@ from zoofleet.worker.plans import planner
 from zoofleet.worker.plans.assembly import Part, assemble
 from zoofleet.worker.plans.candidates import ladder
 from zoofleet.worker.plans.trial import Trial, best_of
-from zoofleet.worker.runtime.plan import Plan, PlanState, PlanStatus
+from zoofleet.worker.runtime.runners.plan import Plan, PlanState, PlanStatus
 
 MODEL = "shufflenet_v2_x0_5@random"
 EXACT, FAST = (Classify(MODEL, embed=True, precision=each) for each in (Precision.EXACT, Precision.FAST))

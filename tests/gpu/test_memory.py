@@ -17,7 +17,7 @@ from zoofleet.errors import ResourceExhaustedError
 from zoofleet.worker import server
 from zoofleet.worker.engine import batch_sizes
 from zoofleet.worker.plans.engines.graphs import CudaCapture
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ from tests.support.worker.on_gpu import serving
 from zoofleet import Detect
 from zoofleet._values.weights import checked_spec
 from zoofleet.v1 import models_pb2
-from zoofleet.worker.runtime.conversion import UPLOAD
+from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
 from zoofleet.worker.runtime.onnx import adding
-from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache, name_of
+from zoofleet.worker.runtime.weights.conversion import UPLOAD
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gpu")]
 

@@ -9,9 +9,9 @@ from PIL import Image
 from zoofleet import models
 from zoofleet._catalog import ModelName
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.loading import runner_of
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.cache.loading import runner_of
+from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 pytestmark = pytest.mark.slow
 

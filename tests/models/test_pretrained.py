@@ -18,8 +18,8 @@ from zoofleet.models import ResNet18_Weights, _hub, resnet18
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.deviation import rounding
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.runtime.loading import runner_of
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.cache.loading import runner_of
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 TIMM: Final = "https://huggingface.co/timm/resnet18.a1_in1k/resolve/main/model.safetensors"
 """A ResNet-18 of "ResNet strikes back" (Wightman et al., 2021), under the Apache licence."""

@@ -39,7 +39,7 @@ from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import ITEM_COUNTS, Pipeline
 from zoofleet.worker.ffmpeg import forkserver
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
 from zoofleet.worker.video.camera_secrets import with_login
 from zoofleet.worker.video.frames import TakenFrame, VideoFrames
 from zoofleet.worker.video.live_frames import LiveFrames

@@ -32,9 +32,9 @@ from zoofleet.errors import (
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.quantization import quantize
-from zoofleet.worker.runtime import conversion
+from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
 from zoofleet.worker.runtime.onnx import adding
-from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache, name_of
+from zoofleet.worker.runtime.weights import conversion
 
 __all__ = ["WorkerWeights", "check_usable"]
 

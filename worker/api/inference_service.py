@@ -25,8 +25,8 @@ from zoofleet.worker.api.inference_response import check_size, response_to
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import ModelCounts, Pipeline, Spec
-from zoofleet.worker.runtime.devices import runs_on
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.device.devices import runs_on
 
 __all__ = ["WorkerInference"]
 

@@ -12,8 +12,8 @@ from zoofleet._serving.handlers import aborting
 from zoofleet._serving.model_api.model_messages import get_model, list_models
 from zoofleet.errors import WorkerNotFoundError
 from zoofleet.v1 import models_pb2, models_pb2_grpc
-from zoofleet.worker.runtime.model_cache import Residency, Resident
-from zoofleet.worker.runtime.plan import PlanStatus
+from zoofleet.worker.runtime.cache.model_cache import Residency, Resident
+from zoofleet.worker.runtime.runners.plan import PlanStatus
 
 __all__ = ["ModelsService", "loaded_model"]
 

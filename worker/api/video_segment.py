@@ -17,7 +17,7 @@ from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.ffmpeg.decode_file import decode_segment
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
 from zoofleet.worker.video.frames import DecodedFrames, TakenFrame, lookahead
 
 __all__ = ["Segments"]

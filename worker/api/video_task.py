@@ -22,9 +22,9 @@ from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import DecodedItem, Item, PreparedItem
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.ffmpeg.motion import Settling
-from zoofleet.worker.runtime.model_cache import Residency
-from zoofleet.worker.runtime.runner import FrameWindow
-from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.runners.runner import FrameWindow
+from zoofleet.worker.runtime.runners.task_runners import runner_type
 from zoofleet.worker.video.frames import TakenFrame
 
 __all__ = ["TaskState", "min_side_for", "task_state"]

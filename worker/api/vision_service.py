@@ -30,7 +30,7 @@ from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
 
 __all__ = ["VisionService"]
 

@@ -21,7 +21,7 @@ from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.items import Item, UnreadItem
 from zoofleet.worker.engine.pipeline import Pipeline, Spec, Work
 from zoofleet.worker.engine.subimages import Subimages
-from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.runtime.runners.task_runners import runner_type
 
 __all__ = ["VisionTask"]
 

@@ -8,7 +8,7 @@ from statistics import median
 from typing import Final
 
 from zoofleet.worker.engine.fair_queue import Group
-from zoofleet.worker.runtime.plan import Plan
+from zoofleet.worker.runtime.runners.plan import Plan
 
 __all__ = ["BatchSizes"]
 

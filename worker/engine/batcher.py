@@ -24,11 +24,11 @@ from zoofleet.worker.engine.costs import ItemCosts
 from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
 from zoofleet.worker.engine.measurements import Measurements
 from zoofleet.worker.engine.recovery import Recovery, drop
-from zoofleet.worker.runtime import overflow
-from zoofleet.worker.runtime.devices import use_threads
-from zoofleet.worker.runtime.plan import Plan
-from zoofleet.worker.runtime.runner import Raw
-from zoofleet.worker.runtime.transfer import Transfer
+from zoofleet.worker.runtime.device import overflow
+from zoofleet.worker.runtime.device.devices import use_threads
+from zoofleet.worker.runtime.device.transfer import Transfer
+from zoofleet.worker.runtime.runners.plan import Plan
+from zoofleet.worker.runtime.runners.runner import Raw
 
 __all__ = ["Batch", "Batcher"]
 

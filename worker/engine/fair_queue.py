@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from zoofleet.errors import ZoofleetError
-from zoofleet.worker.runtime.plan import EXACT, Plan
-from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
 __all__ = ["BULK_SHARE", "Entry", "Group", "Taken", "Turns", "is_late"]
 

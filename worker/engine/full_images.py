@@ -12,7 +12,7 @@ from PIL import Image
 
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.image_decoding import FULL_SIZE_PIXELS, decode_full
+from zoofleet.worker.runtime.images.image_decoding import FULL_SIZE_PIXELS, decode_full
 
 __all__ = ["FullImages"]
 

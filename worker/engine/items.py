@@ -15,7 +15,7 @@ from PIL import Image
 
 from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._values.tasks import Precision
-from zoofleet.worker.runtime.runner import Prepared, Runner
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
 __all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem", "UnreadItem"]
 

@@ -29,12 +29,12 @@ from zoofleet.worker.engine.postprocess_pool import Encoders
 from zoofleet.worker.engine.preprocess_pool import Decoders
 from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.plans.search_client import Serving
-from zoofleet.worker.runtime.devices import find_device, use_threads
-from zoofleet.worker.runtime.loading import warm_up
-from zoofleet.worker.runtime.memory import is_out_of_memory
-from zoofleet.worker.runtime.model_cache import ModelUse, Residency
-from zoofleet.worker.runtime.runner import Raw, Runner
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.cache.loading import warm_up
+from zoofleet.worker.runtime.cache.model_cache import ModelUse, Residency
+from zoofleet.worker.runtime.device.devices import find_device, use_threads
+from zoofleet.worker.runtime.device.memory import is_out_of_memory
+from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.runners.runner import Raw, Runner
 
 __all__ = ["ITEM_COUNTS", "Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
 

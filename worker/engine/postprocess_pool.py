@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from zoofleet.worker.runtime.devices import use_threads
+from zoofleet.worker.runtime.device.devices import use_threads
 
 __all__ = ["Encoders"]
 

@@ -16,9 +16,9 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.worker.engine.fair_queue import Entry, Taken
-from zoofleet.worker.runtime.memory import is_out_of_memory
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.transfer import Transfer
+from zoofleet.worker.runtime.device.memory import is_out_of_memory
+from zoofleet.worker.runtime.device.transfer import Transfer
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 _log: Final = logging.getLogger(__name__)
 

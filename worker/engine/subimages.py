@@ -19,9 +19,9 @@ from zoofleet._values.tasks import Precision
 from zoofleet.errors import ItemTooLargeError, ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.engine.items import DecodedItem, EncodedItem, Item
 from zoofleet.worker.engine.pipeline import Encode, Pipeline, Spec
-from zoofleet.worker.runtime.image_decoding import FULL_SIZE_PIXELS, REDUCED_PIXELS
-from zoofleet.worker.runtime.runner import Prepared, Runner
-from zoofleet.worker.runtime.tiling import Box, Grid, merge
+from zoofleet.worker.runtime.images.image_decoding import FULL_SIZE_PIXELS, REDUCED_PIXELS
+from zoofleet.worker.runtime.images.tiling import Box, Grid, merge
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
 __all__ = ["Subimages", "crop_boxes"]
 

@@ -23,7 +23,7 @@ from zoofleet.worker.plans.candidates import DTYPES, Rung
 from zoofleet.worker.plans.engines.base import Run
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import Shape, arranged
-from zoofleet.worker.runtime import overflow
+from zoofleet.worker.runtime.device import overflow
 
 __all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "shell", "submodule", "with_regions"]
 

@@ -25,8 +25,8 @@ from zoofleet.worker.plans.engines import onnx_int8
 from zoofleet.worker.plans.engines.onnx_runtime import export, import_onnxruntime
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.trial import Trial
-from zoofleet.worker.runtime.plan import EXACT, Plan
-from zoofleet.worker.runtime.runner import Prepared, Runner
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
 __all__ = ["PLAN", "RUNG", "Exported", "cache_key"]
 

@@ -6,8 +6,8 @@ from itertools import islice
 from typing import Any, Final
 
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.worker.runtime.pictures import drawn_pictures
-from zoofleet.worker.runtime.runner import Prepared, Runner
+from zoofleet.worker.runtime.images.pictures import drawn_pictures
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
 __all__ = ["examples"]
 

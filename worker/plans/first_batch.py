@@ -24,7 +24,7 @@ from zoofleet.worker.plans.assembly import Folds, Part, load_part, memory_bytes,
 from zoofleet.worker.plans.candidates import FLOAT32
 from zoofleet.worker.plans.deviation import rounding
 from zoofleet.worker.plans.regions import is_resized, region_paths
-from zoofleet.worker.runtime.memory import is_out_of_memory
+from zoofleet.worker.runtime.device.memory import is_out_of_memory
 
 __all__ = ["Validation", "built_on_first_batch", "validated"]
 

@@ -12,7 +12,7 @@ from zoofleet._wire.kinds import kind_of
 from zoofleet.worker.plans.assembly import submodule
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import region_paths
-from zoofleet.worker.runtime.runner import Runner
+from zoofleet.worker.runtime.runners.runner import Runner
 
 __all__ = ["Prospect", "prospect_of"]
 

@@ -18,7 +18,7 @@ from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.plans.engines import onnx_int8
 from zoofleet.worker.plans.engines.onnx_runtime import MODEL_FILE
 from zoofleet.worker.runtime.onnx.graph_check import checked_graph
-from zoofleet.worker.runtime.runner import Prepared
+from zoofleet.worker.runtime.runners.runner import Prepared
 
 __all__ = ["quantized_graph"]
 

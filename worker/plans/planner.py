@@ -42,13 +42,13 @@ from zoofleet.worker.plans.first_batch import Validation, built_on_first_batch, 
 from zoofleet.worker.plans.first_plan import Prospect, prospect_of
 from zoofleet.worker.plans.search_client import MODEL_COPIES, SearchProcesses, Serving
 from zoofleet.worker.plans.trial import Request, Trial, best_of, float32_name
-from zoofleet.worker.runtime import loading
-from zoofleet.worker.runtime.devices import free_memory
-from zoofleet.worker.runtime.memory import release_memory
-from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
-from zoofleet.worker.runtime.runner import Runner
-from zoofleet.worker.runtime.transfer import transfer_for
-from zoofleet.worker.runtime.weights_cache import PLANS, WeightsCache
+from zoofleet.worker.runtime.cache import loading
+from zoofleet.worker.runtime.cache.weights_cache import PLANS, WeightsCache
+from zoofleet.worker.runtime.device.devices import free_memory
+from zoofleet.worker.runtime.device.memory import release_memory
+from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
+from zoofleet.worker.runtime.runners.runner import Runner
 
 __all__ = ["Planner"]
 

@@ -30,16 +30,16 @@ from zoofleet.worker.plans.assembly import assemble
 from zoofleet.worker.plans.cache import Entry, PlanCache
 from zoofleet.worker.plans.calibrated import PLAN, RUNG, Exported, cache_key
 from zoofleet.worker.plans.guard import end_with_parent
-from zoofleet.worker.runtime import conversion
-from zoofleet.worker.runtime.devices import use_threads
-from zoofleet.worker.runtime.loading import make_runner, runner_of
+from zoofleet.worker.runtime.cache.loading import make_runner, runner_of
+from zoofleet.worker.runtime.cache.weights_cache import FILE, METADATA_KEY, PLANS, WeightsCache, name_of
+from zoofleet.worker.runtime.device.devices import use_threads
 from zoofleet.worker.runtime.onnx.adding import Added
 from zoofleet.worker.runtime.onnx.runners import onnx_runner
 from zoofleet.worker.runtime.onnx.stored import read_graph, write_graph
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
-from zoofleet.worker.runtime.task_runners import published
-from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY, PLANS, WeightsCache, name_of
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.runners.task_runners import published
+from zoofleet.worker.runtime.weights import conversion
 
 __all__ = ["quantize"]
 

@@ -26,7 +26,7 @@ from zoofleet.errors import (
 )
 from zoofleet.worker.plans import pauses
 from zoofleet.worker.plans.trial import START, Request, Trial
-from zoofleet.worker.runtime import child_memory
+from zoofleet.worker.runtime.children import child_memory
 
 __all__ = ["MODEL_COPIES", "SearchProcesses", "Serving"]
 

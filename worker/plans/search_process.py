@@ -41,11 +41,11 @@ from zoofleet.worker.plans.guard import end_with_parent
 from zoofleet.worker.plans.pauses import paused
 from zoofleet.worker.plans.regions import regions
 from zoofleet.worker.plans.trial import START, Request, Trial
-from zoofleet.worker.runtime.devices import use_threads
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.memory import is_out_of_memory
-from zoofleet.worker.runtime.plan import EXACT, Plan
-from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.device.devices import use_threads
+from zoofleet.worker.runtime.device.memory import is_out_of_memory
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
 _NICENESS: Final = 10
 """Serving goes first. The search gets a tenth of a core that is busy, so that it ends beside a long job too."""

@@ -28,7 +28,7 @@ def worker_config(cls: _C) -> _C:
     """Add `scheduler`, `resolved_device` and `resolved_memory_budget`."""
     old_arguments(cls, {"scheduler": "schedulers"}, convert=lambda target: () if target is None else (target,))
     old_property(cls, "scheduler", "schedulers", lambda self: next(iter(self.schedulers), None))
-    devices = "zoofleet.worker.runtime.devices"  # imported on use, because it loads torch
+    devices = "zoofleet.worker.runtime.device.devices"  # imported on use, because it loads torch
 
     @old_method(cls, "the device that Client.list_workers reports")
     def resolved_device(self: Any) -> Any:

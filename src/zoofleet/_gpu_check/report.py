@@ -25,7 +25,7 @@ from zoofleet._gpu_check.kernels import check_kernels
 from zoofleet._gpu_check.workers import Check, worker_checks
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.worker.runtime.gpu_probe import probe
+from zoofleet.worker.runtime.device.gpu_probe import probe
 
 __all__ = ["check_gpu"]
 

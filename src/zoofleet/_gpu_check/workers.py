@@ -33,7 +33,7 @@ from zoofleet._wire.credentials import Credentials
 from zoofleet.errors import InternalError, ResourceExhaustedError, ZoofleetError
 from zoofleet.models import get_model
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.memory import release_memory
+from zoofleet.worker.runtime.device.memory import release_memory
 from zoofleet.worker.server import Worker
 
 __all__ = ["Check", "worker_checks"]

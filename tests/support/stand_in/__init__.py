@@ -25,7 +25,7 @@ from tests.support.stand_in.state import Gpu, gpu, local
 
 from zoofleet.models.ops import _cuda
 from zoofleet.worker.plans import search_client
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.device.transfer import transfer_for
 
 __all__ = ["COMMAND", "Gpu", "installed", "running"]
 

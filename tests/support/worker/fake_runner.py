@@ -8,8 +8,8 @@ from typing import Any, NoReturn, cast
 import torch
 
 from zoofleet._catalog import ModelName
-from zoofleet.worker.runtime.plan import Plan
-from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.runners.plan import Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
 
 class Clock:

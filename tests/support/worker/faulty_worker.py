@@ -17,11 +17,12 @@ from typing import Any, Final
 
 from zoofleet.worker import Worker, WorkerConfig, serve
 from zoofleet.worker.engine import batcher
-from zoofleet.worker.runtime import loading, transfer
-from zoofleet.worker.runtime import model_cache as residency
-from zoofleet.worker.runtime import task_runners as runners
-from zoofleet.worker.runtime.plan import Plan
-from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
+from zoofleet.worker.runtime.cache import loading
+from zoofleet.worker.runtime.cache import model_cache as residency
+from zoofleet.worker.runtime.device import transfer
+from zoofleet.worker.runtime.runners import task_runners as runners
+from zoofleet.worker.runtime.runners.plan import Plan
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
 HANGING_SIZE: Final = (31, 17)
 """(H, W) of images at which the device hangs."""

@@ -25,7 +25,7 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.engine.pipeline import Pipeline
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
 
 TASK = vision_pb2.Task(model="shufflenet_v2_x0_5@random")
 CLIP = vision_pb2.Task(model="r3d_18@random", classify_clip=vision_pb2.ClassifyClipOptions(num_frames=3))

@@ -21,7 +21,7 @@ from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.api import item_stream
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import EncodedItem
-from zoofleet.worker.runtime import image_decoding
+from zoofleet.worker.runtime.images import image_decoding
 
 INPUTS = Path(__file__).parents[2] / "data" / "inputs"
 DETECTOR = vision_pb2.Task(model="ssdlite320_mobilenet_v3_large@SHAPES_V1")

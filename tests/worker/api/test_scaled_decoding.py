@@ -21,7 +21,7 @@ from zoofleet.models.detection.transform import GeneralizedRCNNTransform
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.runtime.task_runners import runner_type
+from zoofleet.worker.runtime.runners.task_runners import runner_type
 
 SCENE = Path(__file__).parents[2] / "data" / "inputs" / "scene.jpg"
 DETECTOR = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
@@ -90,7 +90,7 @@ async def test_only_scaled_images_say_fast_and_keep_their_coordinates(address, k
 
 async def test_frames_are_scaled_only_if_every_task_is_fast(address, monkeypatch):
     # The detector's own shrinking would mark the result as FAST too.
-    monkeypatch.setattr("zoofleet.worker.runtime.task_runners._is_worth_shrinking", lambda *_: False)
+    monkeypatch.setattr("zoofleet.worker.runtime.runners.task_runners._is_worth_shrinking", lambda *_: False)
 
     async def first_result(precision):
         tasks = [Detect(DETECTOR, precision=Precision.FAST), Classify(CLASSIFIER, precision=precision)]

@@ -18,7 +18,7 @@ from zoofleet._tracking.motion import iou
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnknownWeightsError
 from zoofleet.worker import Worker
 from zoofleet.worker.engine import full_images, subimages
-from zoofleet.worker.runtime import image_decoding
+from zoofleet.worker.runtime.images import image_decoding
 
 DETECTOR = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
 CLASSIFIER = "mobilenet_v3_small@SHAPES_V1"

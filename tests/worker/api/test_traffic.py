@@ -22,7 +22,7 @@ from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.engine.preprocess_pool import Decoders
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
 
 TASK = vision_pb2.Task(model="shufflenet_v2_x0_5@random")
 URGENT = (("zoofleet-traffic", "urgent"),)

@@ -15,10 +15,10 @@ from zoofleet.errors import CancelledError, UnavailableError, ZoofleetError
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.runner import Prepared, Raw, Runner
-from zoofleet.worker.runtime.transfer import HostTransfer
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.device.transfer import HostTransfer
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
 AnyRunner: TypeAlias = Runner[Any]
 

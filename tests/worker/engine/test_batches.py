@@ -16,9 +16,9 @@ from zoofleet.errors import CancelledError, InternalError, InvalidArgumentError,
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.runner import Raw
-from zoofleet.worker.runtime.transfer import HostTransfer
+from zoofleet.worker.runtime.device.transfer import HostTransfer
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Raw
 
 CULPRIT = 11
 

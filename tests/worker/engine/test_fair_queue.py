@@ -10,7 +10,7 @@ from tests.support.worker.fake_runner import Clock, FakeRunner, numbered
 
 from zoofleet.worker.engine.batch_sizes import BatchSizes
 from zoofleet.worker.engine.fair_queue import Entry, Taken, Turns
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 QUICK, SLOW = "squeezenet1_1@random", "raft_large@random"
 

@@ -22,8 +22,8 @@ from zoofleet.worker.plans.engines.base import Source
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.regions import regions
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 FRAMES = 16
 

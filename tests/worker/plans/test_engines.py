@@ -23,7 +23,7 @@ from zoofleet.worker.plans.engines.winograd import WinogradEngine
 from zoofleet.worker.plans.regions import Region, regions
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
-from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.cache.loading import make_runner
 
 # Raised inside torch's exporter.
 pytestmark = pytest.mark.filterwarnings("ignore:`isinstance:FutureWarning")

@@ -24,9 +24,9 @@ from zoofleet.worker.plans.engines.winograd import WinogradEngine
 from zoofleet.worker.plans.first_batch import Validation, built_on_first_batch
 from zoofleet.worker.plans.first_plan import prospect_of
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.plan import EXACT, PlanState
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.runners.plan import EXACT, PlanState
 
 CLASSIFIER = "mobilenet_v3_small@SHAPES_V1"
 DETECTOR = "ssdlite320_mobilenet_v3_large@SHAPES_V1"

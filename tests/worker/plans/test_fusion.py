@@ -17,7 +17,7 @@ from zoofleet.models.resnet import BasicBlock, Bottleneck, ResNet
 from zoofleet.worker.plans.assembly import Folds, Part, assemble
 from zoofleet.worker.plans.candidates import FLOAT32
 from zoofleet.worker.plans.engines import winograd
-from zoofleet.worker.runtime.embedding import expose_embedding
+from zoofleet.worker.runtime.runners.embedding import expose_embedding
 
 
 @pytest.fixture(autouse=True)

@@ -20,9 +20,9 @@ from zoofleet.worker.plans.candidates import ladder
 from zoofleet.worker.plans.deviation import Deviation, Reference
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.regions import region_paths
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.plan import Plan
-from zoofleet.worker.runtime.runner import Raw, Runner
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.runners.plan import Plan
+from zoofleet.worker.runtime.runners.runner import Raw, Runner
 
 SHAPES: Final = "SHAPES_V1"
 MODELS: Final = (

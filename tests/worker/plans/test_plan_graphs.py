@@ -19,8 +19,8 @@ from zoofleet.worker.plans.candidates import ladder
 from zoofleet.worker.plans.engines.graphs import CudaCapture, Graph, Graphed
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request, Trial, best_of
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.transfer import CudaTransfer
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.device.transfer import CudaTransfer
 
 RUNGS = {rung.name: rung for rung in ladder(torch.device("cuda"))}
 GRAPHED = dataclasses.replace(RUNGS["graphed bfloat16"], dtype="float32", tf32=False)

@@ -17,8 +17,8 @@ from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request, Trial
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.runner import Prepared
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.runners.runner import Prepared
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from zoofleet.worker.plans.engines.compiled import CompiledCode
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
-from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.cache.loading import make_runner
 
 pytestmark = pytest.mark.slow
 

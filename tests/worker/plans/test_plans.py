@@ -39,10 +39,10 @@ from zoofleet.worker.plans.cache import PlanCache
 from zoofleet.worker.plans.candidates import FLOAT32, Rung
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.planner import Planner
-from zoofleet.worker.runtime.loading import make_runner
-from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
-from zoofleet.worker.runtime.runner import Prepared, Runner
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
 NAME = "mobilenet_v3_small@random"
 CHILD = str(Path(__file__).with_name("faulty_child.py"))
@@ -224,7 +224,7 @@ import torch, sys
 from zoofleet._catalog import ModelName
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans import planner, search_client
-from zoofleet.worker.runtime.loading import make_runner
+from zoofleet.worker.runtime.cache.loading import make_runner
 search_client._COMMAND = (sys.executable, {CHILD!r}, "hangs")
 config = WorkerConfig(threads=1, plan_cache={str(tmp_path / "cache")!r})
 runner = make_runner(ModelName.parse({NAME!r}), torch.device("cpu"), config)

@@ -14,7 +14,7 @@ from zoofleet.worker.engine.recovery import Recovery
 from zoofleet.worker.plans import planner, search_client
 from zoofleet.worker.plans.calibrated import PLAN
 from zoofleet.worker.plans.quantization import _agreement
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.device.transfer import transfer_for
 
 CONFIG = CustomConfig("default", "random", activation_ranges={"": {"Conv.0": [-1.5, 2.0]}})
 NAME = dataclasses.replace(ModelName.pinned("resnet18", "0" * 64), custom=CONFIG)

@@ -8,9 +8,9 @@ from tests.support.waiting import until
 from tests.support.worker.small_models import SMALL, SMALLER, TINY
 
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.activations import Activations
-from zoofleet.worker.runtime.model_cache import Residency
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.device.activations import Activations
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 CPU = torch.device("cpu")
 CONFIG = WorkerConfig(schedulers=(), device="cpu")

@@ -9,7 +9,9 @@ from tests.support.waiting import until
 
 from zoofleet._serving import host_memory
 from zoofleet.errors import ResourceExhaustedError
-from zoofleet.worker.runtime import child_memory, conversion, devices
+from zoofleet.worker.runtime.children import child_memory
+from zoofleet.worker.runtime.device import devices
+from zoofleet.worker.runtime.weights import conversion
 
 MIB = 1 << 20
 GROWS = "import time\nheld = []\nwhile len(held) < 100:\n    held.append(b'x' * (8 << 20))\n    time.sleep(0.01)"

@@ -29,10 +29,10 @@ from zoofleet.models._custom import load_custom
 from zoofleet.v1 import models_pb2
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.deviation import Reference
-from zoofleet.worker.runtime import conversion
-from zoofleet.worker.runtime.loading import runner_of
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
+from zoofleet.worker.runtime.cache.loading import runner_of
+from zoofleet.worker.runtime.cache.weights_cache import FILE, METADATA_KEY
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.weights import conversion
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from zoofleet._serving import host_memory
-from zoofleet.worker.runtime import devices
+from zoofleet.worker.runtime.device import devices
 
 MIB = 2**20
 CPU = torch.device("cpu")

@@ -12,9 +12,9 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet.models._loading import empty_model
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.embedding import expose_embedding
-from zoofleet.worker.runtime.loading import make_runner, runner_of
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.cache.loading import make_runner, runner_of
+from zoofleet.worker.runtime.runners.embedding import expose_embedding
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 CPU = torch.device("cpu")
 CONFIG = WorkerConfig(device="cpu")

@@ -12,12 +12,12 @@ from tests.support.worker.small_models import SMALL, SMALLER, TINY
 from zoofleet._catalog import ModelName
 from zoofleet.errors import InternalError
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime import loading
-from zoofleet.worker.runtime import model_cache as residency
-from zoofleet.worker.runtime.host_offload import HostTier, move_to_host
-from zoofleet.worker.runtime.model_cache import Residency
-from zoofleet.worker.runtime.plan import EXACT, Plan
-from zoofleet.worker.runtime.runner import Runner
+from zoofleet.worker.runtime.cache import loading
+from zoofleet.worker.runtime.cache import model_cache as residency
+from zoofleet.worker.runtime.cache.host_offload import HostTier, move_to_host
+from zoofleet.worker.runtime.cache.model_cache import Residency
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan
+from zoofleet.worker.runtime.runners.runner import Runner
 
 CONFIG = WorkerConfig(schedulers=(), device="cpu")
 CPU = torch.device("cpu")

@@ -14,8 +14,8 @@ from tests.support.forked import PYTHON
 from zoofleet import _catalog
 from zoofleet._local import up
 from zoofleet.models import get_model
-from zoofleet.worker.runtime.devices import default_memory_budget, device_memory
-from zoofleet.worker.runtime.task_runners import published
+from zoofleet.worker.runtime.device.devices import default_memory_budget, device_memory
+from zoofleet.worker.runtime.runners.task_runners import published
 
 TRUNCATING = """
 import sys
@@ -24,7 +24,7 @@ from pathlib import Path
 from zoofleet._catalog import ModelName, download
 from zoofleet.models import get_model, get_model_weights
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.loading import make_runner, warm_up
+from zoofleet.worker.runtime.cache.loading import make_runner, warm_up
 
 path = download.cache_dir() / download.file_name(get_model_weights("squeezenet1_1").DEFAULT.url)
 path.parent.mkdir(parents=True)

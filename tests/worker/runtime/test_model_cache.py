@@ -14,7 +14,7 @@ from zoofleet._catalog import ModelName
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError
 from zoofleet.models import get_model
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.model_cache import Residency
+from zoofleet.worker.runtime.cache.model_cache import Residency
 
 
 def residency(budget: int) -> Residency:

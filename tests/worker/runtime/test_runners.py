@@ -17,9 +17,9 @@ from zoofleet._values.results import Detections, Flow, Segmentation
 from zoofleet.models import get_model, transforms
 from zoofleet.models.optical_flow import raft
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.runner import Prepared, Runner
-from zoofleet.worker.runtime.task_runners import published, runner_type
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
+from zoofleet.worker.runtime.runners.task_runners import published, runner_type
 from zoofleet.worker.video.frame_cache import share, state_of
 
 CONFIG = WorkerConfig(schedulers=(), device="cpu")

@@ -5,7 +5,7 @@ import pytest
 
 from zoofleet import Detections
 from zoofleet._media import rle
-from zoofleet.worker.runtime.tiling import Grid, merge
+from zoofleet.worker.runtime.images.tiling import Grid, merge
 
 HEIGHT, WIDTH = 230, 300
 

@@ -18,8 +18,8 @@ from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._media.image.images import decode_image
 from zoofleet.models import transforms
 from zoofleet.worker import WorkerConfig
-from zoofleet.worker.runtime.task_runners import runner_type
-from zoofleet.worker.runtime.transfer import CudaTransfer, HostTransfer, SlabTransfer
+from zoofleet.worker.runtime.device.transfer import CudaTransfer, HostTransfer, SlabTransfer
+from zoofleet.worker.runtime.runners.task_runners import runner_type
 
 
 class LateEvent:

@@ -8,7 +8,7 @@ from zoofleet._catalog import ModelName
 from zoofleet.errors import ResourceExhaustedError, UnknownWeightsError
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.api.custom_weights import WorkerWeights
-from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache, name_of
+from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
 
 
 def put(cache, data, keep=()):

@@ -19,7 +19,7 @@ from torch.utils import _pytree as pytree
 
 from zoofleet.worker.plans.engines.base import Engine, Run, Source
 from zoofleet.worker.plans.regions import arranged
-from zoofleet.worker.runtime.transfer import CPU_LANES
+from zoofleet.worker.runtime.device.transfer import CPU_LANES
 
 __all__ = ["CompiledCode", "CompiledEngine"]
 

@@ -19,7 +19,7 @@ from torch.utils import _pytree as pytree
 
 from zoofleet.worker.plans.engines.base import Engine, Run
 from zoofleet.worker.plans.regions import arranged
-from zoofleet.worker.runtime.memory import CAPTURE_LOCK
+from zoofleet.worker.runtime.device.memory import CAPTURE_LOCK
 
 __all__ = ["GRAPH_SIZES", "CudaCapture", "Graph", "GraphEngine", "Graphed"]
 

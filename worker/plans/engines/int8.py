@@ -18,7 +18,7 @@ from zoofleet._catalog import ModelName
 from zoofleet.models import get_model, quantization
 from zoofleet.models.quantization._quantizable import without_expected_warnings
 from zoofleet.worker.plans.engines.base import Engine, Run, Source
-from zoofleet.worker.runtime.embedding import expose_embedding
+from zoofleet.worker.runtime.runners.embedding import expose_embedding
 
 __all__ = ["Int8Engine", "int8_builder"]
 

@@ -25,15 +25,15 @@ from zoofleet.errors import (
     ResourceExhaustedError,
 )
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.child_main import UPLOAD
-from zoofleet.worker.runtime.conversion import Child
+from zoofleet.worker.runtime.cache.weights_cache import FILE, METADATA_KEY
+from zoofleet.worker.runtime.children.child_main import UPLOAD
+from zoofleet.worker.runtime.images.pictures import drawn_pictures
+from zoofleet.worker.runtime.onnx.execution import TRIAL_SIZE, run_batch
 from zoofleet.worker.runtime.onnx.inputs import OnnxInput
 from zoofleet.worker.runtime.onnx.layouts import is_vector, layout_of
 from zoofleet.worker.runtime.onnx.process import ModelProcess
-from zoofleet.worker.runtime.onnx.runners import TRIAL_SIZE, run_batch
 from zoofleet.worker.runtime.onnx.stored import CHECKED, copy_graph
-from zoofleet.worker.runtime.pictures import drawn_pictures
-from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
+from zoofleet.worker.runtime.weights.conversion import Child
 
 __all__ = ["Added", "add"]
 

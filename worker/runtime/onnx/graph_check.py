@@ -14,7 +14,7 @@ import onnx
 from onnx import AttributeProto, TensorProto
 
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
-from zoofleet.worker.runtime.child_main import UPLOAD, child_main
+from zoofleet.worker.runtime.children.child_main import UPLOAD, child_main
 from zoofleet.worker.runtime.onnx.stored import CHECKED, write_graph
 
 __all__ = ["OPERATORS", "checked_graph"]

@@ -17,7 +17,7 @@ from zoofleet._catalog.custom import Preprocessing
 from zoofleet._media.image.array_image import pixels_of
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.models.ops._bytes import resize_bytes, resize_like_opencv
-from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS
+from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS
 
 __all__ = ["OnnxInput", "Placement"]
 

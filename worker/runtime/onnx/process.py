@@ -37,11 +37,11 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.devices import available_host_memory
+from zoofleet.worker.runtime.device.devices import available_host_memory
+from zoofleet.worker.runtime.device.transfer import CPU_LANES, transfer_for
 from zoofleet.worker.runtime.onnx import process_main
 from zoofleet.worker.runtime.onnx.process_main import AREA_BYTES, MESSAGE_BYTES
 from zoofleet.worker.runtime.onnx.stored import graph_offset
-from zoofleet.worker.runtime.transfer import CPU_LANES, transfer_for
 from zoofleet.worker.video.memory_files import fix_size, memory_file
 
 __all__ = ["FAILURES", "ModelProcess", "expected_bytes"]

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from zoofleet.worker.runtime.child_main import limit_memory
+from zoofleet.worker.runtime.children.child_main import limit_memory
 
 __all__ = ["AREA_BYTES", "MESSAGE_BYTES"]
 

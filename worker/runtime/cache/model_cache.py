@@ -19,12 +19,12 @@ from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.activations import Activations
-from zoofleet.worker.runtime.host_offload import HostTier, host_bytes, move_to_host
-from zoofleet.worker.runtime.loading import expected_bytes, make_runner, memory_bytes, runner_of
-from zoofleet.worker.runtime.memory import is_out_of_memory, release_memory
-from zoofleet.worker.runtime.plan import PlanStatus
-from zoofleet.worker.runtime.runner import Runner
+from zoofleet.worker.runtime.cache.host_offload import HostTier, host_bytes, move_to_host
+from zoofleet.worker.runtime.cache.loading import expected_bytes, make_runner, memory_bytes, runner_of
+from zoofleet.worker.runtime.device.activations import Activations
+from zoofleet.worker.runtime.device.memory import is_out_of_memory, release_memory
+from zoofleet.worker.runtime.runners.plan import PlanStatus
+from zoofleet.worker.runtime.runners.runner import Runner
 
 __all__ = ["ModelUse", "Residency", "Resident"]
 

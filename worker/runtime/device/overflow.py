@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 import torch
 from torch import Tensor
 
-from zoofleet.worker.runtime.transfer import Transfer
+from zoofleet.worker.runtime.device.transfer import Transfer
 
 __all__ = ["checked", "watch"]
 

@@ -16,9 +16,9 @@ from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 from zoofleet.models._custom import Fit, load_custom
 from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.loading import runner_of
-from zoofleet.worker.runtime.pictures import drawn_pictures
-from zoofleet.worker.runtime.plan import EXACT
+from zoofleet.worker.runtime.cache.loading import runner_of
+from zoofleet.worker.runtime.images.pictures import drawn_pictures
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 __all__ = ["proven"]
 

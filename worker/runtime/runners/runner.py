@@ -1,6 +1,6 @@
 """What the pipeline asks of a loaded model: preprocess an item, run a batch, make the outcome of its output.
 
-`zoofleet.worker.runtime.task_runners` has one runner for each kind of task.
+`zoofleet.worker.runtime.runners.task_runners` has one runner for each kind of task.
 
 Shapes: N items in a batch, H x W pixels of a picture.
 """
@@ -28,9 +28,9 @@ from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.models.detection import Limits
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.image_decoding import decode_bounded
-from zoofleet.worker.runtime.plan import EXACT, Plan, PlanState, PlanStatus
-from zoofleet.worker.runtime.transfer import transfer_for
+from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.images.image_decoding import decode_bounded
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 
 __all__ = ["MAX_INPUT_PIXELS", "FrameWindow", "Prepared", "Raw", "Runner"]

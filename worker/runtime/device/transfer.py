@@ -19,7 +19,7 @@ from torch import Tensor
 
 from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.models.ops._bytes import look_up
-from zoofleet.worker.runtime.memory import CAPTURE_LOCK
+from zoofleet.worker.runtime.device.memory import CAPTURE_LOCK
 
 __all__ = ["CPU_LANES", "CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
 

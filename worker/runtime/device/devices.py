@@ -12,8 +12,8 @@ import torch
 from zoofleet._catalog import BuilderInfo
 from zoofleet._serving.host_memory import host_memory
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
-from zoofleet.worker.runtime.gpu_probe import problem
-from zoofleet.worker.runtime.memory import claim_share
+from zoofleet.worker.runtime.device.gpu_probe import problem
+from zoofleet.worker.runtime.device.memory import claim_share
 
 _log: Final = logging.getLogger(__name__)
 

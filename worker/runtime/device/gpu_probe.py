@@ -1,6 +1,6 @@
 """Checks whether torch can use a GPU, and names the remedy if it cannot.
 
-`python -m zoofleet.worker.runtime.gpu_probe` prints `problem` of each GPU as JSON, for callers without torch.
+`python -m zoofleet.worker.runtime.device.gpu_probe` prints `problem` of each GPU as JSON, for callers without torch.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet.models.ops._cuda import driver_version
-from zoofleet.worker.runtime.memory import is_out_of_memory
+from zoofleet.worker.runtime.device.memory import is_out_of_memory
 
 __all__ = ["probe", "problem"]
 

@@ -14,7 +14,7 @@ import torch
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.server.allocator import return_free_memory
-from zoofleet.worker.runtime.plan import Plan
+from zoofleet.worker.runtime.runners.plan import Plan
 
 __all__ = ["Activations"]
 

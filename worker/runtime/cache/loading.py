@@ -21,13 +21,13 @@ from zoofleet.models import get_model, get_model_weights, transforms
 from zoofleet.models._custom import load_custom
 from zoofleet.models._loading import load_model
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.runtime.embedding import expose_embedding
+from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache
 from zoofleet.worker.runtime.onnx import process
 from zoofleet.worker.runtime.onnx.runners import onnx_runner
-from zoofleet.worker.runtime.plan import EXACT
-from zoofleet.worker.runtime.runner import Runner
-from zoofleet.worker.runtime.task_runners import published, runner_type
-from zoofleet.worker.runtime.weights_cache import FILE, WeightsCache
+from zoofleet.worker.runtime.runners.embedding import expose_embedding
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Runner
+from zoofleet.worker.runtime.runners.task_runners import published, runner_type
 
 __all__ = ["expected_bytes", "loading_stream", "make_runner", "memory_bytes", "runner_of", "warm_up"]
 

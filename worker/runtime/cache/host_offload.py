@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
-from zoofleet.worker.runtime.loading import loading_stream
+from zoofleet.worker.runtime.cache.loading import loading_stream
 
 __all__ = ["HostTier", "host_bytes", "move_to_host"]
 

@@ -25,12 +25,12 @@ from zoofleet._catalog.custom import Choices, CustomConfig
 from zoofleet.errors import InvalidWeightsError, UnavailableError
 from zoofleet.models._checkpoint_files import read_checkpoint
 from zoofleet.models._custom import fit, with_negative_class
-from zoofleet.worker.runtime import child_memory
-from zoofleet.worker.runtime.child_main import REPORT, REQUEST, UPLOAD, child_main
-from zoofleet.worker.runtime.devices import use_threads
-from zoofleet.worker.runtime.labels import with_labels
-from zoofleet.worker.runtime.trial import proven
-from zoofleet.worker.runtime.weights_cache import FILE, METADATA_KEY
+from zoofleet.worker.runtime.cache.weights_cache import FILE, METADATA_KEY
+from zoofleet.worker.runtime.children import child_memory
+from zoofleet.worker.runtime.children.child_main import REPORT, REQUEST, UPLOAD, child_main
+from zoofleet.worker.runtime.device.devices import use_threads
+from zoofleet.worker.runtime.weights.labels import with_labels
+from zoofleet.worker.runtime.weights.trial import proven
 
 __all__ = ["UPLOAD", "Child", "child_main", "convert", "save"]
 

@@ -28,8 +28,8 @@ from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
 from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
-from zoofleet.worker.runtime.plan import EXACT, Plan
-from zoofleet.worker.runtime.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
+from zoofleet.worker.runtime.runners.plan import EXACT, Plan
+from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
 from zoofleet.worker.video.decoder_client import frames_of_clip
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 

@@ -1,0 +1,1 @@
+"""Loading models, and keeping them in memory and on disk."""

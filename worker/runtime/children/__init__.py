@@ -1,0 +1,1 @@
+"""What child processes have in common."""

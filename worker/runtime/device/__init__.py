@@ -1,0 +1,1 @@
+"""The device, its memory, and transfers to and from it."""

@@ -1,0 +1,1 @@
+"""Decoding, tiling and drawing input images."""

@@ -1,0 +1,1 @@
+"""Converting and checking uploaded checkpoints."""

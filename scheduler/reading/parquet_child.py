@@ -1,7 +1,7 @@
 """The process that decodes Parquet for `parquet_file`, under a memory limit.
 
 A few kilobytes of Parquet can expand to any size, and neither the footer nor pyarrow tells in advance. This file runs
-as a script and imports nothing of Zoofleet, so that it starts quickly.
+as a script and imports only the launcher, so that it starts quickly.
 
 Both directions of the pipes carry pickled tuples, each after its length. The child has no file of its own: it sends
 `("read", offset, size)`, and the parent answers with those bytes.
@@ -11,17 +11,16 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import pickle
 import re
-import resource
 import signal
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
+
+from zoofleet import _launcher
 
 LENGTH_BYTES: Final = 8
 
@@ -295,16 +294,11 @@ def _main() -> None:
     sys.modules.update(dict.fromkeys(("numpy", "pandas")))  # type: ignore[arg-type]  # optional, and slow to import
     import pyarrow.parquet  # noqa: F401
 
-    own = 0
-    with suppress(OSError):
-        own = int(Path("/proc/self/statm").read_text().split()[5]) * os.sysconf("SC_PAGE_SIZE")
-        Path("/proc/self/oom_score_adj").write_text("1000")
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    own = _launcher.data_bytes()
     while length := int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES)):
         limit, *request = pickle.loads(sys.stdin.buffer.read(length))  # noqa: S301 - from the parent
         if own:
-            resource.setrlimit(resource.RLIMIT_DATA, (own + limit if hard < 0 else min(own + limit, hard), hard))
+            _launcher.limit_memory(own + limit)
         _serve(*request)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import io
-import os
 import pickle
 import select
 import subprocess
@@ -21,6 +20,7 @@ from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from typing import IO, Any, BinaryIO, Final, NamedTuple, cast
 
+from zoofleet import _launcher
 from zoofleet._serving.storage.calls import progress
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES, item_too_large
 from zoofleet.errors import (
@@ -37,6 +37,9 @@ from zoofleet.scheduler.reading.parquet_child import BASE_BYTES, LENGTH_BYTES, P
 
 _PROCESS_BYTES: Final = 32 * 1024 * 1024
 """The child's memory before it opens a file."""
+
+_START_BYTES: Final = 2 * 1024**3
+"""The child's memory limit until the first request sets one."""
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _STEP_BYTES: Final = 64 * 1024 * 1024
@@ -296,12 +299,10 @@ class _Child:
     """A running `parquet_child`."""
 
     def __init__(self) -> None:
-        environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
-            "ARROW_DEFAULT_MEMORY_POOL": "system",  # the others reserve address space, which counts against the limit
-        }
+        # The other pools reserve address space, which counts against the limit.
+        environment = _launcher.environment(ARROW_DEFAULT_MEMORY_POOL="system")
         self._process = subprocess.Popen(
-            [sys.executable, "-P", parquet_child.__file__],
+            _launcher.command(parquet_child.__file__, memory=_START_BYTES),
             bufsize=0,
             pipesize=_BLOCK_BYTES,
             stdin=subprocess.PIPE,
@@ -349,8 +350,7 @@ class _Child:
             self._process.kill()
 
     def _death(self) -> _DiedError:
-        code = self._process.wait()
-        return _DiedError(f"it was killed by signal {-code}" if code < 0 else f"it exited with code {code}")
+        return _DiedError(_launcher.ending(self._process.wait()))
 
 
 class _Pool:

@@ -98,7 +98,7 @@ def test_what_dies_is_started_again(up: Up, media: Path) -> None:
         victim.kill()
         block_until(
             lambda gone=victim, role=role: any(  # type: ignore[misc]
-                child.pid != gone.pid and role in child.cmdline()[:4] for child in up.children()
+                child.pid != gone.pid and role in child.cmdline()[:5] for child in up.children()
             ),
             f"no new {role}",
         )

@@ -29,6 +29,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
+from zoofleet import _launcher
+
 __all__ = ["PYTHON", "install", "serve"]
 
 
@@ -132,7 +134,8 @@ class _Server:
 
 def _read_while_loading(environment: Mapping[Any, Any]) -> dict[str, str]:
     named = ((os.fsdecode(name), os.fsdecode(value)) for name, value in environment.items())
-    return {name: value for name, value in named if name.startswith(_READ_WHILE_LOADING)}
+    read = {name: value for name, value in named if name.startswith(_READ_WHILE_LOADING)}
+    return read | {"PYTHONPATH": read.get("PYTHONPATH", _launcher.import_path())}  # which children are told
 
 
 def serve(descriptor: int) -> None:

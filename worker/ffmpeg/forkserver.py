@@ -10,7 +10,6 @@ import atexit
 import json
 import os
 import pickle
-import resource
 import select
 import signal
 import socket
@@ -20,8 +19,9 @@ import threading
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, NoReturn, TypeAlias
+
+from zoofleet import _launcher
 
 __all__ = ["Work", "fork", "serve", "start"]
 
@@ -29,6 +29,7 @@ Work: TypeAlias = Callable[[socket.socket, list[int]], object]
 """What a forked process does with its end of the connection and its files. It can be pickled."""
 
 _REQUEST_BYTES: Final = 64 * 1024
+_SERVER_BYTES: Final = 2 * 1024**3
 _MAX_FILES: Final = 4
 _NICENESS: Final = 10
 """Of processes that work for bulk traffic."""
@@ -74,12 +75,12 @@ def _connected() -> socket.socket:
     if _server is None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            program = f"from zoofleet.worker.ffmpeg import forkserver; forkserver.serve({theirs.fileno()})"
             process = subprocess.Popen(
-                [sys.executable, "-P", "-c", program],
+                _launcher.command(__name__, str(theirs.fileno()), memory=_SERVER_BYTES),
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},  # a process with threads should not fork
+                # A process with threads should not fork.
+                env=_launcher.environment("CUDA_", "NVIDIA_", "SSL_CERT_", OPENBLAS_NUM_THREADS="1"),
             )
         # It ends with this process. Should it end before, its exit status is taken here.
         threading.Thread(target=process.wait, name="forkserver", daemon=True).start()
@@ -154,9 +155,7 @@ class _Server:
             if bulk:
                 os.nice(_NICENESS)
             # Of what is its own: files and libraries do not count, nor what the kernel shares.
-            limit = _data_bytes() + max_bytes
-            resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            _launcher.limit_memory(_launcher.data_bytes() + max_bytes)
             work(connection, files)
             code = 0
         except (BrokenPipeError, ConnectionResetError):
@@ -187,7 +186,5 @@ class _Server:
                     connection.send(json.dumps({"exit": status}).encode(), socket.MSG_DONTWAIT)
 
 
-def _data_bytes() -> int:
-    """Return the memory that counts for RLIMIT_DATA."""
-    lines = Path("/proc/self/status").read_text("ascii").splitlines()
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmData"))
+if __name__ == "__main__":
+    serve(int(sys.argv[1]))

@@ -6,6 +6,7 @@ writes the INT8 graph instead.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import os
@@ -18,7 +19,7 @@ import numpy as np
 import torch
 
 from zoofleet import _catalog
-from zoofleet._catalog import ModelName
+from zoofleet._catalog import ModelName, download
 from zoofleet._catalog.custom import MIN_CALIBRATION_IMAGES, CustomConfig, Quantization
 from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet._values.results import Detections
@@ -82,6 +83,8 @@ async def quantize(
     settings = {name: getattr(config, name) for name in ("weights_cache", "onnx_memory_bytes", "onnx_timeout")}
     settings["max_pixels"] = config.resolved_image_pixels()
     request = {"source": str(source), "tenant": tenant, "images": images, "settings": settings}
+    if not source.is_custom and source.weights_info is not None:  # the child has no mirror or proxy to download it with
+        await asyncio.to_thread(download.fetch, source.weights_info.url, check_hash=True)
     child = conversion.Child(__name__, f"quantizing {source}", "see the worker's log", _TIMEOUT_SECONDS)
     size = WeightsCache(config).size(source) if source.is_onnx else 4 * source.info.num_params
     report = await child.run(folder, request, _MODEL_COPIES * size, threads=1)
@@ -115,7 +118,6 @@ def _onnx_int8(
     """Write the INT8 version of an ONNX model, and return its runner."""
     from zoofleet.worker.plans.onnx_quantization import quantized_graph  # imports onnx, which workers do not need
 
-    os.environ.pop("ORT_LOAD_CONFIG_FROM_MODEL", None)  # it would let the file set runtime options
     config = source.name.custom
     assert config is not None  # noqa: S101 - it was read from the file
     graph = read_graph(WeightsCache(settings).folder(source.name) / FILE)

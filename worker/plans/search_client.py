@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -19,6 +18,7 @@ from typing import Any, Final
 
 import psutil
 
+from zoofleet import _launcher
 from zoofleet._catalog import ModelName
 from zoofleet.errors import (
     InternalError,
@@ -33,9 +33,8 @@ __all__ = ["MODEL_COPIES", "SearchProcesses", "Serving"]
 MODEL_COPIES: Final = 3
 """Copies of the model that a search needs memory for."""
 
-_COMMAND: Final = (sys.executable, "-P", "-m", "zoofleet.worker.plans.search_process")
-
-_INTERRUPTS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_COMMAND: Final = _launcher.command("zoofleet.worker.plans.search_process", memory=48 * 1024**3)
+"""The limit stops only a runaway search. `child_memory` keeps searches within the worker's memory."""
 
 _LAST_WORDS: Final = 300
 """Characters of what a process that failed wrote at last, which its error quotes."""
@@ -93,14 +92,16 @@ class SearchProcesses:
                 try:
                     reservation.watch(child.pid)
                     written = _output_of(child, self._timeout)
-                    failure = "" if child.returncode == 0 else f"the process exited with code {child.returncode}"
+                    failure = (
+                        "" if child.returncode == 0 else f"the process ended ({_launcher.ending(child.returncode)})"
+                    )
                 except subprocess.TimeoutExpired:
                     _kill(child)
                     written, _ = child.communicate()
                     failure = f"timed out after {self._timeout:g} s (plan_timeout)"
             log.seek(0)
             said = log.read().decode(errors="replace")[-_LAST_WORDS:].strip()
-        if -child.returncode in _INTERRUPTS:
+        if _launcher.was_interrupted(child.returncode):
             raise UnavailableError(f"the plan search for {request.model} was interrupted")
         trials, rung = [], START
         for line in written.splitlines():
@@ -126,7 +127,9 @@ class SearchProcesses:
     @contextlib.contextmanager
     def _child_of(self, request: Request, folder: Path, log: Any) -> Iterator[subprocess.Popen[bytes]]:
         """Start the process that builds. It ends with this one, since it holds the other end of a pipe."""
-        environment = {**os.environ, "TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"), "TMPDIR": str(folder)}
+        environment = _launcher.environment(
+            *_launcher.TORCH_VARIABLES, TORCHINDUCTOR_CACHE_DIR=str(folder / "inductor"), TMPDIR=str(folder)
+        )
         reader, writer = os.pipe()
         try:
             with self._lock:

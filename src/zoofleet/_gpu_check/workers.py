@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 import io
 import json
-import os
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -21,6 +19,7 @@ import numpy as np
 import torch
 from PIL import Image
 
+from zoofleet import _launcher
 from zoofleet._bench.media import synthetic_jpegs
 from zoofleet._catalog import ModelName
 from zoofleet._client.async_client import AsyncClient
@@ -219,8 +218,8 @@ async def _worker_rate(address: str, batch_size: int, file: Path, precision: str
     options = {"address": address, "model": _TIMED, "precision": precision, "mode": "stream", "streams": 4}
     options |= {"concurrency": 4 * batch_size, "warmup": _WARM_UP_SECONDS, "duration": _TIMED_SECONDS, "json": file}
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "zoofleet", "bench", *(f"--{name}={value}" for name, value in options.items())),
-        env={name: value for name, value in os.environ.items() if not name.startswith("ZOOFLEET_")},
+        *_launcher.command("zoofleet", "bench", *(f"--{name}={value}" for name, value in options.items()), memory=None),
+        env=_launcher.environment(),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )

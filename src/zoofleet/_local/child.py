@@ -1,4 +1,4 @@
-"""Runs a program that does not outlive its parent: `python -m zoofleet._local.child PARENT_PID SIGNAL PROGRAM ARGS...`.
+"""Runs a program that does not outlive its parent: `child.py PARENT_PID SIGNAL PROGRAM ARGS...`.
 
 The kernel sends SIGNAL to the program when the parent has ended in any way, SIGKILL included (PR_SET_PDEATHSIG in
 prctl(2)). This request survives the exec. It is made in this process, and not between the parent's fork and exec, since
@@ -13,12 +13,14 @@ import os
 import sys
 from typing import Final
 
+from zoofleet import _launcher
+
 _PR_SET_PDEATHSIG: Final = 1  # from linux/prctl.h
 
 
 def command(signal: int, program: list[str]) -> list[str]:
     """Return the command line that runs `program` so that it gets `signal` when this process has ended."""
-    return [sys.executable, "-m", "zoofleet._local.child", str(os.getpid()), str(int(signal)), *program]
+    return _launcher.command(__file__, str(os.getpid()), str(int(signal)), *program, memory=None)
 
 
 def main() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import Final
 from rich.console import Console
 from rich.text import Text
 
+from zoofleet import _launcher
 from zoofleet._local import child
 from zoofleet._wire.backoff import backoff
 
@@ -69,7 +69,8 @@ class Program:
         self._console = console
         self._color = color
         self._environment = {**(os.environ if environment is None else environment), "PYTHONUNBUFFERED": "1"}
-        self._command = child.command(signal.SIGKILL, [sys.executable, "-m", "zoofleet", *arguments])
+        self._environment["PYTHONPATH"] = _launcher.import_path()
+        self._command = child.command(signal.SIGKILL, _launcher.command("zoofleet", *arguments, memory=None))
         self._process: asyncio.subprocess.Process | None = None
         self._ending = asyncio.Event()
 
@@ -81,7 +82,7 @@ class Program:
             code = await self._run_once()
             if self._ending.is_set():
                 return
-            how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+            how = _launcher.ending(code)
             if not ready.is_set():
                 say(self._console, f"{self.name} exited during startup ({how})", "red")
                 return

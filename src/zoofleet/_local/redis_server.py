@@ -13,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from zoofleet import _launcher
 from zoofleet._local import child, conda_forge
 from zoofleet._serving.storage.disk_space import is_full
 from zoofleet.errors import UnavailableError
@@ -119,6 +120,7 @@ class RedisServer:
         with self._log.open("ab") as output:
             self._process = subprocess.Popen(
                 child.command(signal.SIGTERM, [str(find_redis_server()), *arguments]),
+                env=_launcher.environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,

@@ -19,7 +19,6 @@ import re
 import shutil
 import signal
 import socket
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -31,6 +30,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from rich.console import Console
 from rich.text import Text
 
+from zoofleet import _launcher
 from zoofleet._client.async_client import AsyncClient
 from zoofleet._local.program import Program, say
 from zoofleet._local.redis_server import RedisServer
@@ -62,7 +62,7 @@ _WEBHOOK_PREFIXES: Final = SchedulerConfig.describe("webhook_prefixes").variable
 _OF_OTHER_CLUSTERS: Final = ("ZOOFLEET_TOKEN", *(setting.variable for setting in settings_of(SecuritySettings)))
 """Variables that programs here must not see: they are for servers elsewhere, and here the kernel says who calls."""
 
-_PROBE: Final = (sys.executable, "-P", "-m", "zoofleet.worker.runtime.device.gpu_probe")
+_PROBE: Final = _launcher.command("zoofleet.worker.runtime.device.gpu_probe", memory=None)
 
 _WRITABLE: Final = "file:/// s3:// gs:// az://"
 _EVERYWHERE: Final = f"{_WRITABLE} http:// https:// rtsp:// rtsps://"
@@ -214,8 +214,9 @@ async def _devices(console: Console, config: UpConfig) -> list[str]:
 
 async def _probe_gpus() -> list[str | None]:
     """Return why each GPU is unusable, or None. Asks in another process, since this one never loads torch."""
+    environment = _launcher.environment(*_launcher.TORCH_VARIABLES)
     process = await asyncio.create_subprocess_exec(
-        *_PROBE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
+        *_PROBE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL, env=environment
     )
     output, _ = await process.communicate()
     problems: list[str | None] = json.loads(output) if process.returncode == 0 else []

@@ -60,7 +60,7 @@ class Up:
         return psutil.Process(self.process.pid).children(recursive=True)
 
     def child(self, role: str) -> psutil.Process:
-        (child,) = [child for child in self.children() if role in child.cmdline()[:4]]
+        (child,) = [child for child in self.children() if role in child.cmdline()[:5]]
         return child
 
     def stop(self, number: signal.Signals) -> int:

@@ -8,7 +8,7 @@ import threading
 from collections import Counter
 
 DEVICES = 2
-CAPACITY_VARIABLE = "STAND_IN_BYTES"
+CAPACITY_VARIABLE = "CUDA_STAND_IN_BYTES"
 """The memory of each device, for processes that a test starts."""
 
 

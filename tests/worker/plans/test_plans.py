@@ -173,7 +173,7 @@ def test_what_was_found_before_the_process_crashed_serves(
 ) -> None:
     faulty(monkeypatch, "crashes")
     status = search(runner)
-    assert f"at bad, the process exited with code {-signal.SIGABRT}" in status.message
+    assert f"at bad, the process ended (killed by {signal.SIGABRT.name})" in status.message
     content = json.loads(entry_file(tmp_path).read_text())
     assert [trial["name"] for trial in content["trials"]] == ["float32"]
     assert (status.plan.name == "folded float32") == (content["chosen"] is not None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import resource
 import signal
 import sys
 from collections.abc import Callable
@@ -12,24 +11,17 @@ from typing import Any, Final
 
 from zoofleet.errors import ZoofleetError
 
-__all__ = ["REPORT", "REQUEST", "UPLOAD", "child_main", "limit_memory"]
+__all__ = ["REPORT", "REQUEST", "UPLOAD", "child_main"]
 
 UPLOAD: Final = "upload"
 REQUEST: Final = "request.json"
 REPORT: Final = "report.json"
 
 
-def limit_memory(size: int) -> None:
-    """Limit this process's private writable memory to `size` bytes."""
-    hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    resource.setrlimit(resource.RLIMIT_DATA, (size if hard == resource.RLIM_INFINITY else min(size, hard), hard))
-
-
 def child_main(work: Callable[[Path, dict[str, Any]], dict[str, Any]]) -> None:
-    """Apply the limits of a `Child`, and write the report that `work` makes of the folder and the request."""
+    """Apply the time limit of a `Child`, and write the report that `work` makes of the folder and the request."""
     folder = Path(sys.argv[1])
-    signal.alarm(int(sys.argv[3]))  # its default action kills this process, even if the worker has died
-    limit_memory(int(sys.argv[2]))
+    signal.alarm(int(sys.argv[2]))  # its default action kills this process, even if the worker has died
     try:
         report = work(folder, json.loads((folder / REQUEST).read_text()))
     except ZoofleetError as error:

@@ -13,7 +13,6 @@ import mmap
 import os
 import socket
 import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -27,6 +26,7 @@ import psutil
 import torch
 from torch import Tensor
 
+from zoofleet import _launcher
 from zoofleet.errors import (
     DeadlineExceededError,
     InternalError,
@@ -80,9 +80,6 @@ _SUSPECT_SECONDS: Final = 5.0
 _SUSPECT_TIMEOUTS: Final = 10
 """How long that lasts, in timeouts. So a model that hangs on many items cannot occupy the worker."""
 
-_INHERITED: Final = ("CUDA_", "NVIDIA_", "LD_LIBRARY_PATH", "PYTHONHOME")
-"""Prefixes of the variables that the process gets. Others may hold credentials, or let a file set runtime options."""
-
 _Cause = Literal["crash", "memory", "timeout"]
 
 
@@ -116,15 +113,13 @@ class _Child:
                 fix_size(area, AREA_BYTES)
                 self.channels.append(_Channel(ours, torch.frombuffer(mmap.mmap(area, AREA_BYTES), dtype=torch.float32)))
                 descriptors.append((theirs.fileno(), area))
-            environment = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED)}
-            environment |= {"ORT_DISABLE_TELEMETRY": "1", "OPENBLAS_NUM_THREADS": "1"}
-            environment["PYTHONPATH"] = os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path)
+            argument = json.dumps({**settings, "channels": descriptors})
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", process_main.__name__, json.dumps({**settings, "channels": descriptors})],
+                _launcher.command(process_main.__name__, argument, memory=settings["memory"]),
                 stdin=subprocess.PIPE,  # stays open, so that the child can tell when the worker has died
                 stdout=subprocess.DEVNULL,
                 pass_fds=(settings["file"], *(each for pair in descriptors for each in pair)),
-                env=environment,
+                env=_launcher.environment("CUDA_", "NVIDIA_", OPENBLAS_NUM_THREADS="1"),
                 start_new_session=True,  # Ctrl+C must not end it while the worker drains
             )
         self._usage = psutil.Process(self._process.pid)

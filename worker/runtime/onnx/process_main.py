@@ -17,12 +17,9 @@ import socket
 import sys
 import threading
 import time
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-
-from zoofleet.worker.runtime.children.child_main import limit_memory
 
 __all__ = ["AREA_BYTES", "MESSAGE_BYTES"]
 
@@ -104,9 +101,6 @@ def _serve(session: Any, channel: socket.socket, area: mmap.mmap) -> None:
 def _main() -> None:
     settings = json.loads(sys.argv[1])
     signal.alarm(math.ceil(settings["timeout"]) + 1)  # its default action kills this process, also without a worker
-    limit_memory(settings["memory"])
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")  # the kernel then kills this process before the worker
     channels = [(socket.socket(fileno=end), mmap.mmap(area, AREA_BYTES)) for end, area in settings["channels"]]
     import onnxruntime  # not at the top, since the worker imports this module with telemetry still on
 

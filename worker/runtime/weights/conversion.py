@@ -9,9 +9,6 @@ import asyncio
 import dataclasses
 import json
 import logging
-import os
-import signal
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -19,7 +16,7 @@ from typing import Any, Final
 import torch
 from safetensors.torch import save_file
 
-from zoofleet import _catalog, errors
+from zoofleet import _catalog, _launcher, errors
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import Choices, CustomConfig
 from zoofleet.errors import InvalidWeightsError, UnavailableError
@@ -106,12 +103,13 @@ class Child:
     ) -> Any:
         memory += _BASE_BYTES
         (folder / REQUEST).write_text(json.dumps(request))
+        variables = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": str(threads), "TMPDIR": str(folder)}
         child = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", self.module, str(folder), str(memory), str(self.timeout)),
+            *_launcher.command(self.module, str(folder), str(self.timeout), memory=memory),
             stdin=asyncio.subprocess.PIPE,  # stays open, so that the child can tell when the worker has died
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": str(threads), "TMPDIR": str(folder)},
+            env=_launcher.environment(*_launcher.TORCH_VARIABLES, **variables),
         )
         assert child.stdout is not None  # noqa: S101 - it is a pipe
         try:
@@ -124,13 +122,13 @@ class Child:
                 await child.wait()
         if child.returncode and reservation.was_killed:
             raise child_memory.shortage(f"{self.action} ran out of memory")
-        if child.returncode in (-signal.SIGTERM, -signal.SIGINT):
+        if _launcher.was_interrupted(child.returncode or 0):
             raise UnavailableError(f"{self.action} was interrupted; try again")
         if child.returncode:
             _log.warning("%s exited with %d: %s", self.action, child.returncode, output[-2000:])
             raise InvalidWeightsError(
-                f"{self.action} failed, or exceeded {self.timeout} s or {memory} bytes of memory (exit code "
-                f"{child.returncode}); {self.advice}"
+                f"{self.action} failed, or exceeded {self.timeout} s or {memory} bytes of memory "
+                f"({_launcher.ending(child.returncode)}); {self.advice}"
             )
         report = json.loads((folder / REPORT).read_text())
         if "error" in report:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import math
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,7 @@ import numpy as np
 import simplejpeg
 from PIL import ExifTags, Image, ImageFile, UnidentifiedImageError
 
+from zoofleet import _launcher
 from zoofleet._media.image import tiffs
 from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._media.image.jpegs import ends_in_video, may_have_orientation, with_end_marker
@@ -31,6 +31,10 @@ _HEIF_BRANDS: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"m
 
 _HEIF_TIMEOUT: Final = 300
 """Seconds after which the HEIC decoder counts as hung."""
+
+_HEIF_BASE_BYTES: Final = 1024**3
+_HEIF_PIXEL_BYTES: Final = 32
+"""The HEIC decoder's memory limit. A pixel has up to 8 bytes, and is copied for color conversion and rotation."""
 
 _RAW_SIGNATURES: Final[dict[str, tuple[int, bytes | tuple[bytes, ...]]]] = {
     "CR3": (4, b"ftypcrx "),
@@ -141,8 +145,11 @@ def _open(data: bytes) -> ImageFile.ImageFile:
 
 def _load_heif(data: bytes, max_pixels: int) -> Image.Image:
     """Return the upright pixels of a HEIC image, decoded by `heif_process.py`."""
+    script = str(Path(__file__).with_name("heif_process.py"))
+    memory = _HEIF_BASE_BYTES + _HEIF_PIXEL_BYTES * max_pixels + 3 * len(data)
     child = subprocess.run(
-        [sys.executable, "-P", Path(__file__).with_name("heif_process.py"), str(max_pixels)],
+        _launcher.command(script, str(max_pixels), memory=memory),
+        env=_launcher.environment(),
         input=data,
         capture_output=True,
         timeout=_HEIF_TIMEOUT,

@@ -75,20 +75,21 @@ class FleetService(fleet_pb2_grpc.FleetServicer):
     ) -> fleet_pb2.HeartbeatWorkerResponse:
         async with aborting(context):
             worker_id = parse_worker_name(request.name)
-            drain = await self._fleet.beat(worker_id, request.instance_id, request.status)
-        return fleet_pb2.HeartbeatWorkerResponse(drain=drain, unreachable=not self._is_connected(worker_id))
+            is_reachable = self._is_connected(worker_id)
+            drain = await self._fleet.beat(worker_id, request.instance_id, request.status, is_reachable=is_reachable)
+        return fleet_pb2.HeartbeatWorkerResponse(drain=drain, unreachable=not is_reachable)
 
     def _is_connected(self, worker_id: str) -> bool:
         """Return whether this scheduler is connected to a worker that is alive, and warn once if connecting fails."""
-        self._warned.intersection_update(self._fleet.view)
         worker = self._fleet.view.get(worker_id)
         if worker is None:
+            self._warned.discard(worker_id)
             return False
         state = self._fleet.channel(worker_id).get_state(try_to_connect=True)
         if state is grpc.ChannelConnectivity.READY:
             self._warned.discard(worker_id)
         elif state is grpc.ChannelConnectivity.TRANSIENT_FAILURE and not (worker.draining or worker_id in self._warned):
-            self._warned.add(worker_id)
+            self._warned = (self._warned & self._fleet.view.keys()) | {worker_id}
             _log.warning(
                 "%s is registered but gets no work: cannot connect to %s; check its --advertise-address, TLS settings "
                 "and firewalls",

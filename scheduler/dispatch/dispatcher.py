@@ -1,7 +1,7 @@
-"""Brings queued chunks to workers and their results back: one `WorkerLink` for each live worker, and the sweep.
+"""Brings queued chunks to workers and their results back: a `WorkerLink` for each worker that this scheduler supplies.
 
 Nothing here polls for work: links wake on events of the queue, of the fleet and of their own streams. The sweep renews
-leases, takes back expired ones, and wakes all links every second or so in case an event was lost.
+leases, takes back expired ones, and probes the queue every second or so in case an event was lost.
 """
 
 from __future__ import annotations
@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import chain, islice
 from typing import Final
 
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.idle_links import IdleLinks
 from zoofleet.scheduler.dispatch.worker_link import WorkerLink
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.queue.queue import Queue
@@ -32,7 +34,7 @@ _AHEAD_CHUNKS: Final = 2
 
 
 class Dispatcher:
-    """Keeps every live worker supplied.
+    """Keeps this scheduler's share of the workers supplied; see `Fleet.supplies`.
 
     Args:
         queue: the queue that chunks come from and results go to.
@@ -47,6 +49,7 @@ class Dispatcher:
         self._store = store
         self._config = config
         self._links: dict[str, WorkerLink] = {}
+        self._idle = IdleLinks()
         self._closing: dict[WorkerLink, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -56,7 +59,7 @@ class Dispatcher:
         while not await self._try(self._queue.migrate):  # noqa: ASYNC110 - what it waits for is Redis
             await asyncio.sleep(pause)
         self._fleet.on_change = self._follow_fleet
-        self._follow_fleet()
+        self._follow_fleet(self._fleet.view)
         self._queue.find_taker = self._find_taker
         with self._store.listening("work", self._on_work), self._store.listening("cancel", self._on_cancel):
             while True:
@@ -65,7 +68,7 @@ class Dispatcher:
 
     async def stop(self, timeout: float) -> None:
         """Claim no more, wait up to `timeout` seconds for chunks in flight, and hand the rest back."""
-        self._fleet.on_change = lambda: None
+        self._fleet.on_change = lambda _: None
         self._queue.find_taker = lambda model, items: None
         await asyncio.gather(*(link.drain(timeout) for link in self._links.values()))
         for link in self._closing:
@@ -83,10 +86,9 @@ class Dispatcher:
 
     async def _sweep(self) -> None:
         leases = [held for link in self._links.values() for held in link.leases]
-        if leases:
-            lost = await self._queue.renew(leases)
+        if leases and (lost := await self._queue.renew(leases)):
             for link in self._links.values():
-                link.drop(lost)
+                link.drop([lease.token for lease, _ in link.leases if lease.token in lost])
         await self._store.check()
         # Right after an outage all leases have expired: replicas that live get the time to renew theirs.
         while self._store.is_settled and (reaped := await self._queue.reap()) != _NOTHING:
@@ -96,21 +98,22 @@ class Dispatcher:
         for link in self._links.values():
             link.flush()
             link.close_idle()
-            link.wake()
+            if link not in self._idle:
+                link.wake()
+        self._idle.announce()
 
-    def _follow_fleet(self) -> None:
-        for worker_id in self._links.keys() - self._fleet.view.keys():
-            self._close(worker_id)
-        for worker_id, worker in self._fleet.view.items():
-            link = self._links.get(worker_id)
-            if link is not None and link.worker.process != worker.process:
-                self._close(worker_id)
-                link = None
-            if link is None:
-                channel = self._fleet.connect(worker, ("grpc.use_local_subchannel_pool", 1))
-                self._links[worker_id] = WorkerLink(worker, channel, self._queue, self._config, self._fleet)
-            else:
+    def _follow_fleet(self, changed: Iterable[str]) -> None:
+        for worker_id in changed:
+            worker, link = self._fleet.view.get(worker_id), self._links.get(worker_id)
+            if link is not None and worker is not None and link.worker.process == worker.process:
                 link.update(worker)
+                if link.is_supplied or link.leases or link.load:
+                    continue
+            if link is not None:
+                self._close(worker_id)
+            if worker is not None and self._fleet.supplies(worker):
+                channel = self._fleet.connect(worker, ("grpc.use_local_subchannel_pool", 1))
+                self._links[worker_id] = WorkerLink(worker, channel, self._queue, self._config, self._fleet, self._idle)
 
     def _close(self, worker_id: str) -> None:
         link = self._links.pop(worker_id)
@@ -130,10 +133,10 @@ class Dispatcher:
         Where all of them hold enough already, it may be a longer chunk: one that goes ahead of the others' work, since
         behind it a job that takes less than what a worker holds would take several times as long as alone.
         """
-        links = [link for link in self._links.values() if link.has_model(model)]
-        if len(links) > _ASKED:
-            links = random.sample(links, _ASKED)
-        links = [link for link in links if link.serves(model)]
+        start = random.randint(0, len(self._links))  # noqa: S311 - no secret
+        rotated = chain(islice(self._links.values(), start, None), islice(self._links.values(), start))
+        asked = islice((link for link in rotated if link.has_model(model)), _ASKED)
+        links = [link for link in asked if link.serves(model)]
         with_room = [link for link in links if link.room]
         if with_room:
             able = [link for link in with_room if items <= link.room and link.chunks(model, items) <= 1]
@@ -142,8 +145,7 @@ class Dispatcher:
         return min(able, key=lambda link: link.load).promise(model, items, is_full=not with_room) if able else None
 
     def _on_work(self, _: str) -> None:
-        for link in self._links.values():
-            link.wake()
+        self._idle.announce()
 
     def _on_cancel(self, job_id: str) -> None:
         # Now, and not when the sweep finds the leases gone: by then the stream may carry other work as well.

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
+from zoofleet.scheduler.dispatch.idle_links import IdleLinks
 from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
 from zoofleet.scheduler.fleet.chunk_sizing import Pace
@@ -70,6 +71,7 @@ class WorkerLink:
         queue: the queue that chunks come from and results go to.
         config: the scheduler's limits and times.
         fleet: the live workers.
+        idle: where the link waits while the queue is empty.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class WorkerLink:
         queue: Queue,
         config: SchedulerConfig,
         fleet: Fleet,
+        idle: IdleLinks,
     ) -> None:
         self.worker = worker
         self._queue = queue
@@ -90,9 +93,11 @@ class WorkerLink:
         self._chunks: dict[int, Chunk] = {}
         self._backoff = ModelBackoff(worker, queue, config.refusal_backoff, fleet)
         self._wake = asyncio.Event()
-        self._is_dry = False
-        """Whether nothing waited for any worker at the last claim, and nothing has said otherwise since."""
-        self._wakes = 0
+        self._idle = idle
+        self._is_probe = False
+        """Whether the other idle links of its kind rely on its next claim."""
+        self.is_supplied = True
+        """Whether this scheduler claims for the worker. If not, the link only finishes its chunks."""
         self._promised = 0
         """Items of short jobs that are being published, and that this worker may get at once."""
         self._closed = False
@@ -110,17 +115,24 @@ class WorkerLink:
         """Take in a heartbeat: the worker's latest record."""
         if (worker.item_seconds, worker.free_bytes) != (self.worker.item_seconds, self.worker.free_bytes):
             self._pace = self._pace_of(worker)
-        self.worker = worker
-        self.wake()
+        kind, self.worker = self.kind, worker
+        self.is_supplied = self._fleet.supplies(worker)
+        if self not in self._idle or kind != self.kind:
+            self.wake()
+
+    @property
+    def kind(self) -> Hashable:
+        """All that decides which work the worker can run, except its backoffs."""
+        return self.worker.builders, self.worker.pool, self.worker.level
 
     def _pace_of(self, worker: WorkerRecord) -> Pace:
         config = self._config
         return Pace(worker.item_seconds, config.chunk_seconds, config.chunk_items, worker.free_bytes)
 
-    def wake(self) -> None:
-        """Look for work if the worker has room."""
-        self._is_dry = False
-        self._wakes += 1
+    def wake(self, *, is_probe: bool = False) -> None:
+        """Look for work if the worker has room; with `is_probe`, also on behalf of the idle links of its kind."""
+        self._idle.discard(self)
+        self._is_probe |= is_probe
         self._wake.set()
 
     @property
@@ -145,17 +157,13 @@ class WorkerLink:
     def promise(self, model: str, items: int, *, is_full: bool) -> Taker:
         """Keep room for a short job until it is published; `is_full` says that there is none but for a newcomer."""
         self._promised += items
-        wakes = self._wakes
 
         def take(lease: Lease | None) -> None:
             self._promised -= items
             if lease is None:
                 self._wake.set()
-                return
-            if not lease.is_ahead:
-                # Nothing waited for any worker then. Where something has come since, `wake` was called.
-                self._is_dry = self._is_dry or wakes == self._wakes
-            self._send(lease)
+            else:
+                self._send(lease)
 
         worker = self.worker
         cost = round(items * worker.item_seconds.get(model, 0.0) * 1e6)
@@ -170,7 +178,7 @@ class WorkerLink:
             chunk = self._take_out(token, "dropped")
             if chunk is not None:
                 self._detach(chunk)
-        self.wake()
+                self.wake()
 
     def _take_out(self, token: int, error: str = "") -> Chunk | None:
         """Return a chunk that ends here, with its span; None where it has ended. `error` says what became of it."""
@@ -252,18 +260,21 @@ class WorkerLink:
             await self._wake.wait()
             self._wake.clear()
             try:
-                while await self._take_one():
-                    pass
+                await self._take_one()
             except ZoofleetError as error:  # the sweep wakes us again
                 _log.warning("cannot claim work for %s: %s", self.worker.name, error)
             except Exception:  # noqa: BLE001 - a worker must not sit idle for ever because of one fault
                 _log.exception("internal error while claiming work for %s", self.worker.name)
+        self._idle.discard(self)
 
-    async def _take_one(self) -> bool:
-        """Claim a chunk and send it, and return whether there may be another one at once."""
-        if self._is_dry or not self._is_open or (room := self.room) < 1:
-            return False
-        self._is_dry = True  # unless somebody calls `wake` meanwhile
+    async def _take_one(self) -> None:
+        """Claim a chunk and send it. Then wait in line, so that idle workers get the next chunks first."""
+        is_probe, self._is_probe = self._is_probe, False
+        if self in self._idle or not self._is_open or (room := self.room) < 1:
+            if is_probe:
+                self._idle.probe(self.kind)
+            return
+        empty = asyncio.Event()
         lease = await self._queue.claim(
             self.worker.worker_id,
             room,
@@ -276,17 +287,26 @@ class WorkerLink:
             crowded=self._pace.crowded,
             pool=self.worker.pool,
             level=self.worker.level,
+            on_empty=empty.set,
         )
-        if lease is None or lease.more:
-            self._is_dry = False
+        if lease is None and not empty.is_set():
+            self._idle.decline(self)
+            if is_probe:
+                self._idle.probe(self.kind)
+            return
+        if lease is not None and lease.attempts:
+            self._wake.set()  # it may be the one worker that is reserved for the quarantine
+        else:
+            self._idle.add(self)
         if lease is not None:
             self._send(lease)
-        return lease is not None and lease.more
+            if lease.more:
+                self._idle.probe(self.kind, 2)
 
     @property
     def _is_open(self) -> bool:
         """Whether the worker takes work, and can be reached."""
-        if self._closed or self.worker.draining:
+        if self._closed or self.worker.draining or not self.is_supplied:
             return False
         return self._channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
 

@@ -6,9 +6,10 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -37,6 +38,12 @@ _UNSERVED_MS: Final = 60_000
 _MAX_UNSERVED: Final = 32
 """Maximum pools whose unserved calls are recorded per sweep, because clients choose the names."""
 
+_SMALL_FLEET: Final = 16
+"""Workers up to which every scheduler supplies all of them, so that each can hand a short job over at once."""
+
+_HEARTBEAT_FIELDS: Final = (b"instance", b"status", b"beat", b"host", b"drain")
+"""The fields that `heartbeats.lua` returns."""
+
 
 @dataclass(frozen=True, slots=True)
 class WorkerRecord:
@@ -55,6 +62,8 @@ class WorkerRecord:
         item_seconds: the device time that an item of a model takes it, for those that it has measured.
         beat: the time of the heartbeat, in milliseconds since the epoch.
         message: the same worker as clients see it.
+        host_level: the feature level of the scheduler that took the heartbeat; 0 if it cannot reach the worker, or is
+            older than 0.5.
     """
 
     worker_id: str
@@ -69,6 +78,7 @@ class WorkerRecord:
     beat: int
     message: fleet_pb2.Worker
     item_seconds: Mapping[str, float] = field(default_factory=dict)
+    host_level: int = 0
 
     @classmethod
     def parse(cls, worker_id: str, fields: Mapping[bytes, bytes]) -> WorkerRecord:
@@ -82,7 +92,7 @@ class WorkerRecord:
         draining = status.draining or b"drain" in fields
         beat = int(fields[b"beat"])
         loaded = {model.model: model.memory_bytes for model in status.loaded_models}
-        prefixes = ("", keys.EXTENDED) if message.serves_extended_tasks else ("",)
+        hosted, _, host_level = fields.get(b"host", b"").partition(b" ")
         message.name = worker_name(worker_id)
         message.pool = message.pool or DEFAULT_POOL
         message.status.CopyFrom(status)
@@ -97,10 +107,11 @@ class WorkerRecord:
             free_bytes=message.memory_budget_bytes - sum(loaded.values()),
             inflight_items=status.inflight_items,
             draining=draining,
-            builders=frozenset(prefix + builder for prefix in prefixes for builder in message.builders),
+            builders=_builders(tuple(message.builders), message.serves_extended_tasks),
             loaded=MappingProxyType(loaded),
             beat=beat,
             message=message,
+            host_level=int(host_level) if hosted == fields[b"beat"] else 0,
             item_seconds={
                 model.model: milliseconds / 1000
                 for model in status.loaded_models
@@ -142,19 +153,35 @@ class Fleet:
         self._config = config
         self._timeout_ms = round(config.heartbeat_timeout * 1000)
         self._workers: dict[str, WorkerRecord] = {}
+        self._fields: dict[str, dict[bytes, bytes]] = {}
+        """The hashes that the records were made from, so that a sweep reads only what heartbeats change."""
+        self._swept = 0
+        """Redis's time at the last sweep, in milliseconds."""
+        self._heard: dict[str, float] = {}
+        """When each worker last called this scheduler, by `time.monotonic`."""
         self._credentials = own_credentials(config)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._changed: set[str] = set()
         self._unserved: set[str] = set()
         self._wake = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
-        self.on_change: Callable[[], None] = lambda: None
-        """Called after each change of the view."""
+        self.on_change: Callable[[Iterable[str]], None] = lambda _: None
+        """Called with the ids of the workers that have joined, changed or left."""
 
     @property
     def view(self) -> Mapping[str, WorkerRecord]:
         """The live workers by id, as this replica last saw them."""
         return MappingProxyType(self._workers)
+
+    def supplies(self, worker: WorkerRecord) -> bool:
+        """Return whether this scheduler claims work for a worker.
+
+        In a large fleet, the scheduler that takes a worker's heartbeats does, so the worker gets another one when it
+        reconnects. If that scheduler cannot reach it or is older than it, all do.
+        """
+        if len(self._workers) <= _SMALL_FLEET or worker.host_level < worker.level:
+            return True
+        return time.monotonic() - self._heard.get(worker.worker_id, -math.inf) < self._config.heartbeat_timeout
 
     def able(self, *models: ModelName, level: int = BASIC, pool: str = "") -> list[WorkerRecord]:
         """Return the live workers that might run all of the models and do not drain.
@@ -195,6 +222,7 @@ class Fleet:
         info = fleet_pb2.Worker()
         info.CopyFrom(worker)
         info.ClearField("status")
+        self._heard[worker_id] = time.monotonic()
         same = await self._store.run(
             "register",
             worker_id,
@@ -208,14 +236,25 @@ class Fleet:
         else:
             _log.warning("workers/%s registered at %s, replacing another process", worker_id, worker.address)
 
-    async def beat(self, worker_id: str, instance: str, status: fleet_pb2.WorkerStatus) -> bool:
+    async def beat(self, worker_id: str, instance: str, status: fleet_pb2.WorkerStatus, *, is_reachable: bool) -> bool:
         """Note a heartbeat, and return whether an operator wants the worker to drain.
 
         Raises:
             WorkerNotFoundError: the worker is not registered, or another process has taken its place.
         """
+        known = self._workers.get(worker_id)
+        loaded = {model.model for model in (*status.loaded_models, *status.newer_models)}
+        is_routine = known is not None and (known.loaded.keys(), known.draining) == (loaded, status.draining)
+        if known is not None:
+            self._heard[worker_id] = time.monotonic()
         drain: int = await self._store.run(
-            "beat", worker_id, instance or worker_id, status.SerializeToString(), self._timeout_ms
+            "beat",
+            worker_id,
+            instance or worker_id,
+            status.SerializeToString(),
+            self._timeout_ms,
+            int(is_reachable),
+            int(is_routine and len(self._workers) > _SMALL_FLEET),
         )
         if drain < 0:
             raise _not_found(worker_id)
@@ -250,11 +289,26 @@ class Fleet:
 
     async def read(self) -> dict[str, WorkerRecord]:
         """Return all workers of the registry by id."""
-        workers = {}
-        for name, flat in await self._store.run("workers"):
-            fields = dict(zip(flat[::2], flat[1::2], strict=True))
-            workers[name.decode()] = WorkerRecord.parse(name.decode(), fields)
-        return workers
+        return {name: WorkerRecord.parse(name, fields) for name, fields in (await self._read_all()).items()}
+
+    async def _read_all(self) -> dict[str, dict[bytes, bytes]]:
+        rows = await self._store.run("workers")
+        return {name.decode(): dict(zip(flat[::2], flat[1::2], strict=True)) for name, flat in rows}
+
+    async def _read_heartbeats(self) -> tuple[dict[str, dict[bytes, bytes]], set[str]]:
+        """Return the hashes of known workers with new heartbeats, and the ids of those that have joined or left."""
+        self._swept, live, recent = await self._store.run("heartbeats", since=self._swept)
+        found, others = {}, {name.decode() for name in live} ^ self._workers.keys()
+        for name, *values in recent:
+            known = self._fields.get(name.decode(), {})
+            fields = known | {
+                key: value for key, value in zip(_HEARTBEAT_FIELDS, values, strict=True) if value is not None
+            }
+            if not known or fields.get(b"instance") != known.get(b"instance"):
+                others.add(name.decode())
+            elif fields != known:
+                found[name.decode()] = fields
+        return found, others
 
     def channel(self, worker_id: str) -> grpc.aio.Channel:
         """Return the open channel to a live worker, for calls of clients. Bulk work has channels of its own.
@@ -275,19 +329,18 @@ class Fleet:
         swept = -math.inf
         with self._store.listening("worker", self._note):
             while True:
-                # Each beat is announced, but nobody announces a registration that has expired.
-                if time.monotonic() - swept >= self._config.sweep_interval:
-                    self._changed.add("")
+                # Nobody announces an expired registration, or the routine heartbeats of a large fleet.
+                if is_sweep := time.monotonic() - swept >= self._config.sweep_interval:
                     swept = time.monotonic()
                     await self._record_unserved()
                 try:
-                    await self._refresh()
+                    await self._refresh(is_sweep=is_sweep)
                 except ZoofleetError as error:
                     self._changed.add("")
                     _log.warning("cannot read the worker registry: %s", error)
                     await asyncio.sleep(_RETRY)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(self._config.sweep_interval):
+                    async with asyncio.timeout(swept + self._config.sweep_interval - time.monotonic()):
                         await self._wake.wait()
 
     async def close(self) -> None:
@@ -300,35 +353,41 @@ class Fleet:
         self._changed.add(worker_id)
         self._wake.set()
 
-    async def _refresh(self) -> None:
+    async def _refresh(self, *, is_sweep: bool) -> None:
         changed, self._changed = self._changed, set()
         self._wake.clear()
-        if "" in changed:
+        found: dict[str, dict[bytes, bytes]] = {}
+        if is_sweep or "" in changed:
             await self._store.check()
-            found = await self.read()
-            gone = self._workers.keys() - found.keys()
+        if "" in changed:
+            found, changed = await self._read_all(), set(self._workers)
         else:
-            hashes = await self._store.call_many([("HGETALL", keys.worker(worker_id)) for worker_id in changed])
-            rows = zip(changed, hashes, strict=True)
-            found = {worker_id: WorkerRecord.parse(worker_id, fields) for worker_id, fields in rows if fields}
-            gone = self._workers.keys() & changed - found.keys()
-        if not self._store.is_settled:
-            # During an outage registrations of live workers may have expired: they get the time to come back.
-            gone = set()
+            if is_sweep:
+                found, others = await self._read_heartbeats()
+                changed |= others
+            if changed:
+                hashes = await self._store.call_many([("HGETALL", keys.worker(worker_id)) for worker_id in changed])
+                found = {
+                    name: fields for name, fields in (found | dict(zip(changed, hashes, strict=True))).items() if fields
+                }
+        # During an outage registrations of live workers may have expired: they get the time to come back.
+        gone = (changed & self._workers.keys()) - found.keys() if self._store.is_settled else set()
         for worker_id in gone:
             self._drop(worker_id)
-        for worker_id, worker in found.items():
+            self._heard.pop(worker_id, None)
+        for worker_id, fields in found.items():
+            worker = WorkerRecord.parse(worker_id, fields)
             known = self._workers.get(worker_id)
             if known is not None and known.process != worker.process:
                 self._drop(worker_id)
                 known = None
-            self._workers[worker_id] = worker
+            self._workers[worker_id], self._fields[worker_id] = worker, fields
             if known is None:
                 # Workers bound their responses to the Open Inference Protocol by themselves.
                 channel = self.connect(worker, ("grpc.max_receive_message_length", -1))
                 channel.get_state(try_to_connect=True)
                 self._channels[worker_id] = channel
-        self.on_change()
+        self.on_change([*gone, *found])
 
     async def _record_unserved(self) -> None:
         pools, self._unserved = self._unserved, set()
@@ -337,11 +396,17 @@ class Fleet:
                 await self._store.call_many([("SET", keys.unserved(pool), 1, "PX", _UNSERVED_MS) for pool in pools])
 
     def _drop(self, worker_id: str) -> None:
-        del self._workers[worker_id]
+        del self._workers[worker_id], self._fields[worker_id]
         task = asyncio.create_task(self._channels.pop(worker_id).close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
         _log.info("workers/%s has left the fleet", worker_id)
+
+
+@lru_cache(maxsize=16)
+def _builders(names: tuple[str, ...], is_extended: bool) -> frozenset[str]:
+    """Return `WorkerRecord.builders`, as one object for all workers that have the same."""
+    return frozenset(prefix + name for prefix in (("", keys.EXTENDED) if is_extended else ("",)) for name in names)
 
 
 def unknown_here(worker: str) -> UnavailableError:

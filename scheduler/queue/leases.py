@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -74,6 +74,7 @@ class Leases(JobControl):
         crowded: str = "",
         pool: str = DEFAULT_POOL,
         level: int = BASIC,
+        on_empty: Callable[[], None] = lambda: None,
     ) -> Lease | None:
         """Lease the next chunk to a worker, and return the lease, or None where the worker gets none.
 
@@ -89,6 +90,7 @@ class Leases(JobControl):
             crowded: the builders that do not fit into the worker's free memory, as `Pace.crowded` says it.
             pool: the worker's pool.
             level: the worker's feature level, as in `WorkerRecord.level`.
+            on_empty: called if nothing waits for any worker with these builders, pool and level.
         """
         config = self._config
         chunk = await self._store.run(
@@ -111,8 +113,10 @@ class Leases(JobControl):
             worker_pool=pool,
             worker_level=level,
         )
-        if chunk is None:
+        if not chunk:
             self.counts.claims["empty"] += 1
+            if chunk == 0:
+                on_empty()
             return None
         return await self._lease_of(chunk)
 

@@ -182,7 +182,9 @@ make the names below from it. The Lua scripts in `lua/` write them.
 
     workers             set     ids of registered workers                               member with its worker
     worker:{w}          hash    instance, info (serialized Worker), status (serialized  PEXPIRE heartbeat_timeout,
-                                WorkerStatus), drain, suspect, register, beat           unregistered
+                                WorkerStatus), drain, suspect, register, beat, host     unregistered
+                                (time of a heartbeat, and feature level of the
+                                scheduler that took it and supplies the worker)
 
     pictures:{t}        zset    results drawn for those who look at the status page     PX 60 s unless they still look
                                 (t is * for those who see all tenants): name, which

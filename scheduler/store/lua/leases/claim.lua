@@ -19,7 +19,8 @@
 -- @worker_pool
 -- @worker_level    highest feature level that both the worker and this scheduler understand
 --
--- Returns nothing, or, where there is work for this worker, {token, job, tenant, task, start, attempts, serialized task,
+-- Returns 0 if nothing waits for any worker with these builders, pool and level; nothing if only this worker gets no work;
+-- else {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
 -- job's trace or '', the job's pool or '', about how many items of the task follow}. Nil stands for a large item, which
 -- the caller reads from the job's hash.
@@ -340,4 +341,4 @@ if window - held < math.min(max_items, math.floor((window + 1) / 2)) then
   return nil
 end
 max_items = math.min(max_items, window - held)
-return claim_from_lanes()
+return claim_from_lanes() or (not is_shaky and refused_models == '' and 0 or nil)

@@ -14,7 +14,8 @@ local before = redis.call('HGET', name, 'instance')
 if before and before ~= ARGV[2] then
   redis.call('DEL', name)
 end
-redis.call('HSET', name, 'instance', ARGV[2], 'info', ARGV[3], 'status', ARGV[4], 'beat', now)
+redis.call('HSET', name, 'instance', ARGV[2], 'info', ARGV[3], 'status', ARGV[4], 'beat', now,
+  'host', whole(now) .. ' ' .. LEVEL)
 redis.call('HSETNX', name, 'register', now)
 redis.call('HDEL', name, 'suspect')
 redis.call('PEXPIRE', name, ARGV[5])

@@ -1,0 +1,19 @@
+-- Reads recent heartbeats, and removes expired workers from the index.
+--
+-- @since  time of an earlier call, in milliseconds
+--
+-- Returns {the time, {worker, ...}, {{worker, instance, status, beat, host, drain}, ...} for heartbeats since then}.
+
+local live, recent = {}, {}
+for _, worker in ipairs(redis.call('SMEMBERS', key('workers'))) do
+  local fields = redis.call('HMGET', key('worker', worker), 'instance', 'status', 'beat', 'host', 'drain')
+  if not fields[3] then
+    redis.call('SREM', key('workers'), worker)
+  else
+    live[#live + 1] = worker
+    if tonumber(fields[3]) >= tonumber(since) then
+      recent[#recent + 1] = {worker, unpack(fields, 1, 5)}
+    end
+  end
+end
+return {now_ms(), live, recent}

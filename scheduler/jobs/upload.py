@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from zoofleet._serving.manifests.formats.choices import Choices
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.kinds import precision_of, resolve_all
@@ -30,7 +31,6 @@ from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
-from zoofleet.scheduler.manifests.formats.choices import Choices
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output

@@ -18,6 +18,7 @@ from typing import Final
 
 from zoofleet._formats.done_items import DONE_REASONS, done_count
 from zoofleet._serving.faults import fault
+from zoofleet._serving.reading.budget import SETTING
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
@@ -41,7 +42,6 @@ from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.queue.stats import Counts
-from zoofleet.scheduler.reading.budget import SETTING
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.scheduler.store.store import Store
 

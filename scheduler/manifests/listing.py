@@ -21,18 +21,18 @@ from zoofleet._media.discovery import (
     output_folders,
     selects_type,
 )
+from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
+from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
+from zoofleet._serving.manifests.formats.members import Repeats
+from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
+from zoofleet._serving.manifests.formats.rows import to_row
+from zoofleet._serving.manifests.shards import Shards
+from zoofleet._serving.manifests.source import ManifestItem, read_parts, to_item
 from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
-from zoofleet.scheduler.manifests.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
-from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices
-from zoofleet.scheduler.manifests.formats.members import Repeats
-from zoofleet.scheduler.manifests.formats.parquet import EmbeddedImagesError
-from zoofleet.scheduler.manifests.formats.rows import to_row
-from zoofleet.scheduler.manifests.shards import Shards
-from zoofleet.scheduler.manifests.source import ManifestItem, read_parts, to_item
 from zoofleet.v1 import jobs_pb2
 
 _NOTHING: Final = "{}"

@@ -10,10 +10,10 @@ from typing import Any, BinaryIO, Final, cast
 from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.whole_videos import added_bytes
+from zoofleet._serving.reading.budget import JSON_COPIES, SETTING, current_budget, keep, reserve
+from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.reading.budget import JSON_COPIES, SETTING, current_budget, keep, reserve
-from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet.v1 import vision_pb2
 
 _SMALL_BYTES: Final = 1024 * 1024

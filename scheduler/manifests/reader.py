@@ -16,6 +16,11 @@ from typing import Final
 from zoofleet._formats.done_items import done_count
 from zoofleet._media.braces import expand
 from zoofleet._serving.faults import fault
+from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar
+from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
+from zoofleet._serving.manifests.source import ManifestItem, ShardListError, read_manifest
+from zoofleet._serving.reading.budget import SETTING, Account
 from zoofleet._serving.storage.calls import Call, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
@@ -27,14 +32,9 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.formats import is_list, is_listing, is_shard, is_tar
-from zoofleet.scheduler.manifests.formats.choices import Choices
-from zoofleet.scheduler.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
 from zoofleet.scheduler.manifests.selection import Selection
-from zoofleet.scheduler.manifests.source import ManifestItem, ShardListError, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
-from zoofleet.scheduler.reading.budget import SETTING, Account
 from zoofleet.scheduler.reading.turns import Turns, budget_of, read_within_budget
 from zoofleet.v1 import jobs_pb2, vision_pb2
 

@@ -17,16 +17,16 @@ from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.done_items import DONE_REASONS, DoneItems
 from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
 from zoofleet._formats.identity import Entry, needs_by_source, version_with_columns
+from zoofleet._serving.manifests.identities import Identities
+from zoofleet._serving.manifests.source import ManifestItem
+from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet._serving.storage.calls import in_thread, progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown, split_pattern
 from zoofleet._wire.sources import joined
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.manifests.identities import Identities
 from zoofleet.scheduler.manifests.output_files import index_of, open_output
-from zoofleet.scheduler.manifests.source import ManifestItem
-from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
 from zoofleet.scheduler.reading.turns import read_within_budget
 from zoofleet.v1 import jobs_pb2
 

@@ -11,6 +11,8 @@ from itertools import dropwhile
 from typing import Any, Final
 
 from zoofleet._catalog import ModelName
+from zoofleet._serving.manifests.formats import shortened
+from zoofleet._serving.manifests.source import ManifestItem
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, span_of
@@ -29,9 +31,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
-from zoofleet.scheduler.manifests.formats import shortened
 from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest
-from zoofleet.scheduler.manifests.source import ManifestItem
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc

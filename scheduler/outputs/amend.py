@@ -19,6 +19,9 @@ from typing import Any, Final
 from zoofleet._formats.base import Layout
 from zoofleet._formats.image_ids import ImageIds
 from zoofleet._formats.registry import FORMATS
+from zoofleet._serving.reading.budget import JSON_COPIES, SETTING, current_budget
+from zoofleet._serving.reading.guard import WITHIN_BUDGET
+from zoofleet._serving.reading.parquet_file import UnreadableError
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.names import job_name
@@ -28,9 +31,6 @@ from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.parts import File, encode_part, with_parts
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.queue.records import JobRecord
-from zoofleet.scheduler.reading.budget import JSON_COPIES, SETTING, current_budget
-from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
-from zoofleet.scheduler.reading.parquet_file import UnreadableError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 _ERROR_KEYS: Final = ("item", "video", "frame", "model", "error")

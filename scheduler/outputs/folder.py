@@ -10,6 +10,7 @@ from typing import Any, BinaryIO, Final
 
 from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.registry import FORMATS
+from zoofleet._serving.reading.budget import JSON_COPIES, require
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
@@ -17,7 +18,6 @@ from zoofleet.errors import (
     FailedPreconditionError,
     NotFoundError,
 )
-from zoofleet.scheduler.reading.budget import JSON_COPIES, require
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT, too_new
 
 MANIFEST: Final = "manifest.json"

@@ -16,6 +16,7 @@ from zoofleet._formats.delta_log import require_deltalake
 from zoofleet._formats.done_items import done_count
 from zoofleet._formats.image_ids import ENTRY_KEY, ImageIds
 from zoofleet._serving.faults import fault
+from zoofleet._serving.reading.budget import Account
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
@@ -31,7 +32,6 @@ from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
-from zoofleet.scheduler.reading.budget import Account
 from zoofleet.scheduler.reading.turns import budget_of, read_within_budget
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2

@@ -1,1 +1,1 @@
-"""Limits the memory and turns of everything that reads tenants' files."""
+"""Admits the reads of one scheduler."""

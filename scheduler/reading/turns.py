@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from zoofleet._serving.host_memory import host_memory
+from zoofleet._serving.reading.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.reading.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
 
 _T = TypeVar("_T")
 

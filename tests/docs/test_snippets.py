@@ -13,8 +13,8 @@ import yaml
 from tests.support.docs import NOT_RUN, ROOT, parse, programs, snippets
 
 from zoofleet import _cli
+from zoofleet._serving.manifests.formats import read_rows
 from zoofleet._serving.storage.storage import Storage
-from zoofleet.scheduler.manifests.formats import read_rows
 
 PAGES: Final = ["README.md", *sorted(f"docs/{path.name}" for path in ROOT.glob("docs/*.md"))]
 

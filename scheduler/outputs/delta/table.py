@@ -19,10 +19,10 @@ from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import KEY, DataFile, Snapshot, check_keys, first_commit, has_table, read_snapshot
 from zoofleet._formats.identity import ENTRY_KEYS
 from zoofleet._formats.records import column_keys
+from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import KEY_COLUMNS, Mask, table_schema
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
-from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
 
 _FILE_BYTES: Final = 32 * 1024 * 1024
 """Bytes of rows in memory at which a rewritten file is split."""

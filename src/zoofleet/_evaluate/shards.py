@@ -19,7 +19,7 @@ from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, Inval
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 if TYPE_CHECKING:
-    from zoofleet.scheduler.manifests.formats.members import Member
+    from zoofleet._serving.manifests.formats.members import Member
 
 _MAX_BYTES: Final = 1 << 28
 _LABEL_NAMES: Final = ("label", "labels", "cls", "class", "class_name", "class_id", "target", "category")
@@ -114,7 +114,7 @@ def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledSh
 
 def _require_readers() -> None:
     try:
-        import zoofleet.scheduler.manifests.formats  # noqa: F401
+        import zoofleet._serving.manifests.formats  # noqa: F401
     except ImportError as error:
         raise FailedPreconditionError(
             f"shards require {error.name}: run pip install '.[scheduler,parquet]' in a clone of Zoofleet"
@@ -127,8 +127,8 @@ def _is_tar(path: Path) -> bool:
 
 def _label_column(path: Path, chosen: str | None) -> tuple[str, Sequence[str]]:
     """Return a shard's label column, and the class names that Hugging Face's metadata gives it."""
-    from zoofleet.scheduler.manifests.formats.choices import position_of
-    from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
+    from zoofleet._serving.manifests.formats.choices import position_of
+    from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
 
     if _is_tar(path):
         return chosen or "cls", ()
@@ -172,9 +172,9 @@ def _class_of(value: object, names: Sequence[str], where: str) -> str | None:
 
 
 def _members(shard: Shard, start: int, column: str = "", notes: list[str] | None = None) -> Iterator[Member]:
-    from zoofleet.scheduler.manifests.formats.choices import Choices
-    from zoofleet.scheduler.manifests.formats.embedded import read_embedded
-    from zoofleet.scheduler.manifests.formats.tar import read_tar
+    from zoofleet._serving.manifests.formats.choices import Choices
+    from zoofleet._serving.manifests.formats.embedded import read_embedded
+    from zoofleet._serving.manifests.formats.tar import read_tar
 
     job = jobs_pb2.Job(
         tasks=[vision_pb2.Task(classify_clip=vision_pb2.ClassifyClipOptions())] if shard.has_clips else [],

@@ -17,11 +17,11 @@ from tests.support.scheduler.shards import Read, finished, parquet_of, reader_of
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, JobState, Manifest
+from zoofleet._serving.reading import parquet_file
+from zoofleet._serving.reading.budget import Account, MemoryBudget, keep, reserve, shared_budget
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InternalError, InvalidArgumentError, ResourceExhaustedError
-from zoofleet.scheduler.reading import parquet_file
-from zoofleet.scheduler.reading.budget import Account, MemoryBudget, keep, reserve, shared_budget
 from zoofleet.scheduler.store import keys
 
 MIB = 1024 * 1024

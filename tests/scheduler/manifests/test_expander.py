@@ -26,6 +26,7 @@ from tests.support.waiting import further_calls, until
 
 from zoofleet import AsyncClient, Classify, Client, Job, JobState, Manifest
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._serving.manifests.source import ManifestItem, read_manifest
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.status import from_status
 from zoofleet.errors import (
@@ -39,7 +40,6 @@ from zoofleet.errors import (
 from zoofleet.scheduler import Scheduler
 from zoofleet.scheduler.manifests import expander
 from zoofleet.scheduler.manifests import reader as manifest_reader
-from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.v1 import jobs_pb2
 

@@ -19,9 +19,9 @@ import pandas as pd
 import pytest
 from PIL import Image
 
+from zoofleet._serving.manifests.formats import read_rows
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler.manifests.formats import read_rows
 
 INPUTS = Path(__file__).parents[2] / "data" / "inputs"
 FRAMES = [f"frames/{number}.jpg" for number in range(1, 5)]

@@ -14,6 +14,8 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
+from zoofleet._serving.manifests import source as manifest
+from zoofleet._serving.manifests.source import ManifestItem, read_manifest
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import (
     InvalidArgumentError,
@@ -23,9 +25,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler import SchedulerConfig
-from zoofleet.scheduler.manifests import source as manifest
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest
-from zoofleet.scheduler.manifests.source import ManifestItem, read_manifest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, vision_pb2

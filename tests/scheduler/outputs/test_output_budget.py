@@ -13,14 +13,14 @@ from pyarrow import parquet
 from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import read_snapshot
 from zoofleet._formats.earlier_outputs import read_output
+from zoofleet._serving.reading.budget import Account, MemoryBudget
+from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet._serving.storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.manifests.output_files import open_output
 from zoofleet.scheduler.outputs.amend import _parquet_without
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import Folder
-from zoofleet.scheduler.reading.budget import Account, MemoryBudget
-from zoofleet.scheduler.reading.guard import WITHIN_BUDGET
 
 pytestmark = pytest.mark.slow
 

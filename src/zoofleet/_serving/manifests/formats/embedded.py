@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, Final
 
 from zoofleet._media.discovery import HEAD_BYTES, FileKind, kind_of
+from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices, listed, position_of
+from zoofleet._serving.manifests.formats.columns import positions
+from zoofleet._serving.manifests.formats.members import Member, Repeats
+from zoofleet._serving.reading.parquet_file import ParquetColumn, ParquetFile, UnreadableError
 from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices, listed, position_of
-from zoofleet.scheduler.manifests.formats.columns import positions
-from zoofleet.scheduler.manifests.formats.members import Member, Repeats
-from zoofleet.scheduler.reading.parquet_file import ParquetColumn, ParquetFile, UnreadableError
 
 _USUAL_NAMES: Final = {
     FileKind.IMAGE: ("image", "img", "images", "jpg", "jpeg", "png", "webp", "image_bytes", "image_data"),

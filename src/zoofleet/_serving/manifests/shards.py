@@ -8,19 +8,19 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from zoofleet._media.discovery import FileKind
+from zoofleet._serving.manifests.formats import is_tar, location, shortened
+from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
+from zoofleet._serving.manifests.formats.embedded import NoImagesError, read_embedded
+from zoofleet._serving.manifests.formats.members import Member
+from zoofleet._serving.manifests.formats.rows import to_row
+from zoofleet._serving.manifests.formats.tar import read_tar
+from zoofleet._serving.manifests.identities import Identities
+from zoofleet._serving.manifests.source import ManifestItem, to_item
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.sources import content_version
 from zoofleet.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError, ZoofleetError
-from zoofleet.scheduler.manifests.formats import is_tar, location, shortened
-from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices
-from zoofleet.scheduler.manifests.formats.embedded import NoImagesError, read_embedded
-from zoofleet.scheduler.manifests.formats.members import Member
-from zoofleet.scheduler.manifests.formats.rows import to_row
-from zoofleet.scheduler.manifests.formats.tar import read_tar
-from zoofleet.scheduler.manifests.identities import Identities
-from zoofleet.scheduler.manifests.source import ManifestItem, to_item
 from zoofleet.v1 import vision_pb2
 
 _NAMED_DAMAGES: Final = 10

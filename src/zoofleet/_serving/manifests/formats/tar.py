@@ -10,13 +10,13 @@ from itertools import count
 from typing import Any, BinaryIO, Final, cast
 
 from zoofleet._media.discovery import HEAD_BYTES, FileKind, is_hidden, kind_of
+from zoofleet._serving.manifests.formats.choices import MAX_COLUMN_BYTES, Choices
+from zoofleet._serving.manifests.formats.compressed import decompressed, skip
+from zoofleet._serving.manifests.formats.members import Member, Repeats
+from zoofleet._serving.manifests.formats.samples import Samples, split_name
 from zoofleet._serving.storage.calls import progress
 from zoofleet._wire.limits import item_too_large
 from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats.choices import MAX_COLUMN_BYTES, Choices
-from zoofleet.scheduler.manifests.formats.compressed import decompressed, skip
-from zoofleet.scheduler.manifests.formats.members import Member, Repeats
-from zoofleet.scheduler.manifests.formats.samples import Samples, split_name
 
 _DAMAGE: Final = (
     tarfile.TarError,

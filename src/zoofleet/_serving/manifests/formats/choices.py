@@ -9,9 +9,9 @@ from datetime import date, datetime
 from typing import Any, Final
 
 from zoofleet._media.discovery import FileKind
+from zoofleet._serving.manifests.formats.columns import normalized, positions
 from zoofleet._values.columns import Column, json_value
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler.manifests.formats.columns import normalized, positions
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 MAX_COLUMN_BYTES: Final = 64 * 1024

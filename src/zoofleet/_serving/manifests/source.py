@@ -14,14 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zoofleet._media.discovery import SHARD_SUFFIXES
+from zoofleet._serving.manifests.formats import Row, is_listing, is_shard, location, read_rows, shortened
+from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.rows import to_row
+from zoofleet._serving.reading.budget import keep
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats import Row, is_listing, is_shard, location, read_rows, shortened
-from zoofleet.scheduler.manifests.formats.choices import Choices
-from zoofleet.scheduler.manifests.formats.rows import to_row
-from zoofleet.scheduler.reading.budget import keep
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["ManifestItem", "ShardListError", "read_manifest", "read_parts", "to_item"]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import BinaryIO
 
+from zoofleet._serving.manifests.formats.choices import Choices, field_positions
+from zoofleet._serving.manifests.formats.columns import EXPECTED
+from zoofleet._serving.manifests.formats.embedded import image_column, passed_columns, uri_names
+from zoofleet._serving.manifests.formats.rows import Entries, FormatError, short
+from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats.choices import Choices, field_positions
-from zoofleet.scheduler.manifests.formats.columns import EXPECTED
-from zoofleet.scheduler.manifests.formats.embedded import image_column, passed_columns, uri_names
-from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
-from zoofleet.scheduler.reading.parquet_file import ParquetFile, UnreadableError
 
 
 class EmbeddedImagesError(InvalidArgumentError):

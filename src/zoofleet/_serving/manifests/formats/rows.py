@@ -15,12 +15,12 @@ from uuid import UUID
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.times import parse_time
 from zoofleet._serving.storage.schemes import BUCKETS
 from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
-from zoofleet.scheduler.manifests.formats.choices import Choices
-from zoofleet.scheduler.manifests.formats.times import parse_time
 
 _MAX_URI: Final = 16 * 1024
 """Maximum characters in a URI. Web servers accept about 8 KiB."""

@@ -9,8 +9,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import BinaryIO, Final
 
+from zoofleet._serving.manifests.formats.rows import Entries, FormatError, short
 from zoofleet._serving.storage.calls import progress
-from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
 
 MAX_LINE: Final = 1024 * 1024
 """Maximum characters in a line, or in an element of a JSON array."""

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from zoofleet._media.discovery import FileKind
+from zoofleet._serving.reading.budget import keep
 from zoofleet.errors import ZoofleetError
-from zoofleet.scheduler.reading.budget import keep
 
 _NAME_BYTES: Final = 80
 _NAMES_AT_ONCE: Final = 16384

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
-from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices, common_type, listed, type_of
-from zoofleet.scheduler.manifests.formats.columns import positions
-from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
-from zoofleet.scheduler.manifests.formats.text import MAX_LINE, parse_lines
+from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices, common_type, listed, type_of
+from zoofleet._serving.manifests.formats.columns import positions
+from zoofleet._serving.manifests.formats.rows import Entries, FormatError, short
+from zoofleet._serving.manifests.formats.text import MAX_LINE, parse_lines
 
 _DECODER: Final = json.JSONDecoder()
 _START: Final = re.compile(r'\s*(\{\s*"|\[\s*["{[])')

@@ -13,15 +13,15 @@ from typing import BinaryIO, Final, cast
 
 from zoofleet._media.discovery import SHARD_SUFFIXES, TAR_SUFFIXES
 from zoofleet._media.sources import VIDEO_SUFFIXES
+from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
+from zoofleet._serving.manifests.formats.json_files import looks_like_json, read_json, settle_types
+from zoofleet._serving.manifests.formats.parquet import read_parquet
+from zoofleet._serving.manifests.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
+from zoofleet._serving.manifests.formats.tables import looks_like_table, read_table
+from zoofleet._serving.manifests.formats.text import decode, parse_lines
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler.manifests.formats.choices import ChoiceError, Choices
-from zoofleet.scheduler.manifests.formats.json_files import looks_like_json, read_json, settle_types
-from zoofleet.scheduler.manifests.formats.parquet import read_parquet
-from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
-from zoofleet.scheduler.manifests.formats.tables import looks_like_table, read_table
-from zoofleet.scheduler.manifests.formats.text import decode, parse_lines
 
 __all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_rows", "shortened"]
 

@@ -9,8 +9,8 @@ import lzma
 import re
 from typing import Any, BinaryIO, Final
 
+from zoofleet._serving.reading.budget import keep
 from zoofleet._serving.storage.calls import progress
-from zoofleet.scheduler.reading.budget import keep
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _XZ_BYTES: Final = 68 * 1024 * 1024

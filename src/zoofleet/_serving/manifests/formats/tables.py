@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from zoofleet.scheduler.manifests.formats.choices import Choices, field_positions, position_of
-from zoofleet.scheduler.manifests.formats.columns import EXPECTED, match_columns, normalized
-from zoofleet.scheduler.manifests.formats.rows import Entries, FormatError, short
-from zoofleet.scheduler.manifests.formats.text import MAX_LINE, split_lines
+from zoofleet._serving.manifests.formats.choices import Choices, field_positions, position_of
+from zoofleet._serving.manifests.formats.columns import EXPECTED, match_columns, normalized
+from zoofleet._serving.manifests.formats.rows import Entries, FormatError, short
+from zoofleet._serving.manifests.formats.text import MAX_LINE, split_lines
 
 _Line = tuple[int, str]
 

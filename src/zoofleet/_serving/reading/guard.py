@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from typing import Any, BinaryIO, Final
 
 from zoofleet._formats.guard import Charge, Guard
+from zoofleet._serving.reading.budget import SETTING, current_account
+from zoofleet._serving.reading.parquet_file import ParquetFile
 from zoofleet._serving.storage.calls import progress
 from zoofleet.errors import FailedPreconditionError
-from zoofleet.scheduler.reading.budget import SETTING, current_account
-from zoofleet.scheduler.reading.parquet_file import ParquetFile
 
 
 class _BudgetGuard(Guard):

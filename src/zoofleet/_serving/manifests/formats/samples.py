@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from zoofleet._media.discovery import FileKind
+from zoofleet._serving.manifests.formats.choices import MAX_COLUMN_BYTES, Choices, listed
+from zoofleet._serving.manifests.formats.members import Member
+from zoofleet._serving.reading.budget import reserve_item
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler.manifests.formats.choices import MAX_COLUMN_BYTES, Choices, listed
-from zoofleet.scheduler.manifests.formats.members import Member
-from zoofleet.scheduler.reading.budget import reserve_item
 
 KEY_COLUMN: Final = "__key__"
 """WebDataset's name for the column of the samples' keys."""

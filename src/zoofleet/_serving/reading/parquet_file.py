@@ -21,6 +21,9 @@ from importlib.util import find_spec
 from typing import IO, Any, BinaryIO, Final, NamedTuple, cast
 
 from zoofleet import _launcher
+from zoofleet._serving.reading import parquet_child
+from zoofleet._serving.reading.budget import SETTING, current_budget, reserve, reserve_item
+from zoofleet._serving.reading.parquet_child import BASE_BYTES, LENGTH_BYTES, PLAIN_BATCHES, VALUES
 from zoofleet._serving.storage.calls import progress
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES, item_too_large
 from zoofleet.errors import (
@@ -31,9 +34,6 @@ from zoofleet.errors import (
     UnavailableError,
     ZoofleetError,
 )
-from zoofleet.scheduler.reading import parquet_child
-from zoofleet.scheduler.reading.budget import SETTING, current_budget, reserve, reserve_item
-from zoofleet.scheduler.reading.parquet_child import BASE_BYTES, LENGTH_BYTES, PLAIN_BATCHES, VALUES
 
 _PROCESS_BYTES: Final = 32 * 1024 * 1024
 """The child's memory before it opens a file."""

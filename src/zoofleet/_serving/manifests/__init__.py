@@ -1,0 +1,1 @@
+"""Reads lists and dataset shards, on schedulers and on workers."""

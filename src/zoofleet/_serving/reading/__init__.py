@@ -1,0 +1,1 @@
+"""Limits the memory and turns of everything that reads tenants' files."""

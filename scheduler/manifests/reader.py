@@ -19,6 +19,7 @@ from zoofleet._serving.faults import fault
 from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar
 from zoofleet._serving.manifests.formats.choices import Choices
 from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
+from zoofleet._serving.manifests.selection import Selection
 from zoofleet._serving.manifests.source import ManifestItem, ShardListError, read_manifest
 from zoofleet._serving.reading.budget import SETTING, Account
 from zoofleet._serving.storage.calls import Call, progress
@@ -33,7 +34,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
-from zoofleet.scheduler.manifests.selection import Selection
+from zoofleet.scheduler.manifests.selection import done_items
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns, budget_of, read_within_budget
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -121,7 +122,7 @@ class ManifestReader:
         """Selects the items of a folder, pattern or shard; None for lists."""
         self.cursor = job.cursor
         """The cursor of the job's last item; empty unless that is from a shard or from a list in parts."""
-        self._selection = Selection(storage, job.spec, config)
+        self._selection = Selection(storage, functools.partial(done_items, job.spec, config))
         self._skipped = job.skipped
         self._storage = storage
         self._manifest_uri = job.spec.manifest_uri

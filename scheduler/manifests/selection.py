@@ -1,30 +1,22 @@
-"""Gives a manifest's items their sources, and leaves out those that the job's `skip_done` outputs have finished."""
+"""Finds and reads the earlier outputs of a job's `skip_done`."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import posixpath
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
-from typing import Final
-from urllib.parse import unquote
+from typing import Any, Final
 
 from zoofleet._formats.delta_log import has_table
-from zoofleet._formats.done_items import DONE_REASONS, DoneItems
+from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
-from zoofleet._formats.identity import Entry, needs_by_source, version_with_columns
-from zoofleet._serving.manifests.identities import Identities
-from zoofleet._serving.manifests.source import ManifestItem
+from zoofleet._formats.identity import Entry
 from zoofleet._serving.reading.guard import WITHIN_BUDGET
-from zoofleet._serving.storage.calls import in_thread, progress
+from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown, split_pattern
-from zoofleet._wire.sources import joined
-from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.output_files import index_of, open_output
 from zoofleet.scheduler.reading.turns import read_within_budget
@@ -89,69 +81,14 @@ async def check_earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> N
             )
 
 
-class Selection:
-    """Selects the items of one job.
+def done_items(job: jobs_pb2.Job, config: SchedulerConfig) -> DoneItems | None:
+    """Read what a job's `skip_done` outputs have finished; None if it has none. Blocks, and raises as `index_of`."""
+    return index_of(job.tasks, earlier_outputs(job, config), **done_options(job, config)) if job.skip_done else None
 
-    Args:
-        storage: examines the items' files.
-        job: the job's spec.
-        config: the scheduler's settings.
-    """
 
-    def __init__(self, storage: Storage, job: jobs_pb2.Job, config: SchedulerConfig) -> None:
-        self._identities = Identities(storage)
-        self._job = job
-        self._config = config
-        self._done: DoneItems | None = None
-        self._counts: Counter[str] = Counter()
-
-    def select(
-        self, entries: Iterator[ManifestItem], skipped: str, *, keep_first: bool = False
-    ) -> Iterator[ManifestItem]:
-        """Yield the entries that must run. This blocks.
-
-        Args:
-            entries: the manifest from some item on.
-            skipped: `Job.skipped` up to that item, as JSON.
-            keep_first: whether the job has begun with the first entry, so that it is never left out.
-
-        Raises:
-            ZoofleetError: an earlier output cannot be read.
-        """
-        if self._job.skip_done and self._done is None:
-            outputs = earlier_outputs(self._job, self._config)
-            self._done = index_of(self._job.tasks, outputs, is_update=_is_update(self._job))
-        before = json.loads(skipped or "{}")
-        self._counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
-        for place, entry in enumerate(entries):
-            item, done = entry.item, None if keep_first and not place else self._done
-            if not isinstance(item, ZoofleetError):
-                if item.source.name:
-                    name, version = item.source.name, item.source.version
-                else:
-                    name, version = joined([self._identities.of(uri) for uri in entry.uris])
-                version = version_with_columns(version, item.source)
-                by_source = _is_listed_path(entry) and needs_by_source(entry.item_id, name)
-                if done is not None and (reason := done.reason(entry.item_id, name, version, by_source=by_source)):
-                    counts[reason] += 1
-                    progress()
-                    continue
-                item.source.name, item.source.version = name, version
-                if by_source:
-                    item.source.by_source = True
-            yield replace(entry, skipped=self.with_done(entry.skipped)) if counts else entry
-
-    def skips_file(self, uri: str) -> bool:
-        """Return whether a listed file is done, and count it if so. The entries given to `select` may call this."""
-        if self._done is None or (reason := self._done.reason(uri, *self._identities.of(uri))) is None:
-            return False
-        self._counts[reason] += 1
-        progress()
-        return True
-
-    def with_done(self, skipped: str) -> str:
-        """Add the items that were left out so far to a `Job.skipped` in JSON."""
-        return json.dumps(json.loads(skipped or "{}") | self._counts) if self._counts else skipped
+def done_options(job: jobs_pb2.Job, config: SchedulerConfig) -> dict[str, Any]:
+    """Return the keyword arguments of a job's `DoneItems`. Workers receive them as JSON. This may block."""
+    return {"is_update": _is_update(job)}
 
 
 def _is_update(job: jobs_pb2.Job) -> bool:
@@ -160,10 +97,3 @@ def _is_update(job: jobs_pb2.Job) -> bool:
         return job.output.format == jobs_pb2.Output.FORMAT_DELTA
     earlier = {uri.removesuffix(f"/{RESULTS_FILE}").rstrip("/") for uri in job.skip_done}
     return any(folder.rstrip("/") in earlier for folder in job.result_folders)
-
-
-def _is_listed_path(entry: ManifestItem) -> bool:
-    """Return whether an item's id is the path that its manifest lists it by, which may pass a link."""
-    if "/" not in entry.item_id or not entry.uris:
-        return False
-    return unquote(entry.uris[0]).endswith(posixpath.normpath(f"/{entry.item_id.lstrip('/')}"))

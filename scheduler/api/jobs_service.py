@@ -13,6 +13,7 @@ import grpc.aio
 from google.protobuf import empty_pb2
 
 from zoofleet._serving.handlers import aborting, check_first
+from zoofleet._values.segment_items import CUTTING_LEVEL
 from zoofleet._wire import pages
 from zoofleet._wire.levels import LEVEL, check_known, unwrap
 from zoofleet._wire.limits import BATCHES_KEY
@@ -60,6 +61,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
     def __init__(self, queue: Queue, fleet: Fleet, store: Store, config: SchedulerConfig) -> None:
         self._queue = queue
         self._controls = Controls(store)
+        self._fleet = fleet
         self._wait_reasons = WaitReasons(queue, fleet, store)
         self._store = store
         self._config = config
@@ -123,6 +125,11 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         unwrap(spec, "job")
         spec.job.tenant = tenant_of_job(spec.job.tenant)
         spec.request_id = own_request_id(check_request_id(spec.request_id))
+        # While older workers run, videos are cut as they do it.
+        if any(task.HasField("video") for task in spec.job.tasks) and all(
+            worker.level >= CUTTING_LEVEL for worker in self._fleet.able(pool=spec.job.pool)
+        ):
+            spec.job.feature_level = max(spec.job.feature_level, CUTTING_LEVEL)
         return Upload(self._queue, self._broken_uploads, self._config, spec, may_resume=may_resume)
 
     async def _close(self, upload: Upload) -> None:

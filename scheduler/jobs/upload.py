@@ -12,10 +12,12 @@ from typing import Final
 from zoofleet._serving.manifests.formats.choices import Choices
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._values.recordings import check_recording
 from zoofleet._wire.kinds import precision_of, resolve_all
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.names import check_pool
 from zoofleet._wire.parts import Joiner
+from zoofleet._wire.sampling import stream_of
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.uploads import Staged, chained
 from zoofleet.errors import (
@@ -366,5 +368,7 @@ def _check_videos(job: jobs_pb2.Job) -> None:
     """
     if not all(task.HasField("video") for task in job.tasks):
         raise InvalidArgumentError("some tasks set 'video' and some do not; accepted: all tasks of a job, or none")
+    stream_of(task.video for task in job.tasks)
+    check_recording(job)
     if job.HasField("output"):
         FramesInOrder(job.tasks)

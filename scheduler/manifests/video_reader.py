@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from dataclasses import replace
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
 from itertools import dropwhile
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.manifests.formats import shortened
 from zoofleet._serving.manifests.source import ManifestItem
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.segment_items import failed_segment, span_of
+from zoofleet._values.recordings import consecutive_warning, order_of, place
+from zoofleet._values.segment_items import CUTTING_LEVEL, failed_segment, numbered, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.levels import level_of
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, SEGMENT_ID_BYTES
 from zoofleet._wire.parts import Joiner
+from zoofleet._wire.status import from_status
 from zoofleet.errors import (
     DataLossError,
     InternalError,
+    InvalidArgumentError,
     UnavailableError,
     UnimplementedError,
     WorkerNotFoundError,
@@ -44,10 +48,45 @@ _ATTEMPTS: Final = 5
 """Workers that may be lost at one place of a video before the rest of it is given up, for the sake of all others."""
 
 
-class VideoReader(ManifestReader):
-    """Reads the segments that a job does not have yet, of one video after the other.
+_AHEAD_PER_WORKER: Final = 2
+_MAX_AHEAD: Final = 128
+"""Videos that workers index while an earlier one is read. Flow control keeps their segments on the workers."""
 
-    Which video and frame come next, the job's last item says; so whoever goes on has one video cut anew, not all.
+_FORWARD_SECONDS: Final = 0.5
+"""How long segments that have been read wait for the rest of their page."""
+
+
+@dataclass(slots=True, eq=False)
+class _Video:
+    """A video whose segments have not all been read.
+
+    Attributes:
+        row: its entry in the manifest.
+        request: asks a worker for its segments.
+        error: why it has none.
+        started: ends when `request` is complete, and has been sent if there is a worker.
+        call: the running call of `CutVideo`, if any.
+    """
+
+    row: ManifestItem
+    request: vision_pb2.CutVideoRequest
+    error: ZoofleetError | None = None
+    started: asyncio.Task[None] = field(init=False)
+    call: Any = None
+
+    def cancel(self) -> None:
+        """Let the worker close it."""
+        if not self.started.cancel() and not self.started.cancelled():
+            self.started.exception()  # the next attempt reports it
+        if self.call is not None:
+            self.call.cancel()
+
+
+class VideoReader(ManifestReader):
+    """Reads the segments that a job does not have yet. Workers cut several videos at once, which are read in order.
+
+    The job's last item says which video and frame come next, and its cursor where that video lies in a joined
+    recording. A scheduler that takes over therefore has no earlier video cut again.
 
     Args:
         storage: the files that manifests may be. Videos are read by workers, under their own rules.
@@ -58,22 +97,27 @@ class VideoReader(ManifestReader):
     """
 
     def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns, fleet: Fleet) -> None:
-        super().__init__(storage, job, config, turns)
+        super().__init__(storage, replace(job, cursor="") if job.cursor else job, config, turns)
+        self.cursor = job.cursor
         self._tasks = job.spec.tasks
+        self._recording = self._tasks[0].video.recording
+        self._level = max(job.spec.feature_level, level_of(*self._tasks))
         self._tenant = job.spec.tenant
         self._pool = job.spec.pool
         self._last = job.last
         self._fleet = fleet
         self._segments: AsyncGenerator[StagedItem] | None = None
-        self._is_listing = False
+        self._coming: asyncio.Future[StagedItem | None] | None = None
+        self._turn = random.randrange(_MAX_AHEAD)  # noqa: S311 - spreads load, guards nothing
+        self._is_listing = self._needs_row = False
 
     @property
     def wait_reason(self) -> ZoofleetError | None:
         """Why `read` has not returned yet; None if it waits for a worker."""
-        return super().wait_reason if self._is_listing else None
+        return super().wait_reason if self._is_listing and self._needs_row else None
 
     async def read(self, most: int) -> None:
-        """Read on until the page has `most` segments or some MiB, or the manifest ends.
+        """Read on until the page has `most` segments or some MiB, the next one is slow, or the manifest ends.
 
         Raises:
             DataLossError: the manifest is not the one that the job's items came from.
@@ -84,10 +128,16 @@ class VideoReader(ManifestReader):
             self._segments = self._remaining()
         try:
             while len(self.page) < most and size < PAGE_BYTES:
-                item = await anext(self._segments, None)
-                if item is None:
+                coming = self._coming = self._coming or asyncio.ensure_future(anext(self._segments, None))
+                await asyncio.wait([coming], timeout=_FORWARD_SECONDS if self.page else None)
+                if not coming.done():
+                    return
+                self._coming = None
+                if (item := coming.result()) is None:
                     self.is_complete = True
                     return
+                if self._recording.joined:
+                    item = replace(item, item_id=numbered(item.item_id, self.first + len(self.page)))
                 self.page.append(item)
                 size += len(item.data)
         except ZoofleetError:
@@ -102,35 +152,128 @@ class VideoReader(ManifestReader):
         super().drop(count)
 
     def rest(self) -> None:
-        """Let the worker close the video until the job has room again."""
-        self._segments = None
+        """Let the workers close the videos until the job has room again."""
+        if self._coming is not None and not self._coming.cancel():
+            self._coming.exception()  # the next attempt reports it
+        self._segments = self._coming = None
         super().rest()
 
     async def _remaining(self) -> AsyncGenerator[StagedItem]:
         """Yield the segments after those that the job has and the page."""
         last, tail = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
-        video, start, end = span_of(last)
+        name, start, end = span_of(last)
+        ahead: asyncio.Queue[_Video | None] = asyncio.Queue()
+        has_room, video = asyncio.Event(), None
+        listing = asyncio.create_task(self._list(last, ahead, has_room))
+        listing.add_done_callback(lambda _: ahead.put_nowait(None))
+        try:
+            while True:
+                self._needs_row = True
+                video = await ahead.get()
+                self._needs_row = False
+                if video is None:
+                    break
+                has_room.set()
+                async with aclosing(self._segments_of(video)) as items:
+                    if last and start < end:  # otherwise that was an error, after which nothing of the video comes
+                        first = await anext(items, None)
+                        is_same = first is not None and span_of(first.item_id) == (name, start, end)
+                        if first is None or not is_same or digest(replace(first, item_id=last)) != tail:
+                            error = DataLossError(
+                                f"from frame {end} on: the video has changed, or can no longer be read"
+                            )
+                            yield self._staged(video, *_failed(video, end, error))
+                            last = ""
+                            continue
+                    if not last or start < end:
+                        async for item in items:
+                            yield item
+                    last = ""
+            listing.result()
+        finally:
+            if not listing.cancel() and not listing.cancelled():
+                listing.exception()
+            if video is not None:
+                video.cancel()
+            while not ahead.empty():
+                if (video := ahead.get_nowait()) is not None:
+                    video.cancel()
+        if last:
+            raise DataLossError(f"{self.uri} has changed: {name[:200]!r} no longer exists")
+
+    async def _list(self, last: str, ahead: asyncio.Queue[_Video | None], has_room: asyncio.Event) -> None:
+        """Start cutting the videos from that of the item `last` on, as many at a time as the workers allow."""
+        name, start, end = span_of(last)
         listed = self._typed(self._open(0))
         if last:
-            listed = dropwhile(lambda row: _name_of(row.item_id) != video, listed)
-        skipped = self.page[-1].skipped if self.page else self._skipped
+            listed = dropwhile(lambda row: _name_of(row.item_id) != name, listed)
+        skipped, cursor = (self.page[-1].skipped, self.page[-1].cursor) if self.page else (self._skipped, self.cursor)
         rows = self._selection.select(listed, skipped, keep_first=bool(last))
+        previous: _Video | None = None
         while (row := await self._next_row(rows)) is not None:
-            name = _name_of(row.item_id)
-            if last and start == end:  # that was an error, after which nothing of the video comes
-                last = ""
-                continue
-            async with aclosing(self._cut(row, name, start if last else 0)) as items:
-                if last and ((first := await anext(items, None)) is None or digest(first) != tail):
-                    changed = DataLossError(f"from frame {end} on: the video has changed, or can no longer be read")
-                    yield replace(self._failed(row, end, changed), skipped=row.skipped)
-                    last = ""
-                    continue
-                last = ""
-                async for item in items:
-                    yield replace(item, skipped=row.skipped)
-        if last:
-            raise DataLossError(f"{self.uri} has changed: {video[:200]!r} no longer exists")
+            video = _Video(row, vision_pb2.CutVideoRequest(tasks=self._tasks))
+            request = video.request
+            if isinstance(row.item, ZoofleetError):
+                video.error = row.item
+            else:
+                request.item.CopyFrom(row.item)
+            request.item.item_id, request.item.tenant = _name_of(row.item_id), self._tenant
+            request.feature_level = self._level if self._level >= CUTTING_LEVEL else 0
+            if previous is not None:
+                self._check_order(previous.request.item.item_id, request.item.item_id)
+            elif last:
+                request.first_frame = start
+                if start == end:  # it need not be cut again
+                    video.error = DataLossError("the job has its error")
+                if cursor:
+                    request.placement.CopyFrom(
+                        vision_pb2.Placement.FromString(bytes.fromhex(json.loads(cursor)["placement"]))
+                    )
+            video.started = asyncio.create_task(self._start(video, previous))
+            ahead.put_nowait(video)
+            previous = video
+            while ahead.qsize() >= min(_AHEAD_PER_WORKER * len(self._workers()), _MAX_AHEAD) and not ahead.empty():
+                has_room.clear()
+                await has_room.wait()
+
+    def _check_order(self, earlier: str, later: str) -> None:
+        if warning := consecutive_warning(earlier, later, self._tasks):
+            self.choices.warn(warning)
+        if self._recording.joined and self.listing is not None and order_of(later) < order_of(earlier):
+            raise InvalidArgumentError(
+                f"{self.uri} lists {earlier!r} before {later!r}, which is not the order of one recording; pass a list "
+                "of the files in their order"
+            )
+
+    async def _start(self, video: _Video, previous: _Video | None) -> None:
+        """Find where a video lies in a joined recording, and have a worker begin to cut it."""
+        request = video.request
+        if self._recording.joined and not request.HasField("placement"):
+            own = vision_pb2.Placement()
+            if video.error is None:
+                request.describe = True
+                async with aclosing(self._cut(video)) as items:
+                    _, item = await anext(items)
+                segment = cast(vision_pb2.Item, item).media[0].segment  # too small to be refused
+                own, request.describe = segment.placement, False
+                video.error = from_status(segment.error) if segment.HasField("error") else None
+            if previous is not None:
+                await asyncio.shield(previous.started)
+            request.placement.CopyFrom(place(own, previous.request.placement if previous else None, self._recording))
+        if video.error is None and (workers := self._workers()):
+            with suppress(WorkerNotFoundError):
+                video.call = self._call(workers, request)
+
+    async def _segments_of(self, video: _Video) -> AsyncGenerator[StagedItem]:
+        await video.started
+        if video.error is not None:
+            yield self._staged(video, *_failed(video, 0, video.error))
+            return
+        async with aclosing(self._cut(video)) as items:
+            async for item_id, item in items:
+                if isinstance(item, vision_pb2.Item) and (warning := item.media[0].segment.warning):
+                    self.choices.warn(f"{video.request.item.item_id}: {warning}")
+                yield self._staged(video, item_id, item)
 
     async def _next_row(self, rows: Any) -> ManifestItem | None:
         self._is_listing = True
@@ -141,64 +284,71 @@ class VideoReader(ManifestReader):
             self._is_listing = False
             end_turn()
 
-    async def _cut(self, row: ManifestItem, name: str, start: int) -> AsyncGenerator[StagedItem]:
-        """Yield the segments of a video from a frame on. Where a worker is lost, another one goes on.
+    def _workers(self) -> list[WorkerRecord]:
+        models = [ModelName.parse(task.model) for task in self._tasks]
+        # Older workers cannot parse the names of custom weights, or newer options.
+        level = self._level if self._level >= CUTTING_LEVEL else level_of(*self._tasks)
+        return self._fleet.able(*(model for model in models if model.is_custom), level=level, pool=self._pool)
+
+    def _call(self, workers: list[WorkerRecord], request: vision_pb2.CutVideoRequest) -> Any:
+        self._turn += 1
+        worker = workers[self._turn % len(workers)]
+        sent = vision_pb2.CutVideoRequest.FromString(request.SerializeToString())  # gRPC serializes it later
+        return vision_pb2_grpc.VisionStub(self._fleet.channel(worker.worker_id)).CutVideo(sent)
+
+    async def _cut(self, video: _Video) -> AsyncGenerator[tuple[str, vision_pb2.Item | ZoofleetError]]:
+        """Yield the segments of a video. Where a worker is lost, another one goes on.
 
         Raises:
             UnavailableError: the worker cannot cut videos.
         """
-        if isinstance(row.item, ZoofleetError):
-            yield self._failed(row, 0, row.item)
-            return
-        row.item.item_id, row.item.tenant = name, self._tenant
-        models = [ModelName.parse(task.model) for task in self._tasks]
-        # Older workers cannot parse the names of custom weights, or newer options.
-        custom, level = [model for model in models if model.is_custom], level_of(*self._tasks)
+        request = video.request
         failures, pauses = 0, backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            while not (workers := self._fleet.able(*custom, level=level, pool=self._pool)):  # noqa: ASYNC110
+            while video.call is None and not (workers := self._workers()):  # noqa: ASYNC110
                 await asyncio.sleep(_FIRST_PAUSE)
-            worker = random.choice(workers)  # noqa: S311 - spreads load, guards nothing
+            joiner = Joiner(vision_pb2.Item, self._max_item_bytes)
             try:
-                async for item in self._cut_by(worker, row.item, start):
-                    yield item
-                    start, failures = span_of(item.item_id)[2], 0
+                call = video.call = video.call or self._call(workers, request)
+                with typed_errors():
+                    async for response in call:
+                        for item_id, item in joiner.take(response):
+                            yield item_id, item
+                            request.first_frame, failures = span_of(item_id)[2], 0
                 return
             except (UnimplementedError, WorkerNotFoundError) as error:  # an older worker, or one that has just left
-                raise UnavailableError(f"{worker.name} cannot split videos: {error}") from None
+                raise UnavailableError(f"a worker cannot split videos: {error}") from None
             except ZoofleetError as error:
                 failures += 1
                 if failures == _ATTEMPTS:
-                    yield self._failed(row, start, InternalError(f"workers failed to split the video: {error}"))
+                    failure = InternalError(f"workers failed to split the video: {error}")
+                    yield _failed(video, request.first_frame, failure)
                     return
+            finally:
+                if video.call is not None:
+                    video.call.cancel()
+                    video.call = None
             await asyncio.sleep(next(pauses))
 
-    async def _cut_by(self, worker: WorkerRecord, video: vision_pb2.Item, start: int) -> AsyncGenerator[StagedItem]:
-        request = vision_pb2.CutVideoRequest(item=video, tasks=self._tasks, first_frame=start)
-        joiner = Joiner(vision_pb2.Item, self._max_item_bytes)
-        call: Any = vision_pb2_grpc.VisionStub(self._fleet.channel(worker.worker_id)).CutVideo(request)
-        try:
-            with typed_errors():
-                async for response in call:
-                    for item_id, item in joiner.take(response):
-                        yield self._staged(item_id, item, video.source)
-        finally:
-            call.cancel()
-
-    def _failed(self, row: ManifestItem, start: int, error: ZoofleetError) -> StagedItem:
-        item = failed_segment(_name_of(row.item_id), start, error)
-        source = row.item.source if isinstance(row.item, vision_pb2.Item) else vision_pb2.Source()
-        return self._staged(item.item_id, item, source)
-
-    def _staged(self, item_id: str, item: vision_pb2.Item | ZoofleetError, video: vision_pb2.Source) -> StagedItem:
+    def _staged(self, video: _Video, item_id: str, item: vision_pb2.Item | ZoofleetError) -> StagedItem:
         """Stage a segment with its video's source. Errors need it too, to replace the video's earlier frames."""
-        if not isinstance(item, vision_pb2.Item):
-            return StagedItem.of(item_id, item, self._max_item_bytes, video.SerializeToString())
-        if video.name:
+        source = video.request.item.source
+        if source.name and isinstance(item, vision_pb2.Item):
             is_last = bool(item.source.name) and not item.source.partial
-            item.source.CopyFrom(video)
+            item.source.CopyFrom(source)
             item.source.partial = not is_last
-        return StagedItem.of(item_id, item, self._max_item_bytes)
+        staged = StagedItem.of(item_id, item, self._max_item_bytes, source.SerializeToString())
+        cursor = ""
+        if self._recording.joined:  # every cursor has the fields of a shard's
+            cursor = json.dumps(
+                {"shard": "", "damaged": [], "placement": video.request.placement.SerializeToString().hex()}
+            )
+        return replace(staged, skipped=video.row.skipped, cursor=cursor)
+
+
+def _failed(video: _Video, start: int, error: ZoofleetError) -> tuple[str, vision_pb2.Item]:
+    item = failed_segment(video.request.item.item_id, start, error)
+    return item.item_id, item
 
 
 def _name_of(item_id: str) -> str:

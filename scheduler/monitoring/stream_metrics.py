@@ -9,8 +9,8 @@ from typing import Final
 from prometheus_client.core import Metric
 
 from zoofleet._serving.telemetry.metrics import counter, gauge
+from zoofleet._tracking.regions import regions_of, totals_of
 from zoofleet.scheduler.api.scaler_service import DIRECT_LOAD
-from zoofleet.scheduler.streams.regions import regions_of, totals_of
 from zoofleet.v1.streams_pb2 import Stream, StreamStatus
 
 _MAX_STREAMS: Final = 500

@@ -9,21 +9,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from zoofleet.scheduler.streams.regions import Region, add_counts, regions_of, totals_of
+from zoofleet._tracking.periods import add_event, observe
+from zoofleet._tracking.regions import Region, add_counts, regions_of, totals_of
 from zoofleet.scheduler.streams.store import FinishedPeriod, StoredStream
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.streams_pb2 import CountPeriod, StreamRecord, StreamStatus
 
 _DAY: Final = 24 * 3600
-_MICRO: Final = 1_000_000
-
-_MAX_INTERVAL: Final = 3600 * _MICRO
-"""Frames that are further apart have not observed the time between them, even without an outage."""
-
-_INWARD: Final = (vision_pb2.COUNT_EVENT_TYPE_IN, vision_pb2.COUNT_EVENT_TYPE_ENTER)
-_OF_ZONES: Final = (vision_pb2.COUNT_EVENT_TYPE_ENTER, vision_pb2.COUNT_EVENT_TYPE_EXIT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,24 +104,12 @@ class History:
         previous, end = self._previous, record.time.ToMicroseconds()
         self._previous = end
         has_failed = any(result.HasField("error") for result in record.frame.results)
-        start = end if previous is None or has_failed or end - previous > _MAX_INTERVAL else previous
         for tier in self._current:
-            length = tier.seconds * _MICRO
-            for first in range(start - start % length, end + 1, length):
-                period = self._period(tier, first // _MICRO)
-                seconds = (min(end, first + length) - max(start, first)) / _MICRO
-                for region in self._regions:
-                    counts = region.counts_in(period)
-                    counts.observed_seconds = round(counts.observed_seconds + seconds, 6)
+            observe(partial(self._period, tier), tier.seconds, self._regions, None if has_failed else previous, end)
 
     def _count(self, model: str, event: vision_pb2.CountEvent, time: int) -> None:
-        region = Region(event.name, event.type in _OF_ZONES, model)
-        if region not in self._regions:
-            region = region._replace(model="")
-        is_inward = event.type in _INWARD
         for tier in self._current:
-            counts = region.counts_in(self._period(tier, time))
-            add_counts(counts, event.category, int(is_inward), int(not is_inward), event.dwell_seconds)
+            add_event(self._period(tier, time), self._regions, model, event)
 
     def _period(self, tier: Tier, time: int) -> CountPeriod:
         """Return the period of a time in seconds, and finish the one before it."""

@@ -5,17 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC
 from typing import Final
 
+from zoofleet._tracking.periods import Calendar, add_part
+from zoofleet._tracking.regions import regions_of
 from zoofleet._wire import pages
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.streams.history import MINUTES, QUARTERS, Tier, untimed_of
 from zoofleet.scheduler.streams.log import START, Position
-from zoofleet.scheduler.streams.regions import Region, add_counts, regions_of
 from zoofleet.scheduler.streams.store import StoredStream, StreamStore
 from zoofleet.v1.streams_pb2 import CountPeriod, ListCountsRequest, ListCountsResponse
 
@@ -31,45 +31,6 @@ _MAX_TIME: Final = 32_503_680_000
 """The year 3000."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Calendar:
-    """Divides time, in seconds since the epoch, into periods.
-
-    It steps through UTC, so local times that are skipped or repeated need no special case.
-    """
-
-    interval: ListCountsRequest.Interval.ValueType
-    zone: tzinfo
-
-    @property
-    def tier(self) -> Tier:
-        return MINUTES if self.interval == _MINUTE else QUARTERS
-
-    def start_of(self, time: int) -> int:
-        step = self.tier.seconds
-        start = time - time % step
-        label = self._label(start)
-        while self._label(start - step) == label:
-            start -= step
-        return start
-
-    def end_of(self, start: int) -> int:
-        label, end = self._label(start), start
-        while self._label(end) == label:
-            end += self.tier.seconds
-        return end
-
-    def offset(self, time: int) -> int:
-        offset = datetime.fromtimestamp(time, self.zone).utcoffset()
-        return round(offset.total_seconds()) if offset else 0
-
-    def _label(self, time: int) -> object:
-        if self.interval == _MINUTE:
-            return time
-        local = datetime.fromtimestamp(time, self.zone)
-        return local.date() if self.interval == _DAY else (local.date(), local.hour, local.utcoffset())
-
-
 async def list_counts(store: StreamStore, stream: StoredStream, request: ListCountsRequest) -> ListCountsResponse:
     """Return a page of a stream's counts, which agree with the totals that `stream` has.
 
@@ -77,8 +38,8 @@ async def list_counts(store: StreamStore, stream: StoredStream, request: ListCou
         InvalidArgumentError: the time zone, range or page is invalid.
         NotFoundError: the stream was deleted meanwhile.
     """
-    calendar = _Calendar(request.interval or _HOUR, time_zone(request.time_zone) if request.time_zone else UTC)
-    tier, count = calendar.tier, pages.size(request.page_size, _DEFAULT_PAGE)
+    calendar = Calendar(request.interval or _HOUR, time_zone(request.time_zone) if request.time_zone else UTC)
+    tier, count = MINUTES if calendar.interval == _MINUTE else QUARTERS, pages.size(request.page_size, _DEFAULT_PAGE)
     response = ListCountsResponse(untimed=untimed_of(stream).regions)
     current = tier.current(stream).start_time.seconds
     start, end = _range(request, calendar, max(int(time.time()), current) + 1)
@@ -99,24 +60,17 @@ async def list_counts(store: StreamStore, stream: StoredStream, request: ListCou
             if len(response.periods) == count or size > PART_BYTES:
                 response.next_page_token = pages.encode(scope, str(start))
                 break
-            period = response.periods.add(utc_offset_seconds=calendar.offset(start))
-            period.start_time.seconds = start
-            period.end_time.seconds = start = calendar.end_of(start)
-            sums = {region: region.counts_in(period) for region in regions}
+            period = calendar.period(start, regions)
+            start = period.end_time.seconds
             while part is not None and part.start_time.seconds < start:
-                for each in part.regions:
-                    if (region := Region(each.name, each.is_zone, each.model)) not in sums:
-                        sums[region] = region.counts_in(period)
-                    total = sums[region]
-                    total.observed_seconds = round(total.observed_seconds + each.observed_seconds, 6)
-                    for found in each.categories:
-                        add_counts(total, found.category, found.in_count, found.out_count, found.dwell_seconds)
+                add_part(period, part)
                 part = await anext(stored, None)
+            response.periods.append(period)
             size += period.ByteSize()
     return response
 
 
-def _range(request: ListCountsRequest, calendar: _Calendar, now: int) -> tuple[int, int]:
+def _range(request: ListCountsRequest, calendar: Calendar, now: int) -> tuple[int, int]:
     """Return the start of the first period, and the time before which the last one starts."""
     for field, value in (("start_time", request.start_time), ("end_time", request.end_time)):
         if not 0 <= value.seconds <= _MAX_TIME:

@@ -15,6 +15,7 @@ from zoofleet._wire import kinds
 from zoofleet._wire.fingerprints import checked_fingerprint
 from zoofleet._wire.levels import check_known
 from zoofleet._wire.names import STREAM_ID_RULE, check_pool, is_stream_id
+from zoofleet._wire.sampling import stream_of
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.checks import checked_output
@@ -42,6 +43,9 @@ def checked_settings(asked: Stream, tenant: str, stored: Stream | None, config: 
         ZoofleetError: a setting is invalid or not allowed. The message never quotes the source.
     """
     check_known(asked)
+    stream_of(task.video for task in asked.tasks)
+    if any(task.video.HasField("recording") for task in asked.tasks):
+        raise InvalidArgumentError("recording is set, but only video jobs support it", "recording")
     source = stored.source if stored is not None and asked.source == redacted(stored.source) else asked.source
     _check_source(source, asked.secret)
     resolved = kinds.resolve_all(asked.tasks, kinds.precision_of(config.default_precision))

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
+    from zoofleet._values.recordings import Recording
     from zoofleet._values.resources import (
         DeadLetter,
         Job,
@@ -107,6 +108,7 @@ __all__ = [
     "Precision",
     "Preprocessing",
     "Quantization",
+    "Recording",
     "RegionCounts",
     "Result",
     "Segment",
@@ -176,6 +178,7 @@ _HOMES: Final = {
     ),
     "_client.video_analysis": ("AsyncVideoAnalysis", "VideoSource"),
     "_client.video_segments": ("Videos",),
+    "_values.recordings": ("Recording",),
     "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
     "_values.weights": ("CustomWeights", "OnnxGraph", "OnnxRecipe", "Preprocessing", "Quantization"),

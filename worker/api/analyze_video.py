@@ -26,8 +26,9 @@ from zoofleet._wire import kinds
 from zoofleet._wire.fingerprints import checked_fingerprint
 from zoofleet._wire.levels import LEVEL, check_known
 from zoofleet._wire.parts import cut
+from zoofleet._wire.sampling import stream_of
 from zoofleet._wire.status import to_status
-from zoofleet._wire.traffic import is_bulk
+from zoofleet._wire.traffic import is_bulk, size_of
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.v1.vision_pb2 import TrackingState
@@ -119,6 +120,10 @@ class VideoCall:
             options = [vision_pb2.VideoTaskOptions(frame_step=header.frame_step or 1)] * len(tasks)
         if len(options) != len(tasks):
             raise InvalidArgumentError(f"{len(options)} task_options for {len(tasks)} tasks; accepted: 0 or as many")
+        if any(each.HasField("recording") for each in options):
+            raise InvalidArgumentError("recording is set, but only video jobs support it", "recording")
+        stream_of(options)
+        self._size = size_of(context.invocation_metadata())
         live = header.live
         saved = live.resume_from
         next_id = saved.next_track_id if 0 < saved.next_track_id <= _MAX_TRACK_ID else 1
@@ -173,7 +178,7 @@ class VideoCall:
             await unless_draining(draining, self._residency.load(state.task.model))
         min_side = await unless_draining(draining, min_side_for([state.task for state in self._tasks], self._residency))
         frames = (
-            VideoFrames(self._config, self._options, min_side=min_side)
+            VideoFrames(self._config, self._options, min_side=min_side, size=self._size)
             if self._max_delay is None
             else LiveFrames(
                 self._config,
@@ -231,14 +236,18 @@ class VideoCall:
         self, frames: VideoFrames, started: asyncio.Queue[_FrameWork | None], summary: vision_pb2.VideoSummary
     ) -> None:
         """Start the tasks of all frames, and note in the summary why there are no more."""
+        taken: Counter[int] = Counter()
         try:
             async for frame in frames:
+                taken.update(frame.takers)
                 if not summary.analyzed_frame_count:
                     await self._write_info(frames, frame)
                 started.put_nowait(await self._start(frame))
                 summary.analyzed_frame_count += 1
                 if summary.analyzed_frame_count == self._max_frames:
                     break
+            for place, state in enumerate(self._tasks):
+                state.check_length(taken[place])
         except UnavailableError:
             raise  # the client goes on elsewhere after the last frame that it has
         except ZoofleetError as error:
@@ -257,6 +266,7 @@ class VideoCall:
             frame_count=frames.frame_count,
             time_base_numerator=frames.time_base.numerator,
             time_base_denominator=frames.time_base.denominator,
+            warning=frames.warning,
             extended=True,
             feature_level=LEVEL,
         )

@@ -26,8 +26,8 @@ from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
 
 __all__ = ["VideoCutting"]
 
-_AT_ONCE: Final = 2
-"""Videos that are indexed at the same moment, each of which may take a core. To cut them then takes little."""
+_MIN_AT_ONCE: Final = 2
+"""A worker indexes one video per thread, and at least this many. To cut them then takes little."""
 
 _ATTEMPTS: Final = 3
 """How often a video is asked for whose server does not answer, before that is the error of what is left of it."""
@@ -49,7 +49,7 @@ class VideoCutting:
         self._config = config
         self._storage = storage
         self._threads = threads
-        self._turns = asyncio.Semaphore(_AT_ONCE)
+        self._turns = asyncio.Semaphore(max(config.resolved_threads(), _MIN_AT_ONCE))
 
     async def items(self, request: vision_pb2.CutVideoRequest) -> AsyncGenerator[vision_pb2.Item]:
         """Yield the segments of a video. What keeps it from being read, wholly or on, is the error of the last one."""
@@ -81,6 +81,8 @@ class VideoCutting:
         media = request.item.media
         if len(media) != 1 or not media[0].uri:
             raise InvalidArgumentError(f"an item of a video job has {len(media)} media; accepted: one URI")
+        if not request.tasks:
+            raise InvalidArgumentError("0 tasks; accepted: 1 or more")
         call, storage = Call(), self._storage.of(request.item.tenant)
         opening = call.start(lambda: storage.open(media[0].uri), self._threads)
         try:
@@ -118,11 +120,11 @@ class _Segments(DecoderThread[vision_pb2.Item]):
             descriptor = file.fileno()
         except io.UnsupportedOperation:
             size = file.seek(0, io.SEEK_END)
+        request.first_frame = start
         work = functools.partial(
             cut_video,
             size=size,
-            tasks=[task.SerializeToString() for task in request.tasks],
-            first_frame=start,
+            request=request.SerializeToString(),
             max_pixels=config.resolved_frame_pixels(),
             max_bytes=config.max_item_bytes,
         )

@@ -22,8 +22,8 @@ from zoofleet.worker.video.frames import DecodedFrames, TakenFrame, lookahead
 
 __all__ = ["Segments"]
 
-_AT_ONCE: Final = 2
-"""Segments that are analysed at the same moment, so that the device has work while one begins or ends."""
+_MIN_AT_ONCE: Final = 2
+"""A worker analyzes one segment per thread, and at least this many, so that the device has work while one starts."""
 
 _MAX_FRAMES: Final = 1 << 40
 _MAX_SECONDS: Final = 10**9
@@ -43,7 +43,7 @@ class Segments:
         self._config = config
         self._pipeline = pipeline
         self._residency = residency
-        self._turns = asyncio.Semaphore(_AT_ONCE)
+        self._turns = asyncio.Semaphore(max(config.resolved_threads(), _MIN_AT_ONCE))
 
     async def run(
         self, task: VisionTask, item_id: str, item: vision_pb2.Item, deadline: int | None
@@ -73,19 +73,32 @@ class Segments:
             decode_segment, options=options.SerializeToString(), max_pixels=self._config.resolved_frame_pixels()
         )
         min_side = await min_side_for([task], self._residency)
-        async with self._turns:
-            frames = DecodedFrames(decode, self._config, segment.SerializeToString(), bulk=task.bulk, min_side=min_side)
-            try:
-                state = task_state(task, options)
-                state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video
-                with self._pipeline.batcher.beside_decoder():
-                    results = await self._analyze(state, frames, segment.first_frame + segment.context_count, deadline)
-            finally:
-                await asyncio.shield(frames.close())
+        state = task_state(task, options)
+        results, missing_count = vision_pb2.SegmentResults(), 0
+        if taken.frames:
+            async with self._turns:
+                frames = DecodedFrames(
+                    decode, self._config, segment.SerializeToString(), bulk=task.bulk, min_side=min_side
+                )
+                try:
+                    state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video
+                    with self._pipeline.batcher.beside_decoder():
+                        results = await self._analyze(
+                            state, frames, segment.first_frame + segment.context_count, deadline
+                        )
+                finally:
+                    await asyncio.shield(frames.close())
+            missing_count = frames.missing_count
+        if segment.HasField("placement"):
+            results.placement.CopyFrom(segment.placement)
+        try:
+            state.check_length(taken.earlier_count + len(taken.frames) if segment.is_last else 0)
+        except InvalidMediaError as error:
+            results.error.CopyFrom(to_status(error))
         if segment.HasField("error"):
             results.error.CopyFrom(segment.error)
-        elif frames.missing_count and not results.HasField("error"):
-            missing = f"{frames.missing_count} frames from frame {segment.first_frame} on cannot be decoded"
+        elif missing_count and not results.HasField("error"):
+            missing = f"{missing_count} frames from frame {segment.first_frame} on cannot be decoded"
             results.error.CopyFrom(to_status(InvalidMediaError(missing)))
         result = vision_pb2.Result(item_id=item_id, model=task.message.model, precision=task.message.precision)
         result.segment.CopyFrom(results)

@@ -17,6 +17,7 @@ from zoofleet._tracking.tracker import LOW_SCORE
 from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.tasks import Precision
 from zoofleet._wire import kinds
+from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.engine.items import DecodedItem, Item, PreparedItem
@@ -78,6 +79,14 @@ class TaskState:
         self.skipped = max(self.stride - self.window.size, 0)
         return PreparedItem(frames) if self.window.prepares_each else DecodedItem(frames)
 
+    def check_length(self, count: int) -> None:
+        """Raise InvalidMediaError if the `count` frames that the task took of a whole video gave no result."""
+        if 0 < count < self.window.size:
+            advice = "; lower --num-frames" if self.task.kind is kinds.TaskKind.CLASSIFY_CLIP else ""
+            raise InvalidMediaError(
+                f"{self.task.model} needs {self.window.size} frames for a result, but got only {count}{advice}"
+            )
+
     def needs_model(self, frame: TakenFrame, place: int) -> bool:
         """Return whether the model must run on the next frame, as the task at `place`. Ask once per frame, in order.
 
@@ -101,7 +110,7 @@ class TaskState:
             return result
         result = await work
         if self.options.ignored_regions and result.HasField("detections"):
-            remove_ignored(result.detections, self.options.ignored_regions)
+            remove_ignored(result.detections, self.options.ignored_regions, self.options.center_anchor)
         if self.options.motion_gating:
             self._last = copy.deepcopy(result)  # tracking changes the original
             if result.HasField("error"):  # it may be transient

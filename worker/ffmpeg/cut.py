@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Sequence
 from typing import Any, BinaryIO, Final, cast
 
 from zoofleet._media.video.cutting import read_index
-from zoofleet._values.segment_items import span_of
+from zoofleet._values.recordings import describe
+from zoofleet._values.segment_items import CUTTING_LEVEL, span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._wire.limits import SEGMENT_FRAMES, item_too_large
+from zoofleet._wire.sampling import stream_of
 from zoofleet._wire.status import to_status
 from zoofleet.errors import UnavailableError
 from zoofleet.v1 import vision_pb2
@@ -25,8 +26,7 @@ def cut_video(
     output: Output,
     *,
     size: int | None,
-    tasks: Sequence[bytes],
-    first_frame: int,
+    request: bytes,
     max_pixels: int,
     max_bytes: int,
     segment_frames: int = SEGMENT_FRAMES,
@@ -37,17 +37,25 @@ def cut_video(
         source: the file, or a socket from which the bytes come that are asked for.
         output: takes the segments.
         size: the number of bytes of a video that comes from a socket. None for a file.
-        tasks: the job's tasks, each a serialized `Task` with `video`.
-        first_frame: leave out the segments before the one that begins there.
+        request: what to cut, a serialized `CutVideoRequest`.
         max_pixels: number of pixels that a frame may have at most.
         max_bytes: bytes that a segment may have. One that is larger is sent as the error that says so.
         segment_frames: most frames of a segment.
     """
     raw = _LocalFile(source, "rb") if size is None else _DistantFile(source, output, size)
     file = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
-    index = read_index(file, max_pixels, output.go_on)
-    video = SegmentedVideo("", index, [vision_pb2.Task.FromString(task) for task in tasks], segment_frames)
-    for item in video.items(file, first_frame, output.go_on):
+    asked = vision_pb2.CutVideoRequest.FromString(request)
+    name, tasks = asked.item.item_id, asked.tasks
+    stream, legacy = stream_of(task.video for task in tasks), asked.feature_level < CUTTING_LEVEL
+    index = read_index(file, max_pixels, output.go_on, stream=stream, legacy=legacy)
+    if asked.describe:
+        described = vision_pb2.VideoSegment(
+            placement=describe(name, index.seconds, index.frame_rate, index.creation_time, tasks[0].video.recording)
+        )
+        output.write_bytes("segment", described.SerializeToString(), start=0, end=len(index), last_taken=0)
+        return {}
+    video = SegmentedVideo(name, index, tasks, segment_frames, asked.placement if asked.HasField("placement") else None)
+    for item in video.items(file, asked.first_frame, output.go_on):
         _, start, end = span_of(item.item_id)
         data = item.media[0].segment.SerializeToString()
         if len(data) > max_bytes:

@@ -11,8 +11,7 @@ import mmap
 import signal
 import socket
 import time
-from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, nullcontext
 from typing import Any, Final, TypeAlias
 
@@ -23,12 +22,14 @@ from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.hardware import cuda_decoder
 from zoofleet._media.video.references import LossDetector, is_disposable
 from zoofleet._media.video.segments import Codec, EncodedPacket, decode
+from zoofleet._media.video.sparse_reader import SparseReader
+from zoofleet._media.video.streams import cropped
 from zoofleet._media.video.videos import Frame, VideoReader, sampled
-from zoofleet._wire.sampling import FrameTimes, every, key, rule
+from zoofleet._wire.packets import needed_packets
+from zoofleet._wire.sampling import FrameTimes, every, key, rule, stream_of
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.ffmpeg.motion import MotionGates
-from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = [
     "PLACES",
@@ -41,9 +42,6 @@ __all__ = [
     "decode_segment",
     "run",
 ]
-
-_LEAST_GAP: Final = 8
-"""Packets that are worth leaving out: a decoder that begins anew takes about as long as some frames."""
 
 PLACES: Final = 2
 """Frames that the shared memory has room for: one is written while the worker reads the other."""
@@ -159,8 +157,8 @@ class Output:
 
     def frames(self, reader: VideoReader) -> Iterator[Frame]:
         """Say what the container does, then yield all frames, and count them and those that the reader leaves out."""
-        base = reader.time_base
-        self.tell("info", rate=reader.frame_rate, count=reader.frame_count, base=[base.numerator, base.denominator])
+        base = reader.time_base.as_integer_ratio()
+        self.tell("info", rate=reader.frame_rate, count=reader.frame_count, base=base, warning=reader.warning)
         count_before = self.decoded_count
         try:
             while (frame := reader.next()) is not None:
@@ -180,10 +178,13 @@ class Takers:
     Attributes:
         take_all: whether a task takes every frame.
         take_keys: whether all tasks take just the key frames.
+        stream: the video stream that they choose, or None.
     """
 
     def __init__(self, options: Sequence[bytes]) -> None:
-        self._rules = [rule(vision_pb2.VideoTaskOptions.FromString(each)) for each in options]
+        parsed = [vision_pb2.VideoTaskOptions.FromString(each) for each in options]
+        self._rules = [rule(each) for each in parsed]
+        self.stream = stream_of(parsed)
         self.take_all = every in self._rules
         self.take_keys = {*self._rules} == {key}
 
@@ -231,6 +232,7 @@ def decode_file(
     options: Sequence[bytes],
     max_pixels: int,
     max_bytes: int,
+    size: int = 0,
     cuda_device: int | None = None,
 ) -> dict[str, Any]:
     """Decode a video that arrives, and send the frames that tasks take.
@@ -241,17 +243,18 @@ def decode_file(
         options: what each task does in the video, a serialized `VideoTaskOptions`.
         max_pixels: number of pixels that a frame may have at most.
         max_bytes: bytes that the video may have.
+        size: bytes that its sender has announced, or 0.
         cuda_device: the device to decode on; None for the CPU, which is also taken, and told, where it does not work.
     """
     takers, output.gates = Takers(options), MotionGates(options)
-    video = ArrivingVideo(Source(source).read, max_bytes)
+    video = ArrivingVideo(Source(source).read, max_bytes, size=size)
     with nullcontext() if cuda_device is None else cuda_decoder(cuda_device) as hardware, video.opened() as file:
         if hardware is None and cuda_device is not None:
             output.tell("no_hardware")
         reader = (
-            VideoReader(file, max_pixels, hardware)
+            VideoReader(file, max_pixels, hardware, stream=takers.stream)
             if takers.take_all
-            else SparseReader(file, max_pixels, hardware, Takers(options).of)
+            else SparseReader(file, max_pixels, hardware, Takers(options).of, stream=takers.stream)
         )
         with closing(reader):
             for frame in output.frames(reader):
@@ -294,7 +297,7 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
     places = {packet: place for place, packet in enumerate(segment.frame_packets)}
     codec = Codec(**{name: getattr(segment.codec, name) for name in Codec.__slots__})
     expected_count = 0
-    for run in _needed(segment, taken, places):
+    for run in needed_packets(segment, taken):
         # Frames that are shown before the first key frame need packets that were left out.
         first = places.get(run.start, 0) if run.start else 0
         losses = LossDetector(codec.name, codec.extradata)
@@ -317,30 +320,10 @@ def decode_segment(source: int, output: Output, *, options: bytes, max_pixels: i
             output.count()
             if place in taken:
                 index, seconds = segment.first_frame + place, segment.frame_seconds[place]
-                frame = Frame(index, seconds, decoded.pts, decoded.key_frame, decoded, codec.rotation, codec.mirrored)
+                shown = cropped(decoded, codec.crop)
+                frame = Frame(index, seconds, decoded.pts, decoded.key_frame, shown, codec.rotation, codec.mirrored)
                 output.write(frame, (0,))
     return {"missing_count": expected_count - output.decoded_count}
-
-
-def _needed(segment: vision_pb2.VideoSegment, taken: Collection[int], places: Mapping[int, int]) -> list[range]:
-    """Return the packets that the taken frames are decoded from, in runs that can each be decoded by itself."""
-    keys = [0, *(position for position, packet in enumerate(segment.packets) if packet.is_key and position)]
-    wanted = []
-    for place in taken:
-        packet = segment.frame_packets[place] if place < len(segment.frame_packets) else len(segment.packets)
-        if packet >= len(segment.packets):  # the segment contradicts itself
-            continue
-        group = bisect_right(keys, packet) - 1
-        if group and place < places.get(keys[group], place + 1):
-            group -= 1  # shown before the key frame, it needs what comes before that too
-        wanted.append((keys[group], packet + 1))
-    runs: list[range] = []
-    for start, stop in sorted(wanted):
-        if runs and start <= runs[-1].stop + _LEAST_GAP:
-            runs[-1] = range(runs[-1].start, max(runs[-1].stop, stop))
-        else:
-            runs.append(range(start, stop))
-    return runs
 
 
 def _encoded(packet: vision_pb2.VideoPacket) -> EncodedPacket:

@@ -15,13 +15,14 @@ from typing import Any, BinaryIO, Final
 from av.packet import Packet
 
 from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.sparse_reader import SparseReader
+from zoofleet._media.video.times import Times
 from zoofleet._media.video.videos import Frame, VideoReader
-from zoofleet._wire.sampling import Times, key
+from zoofleet._wire.sampling import key
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg.decode_file import Output, Source, Takers, describe
 from zoofleet.worker.ffmpeg.live_clock import LiveClock, Timing
 from zoofleet.worker.ffmpeg.motion import MotionGates
-from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 __all__ = ["decode_live"]
 
@@ -101,7 +102,12 @@ class _LiveDecoding:
         """
         opened = time.monotonic()
         # By what else tasks take frames depends on the line of time, on which a frame stands once it is decoded.
-        reader = SparseReader(file, max_pixels, None, key) if self._takers.take_keys else VideoReader(file, max_pixels)
+        stream = self._takers.stream
+        reader = (
+            SparseReader(file, max_pixels, None, key, stream=stream)
+            if self._takers.take_keys
+            else VideoReader(file, max_pixels, stream=stream)
+        )
         clock = LiveClock(float(reader.time_base) if reader.has_timestamps else None, opened, is_camera=self._is_camera)
         reader.pace(functools.partial(self._paced, reader, clock))
         first_index = self._next_index

@@ -116,6 +116,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
             next two, with the first frame.
         frame_count: the number of frames, as the container says; 0 where it does not.
         time_base: the seconds of a tick.
+        warning: what the user should know about the video, or nothing.
         missing_count: number of frames of a segment that could not be decoded, once all others have come.
     """
 
@@ -131,6 +132,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         self.frame_rate = 0.0
         self.frame_count = 0
         self.time_base = Fraction(1)
+        self.warning = ""
         self.missing_count = 0
         self._images: dict[int, Image.Image] = {}
         """The last image of each task with motion gating."""
@@ -140,6 +142,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         if kind == "info":
             self.frame_rate, self.frame_count = fields["rate"], fields["count"]
             self.time_base = Fraction(*fields["base"])
+            self.warning = fields["warning"]
         elif kind == "frame":
             image = self._process.image(fields) if "place" in fields else self._images[fields["takers"][0]]
             self._images |= {

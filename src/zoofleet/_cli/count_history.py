@@ -1,4 +1,4 @@
-"""A camera's counts per period as a table, CSV or JSON."""
+"""Counts per period as a table, CSV or JSON."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from zoofleet._cli.console import counted, escape, stderr, stdout, table
+from zoofleet._cli.listing import print_json
 from zoofleet._wire.units import parse_duration
 
 if TYPE_CHECKING:
@@ -58,6 +59,17 @@ def rows_of(history: CountHistory, *, by_category: bool) -> Iterator[dict[str, A
                     *(round(region.observed_seconds, 3), round(period.seconds)),
                 )
                 yield dict(zip(_COLUMNS, values, strict=True))
+
+
+def print_rows(history: CountHistory, zone_name: str, *, by_category: bool, as_csv: bool, as_json: bool) -> None:
+    """Print counts as JSON, CSV or a table."""
+    rows = list(rows_of(history, by_category=by_category))
+    if as_json:
+        print_json(rows)
+    elif as_csv:
+        print_csv(rows)
+    else:
+        print_table(rows, zone_name)
 
 
 def print_csv(rows: list[dict[str, Any]]) -> None:

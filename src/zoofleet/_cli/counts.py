@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from zoofleet._cli.console import escape, stdout
+from zoofleet._cli.console import counted, escape, stdout, warn
 
 if TYPE_CHECKING:
     from zoofleet import Counts, FrameResults
@@ -22,19 +22,26 @@ def count_lines(counts: Counts, *, is_current: bool = True) -> Iterator[str]:
 
 
 class Totals:
-    """Keeps the latest totals of each video and model."""
+    """Keeps the latest totals of each video, or joined recording, and model."""
 
     def __init__(self) -> None:
         self._latest: dict[tuple[str, str], Counts] = {}
+        self._gaps: dict[str, float] = {}
 
     def add(self, frame: FrameResults) -> None:
         """Take the next frame of a video."""
+        if frame.gap_seconds:
+            self._gaps[frame.video] = frame.gap_seconds
+        video = frame.video if frame.recording_seconds is None else ""
         for result in frame.results:
             if (counts := getattr(result.outcome, "counts", None)) is not None:
-                self._latest[frame.video, result.model] = counts
+                self._latest[video, result.model] = counts
 
     def print(self) -> None:
         """Print the totals, under the video's name in a job, and under the model's if there are several."""
+        if self._gaps:
+            video, seconds = max(self._gaps.items(), key=lambda each: each[1])
+            warn(f"the recording has {counted(len(self._gaps), 'gap')}; the longest is {seconds:.0f} s before {video}")
         several = len({model for _, model in self._latest}) > 1
         for (video, model), counts in sorted(self._latest.items()):
             if heading := " ".join(filter(None, (video, model if several else ""))):

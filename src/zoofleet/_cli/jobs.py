@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stdout
+from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stdout, warn
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
 from zoofleet._cli.options import Address, JobName, deadline_at
@@ -180,3 +180,33 @@ def delete(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
     with connect(address) as client:
         client.delete_job(name)
     stdout().print(f"{name} deleted")
+
+
+@app.command()
+def counts(
+    name: JobName,
+    per: Annotated[Literal["minute", "hour", "day"], typer.Option(help="The length of periods.")] = "hour",
+    time_zone: Annotated[
+        str, typer.Option(metavar="ZONE", help="An IANA name such as Europe/Berlin. This machine's by default.")
+    ] = "",
+    by_category: Annotated[bool, typer.Option("--by-category", help="Print a row for each category.")] = False,
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
+    as_json: AsJson = False,
+    address: Address = DEFAULT_ADDRESS,
+) -> None:
+    """Show the counts of a video job's lines and zones per minute, hour or day.
+
+    Waits for the job to finish. The exit code is 1 if a part of it failed.
+    """
+    from zoofleet._cli.count_history import print_rows
+    from zoofleet._wire.time_zones import local_time_zone
+
+    if as_csv and as_json:
+        raise typer.BadParameter("use only one of --csv and --json")
+    zone = time_zone or local_time_zone()
+    with connect(address) as client:
+        history, job = client.get_job_counts(name, per=per, time_zone=zone), client.get_job(name)
+    print_rows(history, zone, by_category=by_category, as_csv=as_csv, as_json=as_json)
+    if job.error_count or job.state.name != "SUCCEEDED":
+        warn(f"the counts are incomplete; see 'zoofleet jobs show {job.name}'")
+        raise typer.Exit(1)

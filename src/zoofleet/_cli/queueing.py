@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zoofleet._cli.console import Bar, progress, stderr
+from zoofleet._cli.console import Bar, progress, stderr, warn
 from zoofleet._cli.reports import print_failures
 from zoofleet.errors import (
     NotFoundError,
@@ -28,6 +28,8 @@ _UPLOAD_BYTES: Final = 8 << 20
 
 _DETACHED_UPLOAD_BYTES: Final = 1 << 30
 """The same with --detach, where a copy lets users remove their files: half of a tenant's default quota."""
+
+_MAX_WARNINGS: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,4 +131,6 @@ def _upload_videos(client: Client, paths: list[str], tasks: list[VideoTask], opt
         bar = Bar(bars, "Sending", len(paths), "videos")
         job = client.create_job(videos, tasks, **options)
         bar.show(len(paths))
+    for warning in videos.warnings[:_MAX_WARNINGS]:
+        warn(warning)
     return Run(job, videos=videos)

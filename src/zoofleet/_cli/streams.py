@@ -230,13 +230,7 @@ def counts(
     start, end = count_history.parse_time(since, "--since", zone), count_history.parse_time(until, "--until", zone)
     with connect(address) as client:
         history = client.get_counts(name, per=per.value, time_zone=zone.key, since=start, until=end, tenant=tenant)
-    rows = list(count_history.rows_of(history, by_category=by_category))
-    if as_json:
-        print_json(rows)
-    elif as_csv:
-        count_history.print_csv(rows)
-    else:
-        count_history.print_table(rows, zone.key)
+    count_history.print_rows(history, zone.key, by_category=by_category, as_csv=as_csv, as_json=as_json)
     count_history.print_notes(history, zone)
 
 

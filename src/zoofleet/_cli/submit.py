@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,12 +24,13 @@ from zoofleet._cli.options import (
 )
 from zoofleet._cli.queueing import Run, queue_jobs
 from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
-from zoofleet._cli.tasks import given_of, in_videos, regions_of, takes_task_options, tasks_of
+from zoofleet._cli.results.video_jobs import recording_of
+from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 
 if TYPE_CHECKING:
-    from zoofleet import Client, Line, Zone
+    from zoofleet import Client, VideoTask
     from zoofleet._cli.results.output import ResultWriter
 
 
@@ -134,6 +136,44 @@ def submit(
     annotate_limit: Annotated[
         int | None, typer.Option(min=0, help="Maximum number of annotated images. Default: no limit.")
     ] = None,
+    one_recording: Annotated[
+        bool,
+        typer.Option(
+            "--one-recording",
+            help="Treat the videos as one recording, so that tracks and counts continue across files.",
+            rich_help_panel="Video",
+        ),
+    ] = False,
+    start_time: Annotated[
+        str,
+        typer.Option(
+            metavar="TIME",
+            help="The time of the first frame. Implies --one-recording. Default: from file names or metadata.",
+            rich_help_panel="Video",
+        ),
+    ] = "",
+    since: Annotated[
+        str,
+        typer.Option(
+            metavar="TIME",
+            help="Analyze from a time, such as '2027-03-01 08:00', or a duration after the start, such as 90m.",
+            rich_help_panel="Video",
+        ),
+    ] = "",
+    until: Annotated[
+        str,
+        typer.Option(
+            metavar="TIME", help="Analyze up to this time, or this duration after the start.", rich_help_panel="Video"
+        ),
+    ] = "",
+    time_zone: Annotated[
+        str,
+        typer.Option(
+            metavar="ZONE",
+            help="The IANA time zone of these times and of those in file names. Default: this machine's.",
+            rich_help_panel="Video",
+        ),
+    ] = "",
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Queue the job, print its name and exit.")] = False,
     pool: Pool = "",
     address: Address = DEFAULT_ADDRESS,
@@ -171,6 +211,7 @@ def submit(
     if (is_table or prune) and not (is_table and output_uri):
         raise typer.BadParameter("a Delta table, and --prune, need both --output-format delta and --output-uri")
     tasks = tasks_of(model, options)
+    recording = recording_of(start_time, since, until, time_zone, joined=one_recording)
     job_options: dict[str, Any] = {
         "tenant": tenant,
         "priority": priority,
@@ -182,12 +223,12 @@ def submit(
     }
     earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
     outputs = [out, *earlier, *([_local_path(output_uri)] if output_uri else [])]
-    found = choose(paths or (), manifest, tasks, outputs, sampled=bool(given_of(options, VIDEO_OPTIONS)))
+    found = choose(paths or (), manifest, tasks, outputs, sampled=bool(recording or given_of(options, VIDEO_OPTIONS)))
     if not manifest and (columns or image_column or member_suffix):
         raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
-    video_tasks = in_videos(tasks, options)
+    video_tasks = [replace(task, recording=recording) for task in in_videos(tasks, options)]
     if prune and paths:
         job_options["output"] = with_prune_scope(job_options["output"], paths, found)
     is_local = not detach and not output_uri
@@ -230,9 +271,7 @@ def submit(
             raise typer.Exit(130) from None
         with interruptible(*(run.job.name for run in runs)):
             succeeded = [
-                _detach(run)
-                if detach
-                else _follow(client, run, writer, regions_of(video_tasks), annotate=bool(annotate))
+                _detach(run) if detach else _follow(client, run, writer, video_tasks, annotate=bool(annotate))
                 for run in runs
             ]
     if adds_parquet:
@@ -258,7 +297,7 @@ def _detach(run: Run) -> bool:
 
 
 def _follow(
-    client: Client, run: Run, writer: ResultWriter | None, regions: Sequence[Line | Zone], *, annotate: bool
+    client: Client, run: Run, writer: ResultWriter | None, tasks: Sequence[VideoTask], *, annotate: bool
 ) -> bool:
     """Follow a job to its end, and return whether everything succeeded. Without a writer, the job has an output."""
     from zoofleet._cli.results.collect import await_output, collect, collect_videos
@@ -267,9 +306,7 @@ def _follow(
         seconds = sum(run.videos.seconds.values()) * len(run.job.tasks) if run.videos else 0.0
         is_whole = await_output(client, run.job, run.unsent, seconds)
     elif run.job.of_videos:
-        is_whole = collect_videos(
-            client, run.job, writer.file, run.videos, run.unsent, annotate=annotate, regions=regions
-        )
+        is_whole = collect_videos(client, run.job, writer.file, run.videos, run.unsent, annotate=annotate, tasks=tasks)
     else:
         is_whole = collect(client, run.job, writer, run.unsent)
     if run.manifest is not None:

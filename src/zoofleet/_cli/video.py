@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, escape, progress, stdout
+from zoofleet._cli.console import Bar, escape, progress, stdout, warn
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import (
@@ -92,13 +92,17 @@ def video(
             if picture.exists() and picture.samefile(file):
                 raise typer.BadParameter(f"--out {out} would overwrite {file}")
             models = [resolved(name, address) for name in model]
-            panels = stack.enter_context(closing(AnnotatedVideo(file, picture, models, regions_of(tasks))))
+            panels = stack.enter_context(
+                closing(AnnotatedVideo(file, picture, models, regions_of(tasks), tasks[0].video_stream))
+            )
         client = stack.enter_context(connect(address, pool=pool))
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)
         reached, totals = 0.0, Totals()
-        for frame in analysis:
+        for count, frame in enumerate(analysis):
+            if not count and analysis.info and analysis.info.warning:
+                warn(analysis.info.warning)
             records.write(frame_record(frame) | ({"source": names.source} if names.source else {}))
             if panels is not None:
                 panels.add(frame)

@@ -241,6 +241,7 @@ class Client:
     wait_job = _blocking(AsyncClient.wait_job)
     wait_output = _blocking(AsyncClient.wait_output)
     read_results = _blocking(AsyncClient.read_results)
+    get_job_counts = _blocking(AsyncClient.get_job_counts)
     read_video_results = _blocking(AsyncClient.read_video_results)
 
     add_stream = _blocking(AsyncClient.add_stream)

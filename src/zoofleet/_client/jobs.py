@@ -22,10 +22,14 @@ from zoofleet._client.short_jobs import ShortJobs
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
 from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
+from zoofleet._values.count_history import CountHistory
+from zoofleet._values.recordings import check_recording
 from zoofleet._values.resources import Job, Output, UploadLimits
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
+from zoofleet._wire import time_zones
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.levels import EXTENDED, field_for, level_of, needs_level, unsupported
@@ -161,6 +165,8 @@ class JobsCalls(Connection):
             raise InvalidArgumentError(
                 f"tenant {tenant!r}, priority {priority}, ttl {ttl}, max_item_retries {max_item_retries}: {error}"
             ) from None
+        if of_videos and job.tasks:
+            check_recording(job, skips_done=bool(done_paths))
         extended = level_of(*job.tasks) >= EXTENDED
         is_strict = (job.pool or extended) and level_of(job) <= EXTENDED
         field = {"strict_job": job} if is_strict else field_for("job", job)
@@ -550,6 +556,29 @@ class JobsCalls(Connection):
         if follow:
             for frame in ordered.rest():
                 yield frame
+
+    async def get_job_counts(
+        self, name: str, *, per: Literal["minute", "hour", "day"] = "hour", time_zone: str = "UTC"
+    ) -> CountHistory:
+        """Wait for a video job to finish, and return the counts of its lines and zones over time.
+
+        Args:
+            name: the job's name, `jobs/{job}`. Its tasks need a `VideoTask.recording`.
+            per: the length of periods.
+            time_zone: the IANA name of the zone whose hours and days are meant, such as `Europe/Berlin`.
+
+        Raises:
+            JobNotFoundError: there is no such job, or it has expired.
+            InvalidArgumentError: `per` or the time zone is invalid.
+            FailedPreconditionError: the job has no line or zone, or a video has no clock time.
+        """
+        calendar = Calendar(interval_of(per), time_zones.time_zone(time_zone))
+        job = await self._call(self._jobs.GetJob, jobs_pb2.GetJobRequest(name=name))
+        counts = RecordingCounts(job.tasks, calendar)
+        async with aclosing(self.read_video_results(name)) as frames:
+            async for frame in frames:
+                counts.add(frame)
+        return counts.history()
 
     async def _read(self, name: str, *, follow: bool) -> AsyncGenerator[vision_pb2.Result]:
         """Yield the results of a job, and resume if the connection breaks."""

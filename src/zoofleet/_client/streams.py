@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 from zoofleet._client.connection import Connection, responses
 from zoofleet._client.items import Uri
 from zoofleet._client.retry import Backoff
+from zoofleet._tracking.periods import interval_of
 from zoofleet._values.count_history import CountHistory
 from zoofleet._values.event_pictures import EventPicture, StreamPictures
 from zoofleet._values.stream_records import StreamRecord
@@ -276,9 +277,7 @@ class StreamsCalls(Connection):
             InvalidArgumentError: `per`, the time zone or the range is invalid.
             UnimplementedError: the scheduler is older than 0.4.
         """
-        if per not in ("minute", "hour", "day"):
-            raise InvalidArgumentError(f"per is {per!r}; accepted: minute, hour, day", "per")
-        interval = streams_pb2.ListCountsRequest.Interval.Value(f"INTERVAL_{per.upper()}")
+        interval = interval_of(per)
         request = streams_pb2.ListCountsRequest(name=_full(name), tenant=tenant, interval=interval, time_zone=time_zone)
         for field, time in ((request.start_time, since), (request.end_time, until)):
             if time is not None:

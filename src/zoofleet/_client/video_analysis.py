@@ -24,6 +24,7 @@ from zoofleet._wire.levels import check_confirmed, level_of
 from zoofleet._wire.limits import MAX_RESULT_BYTES, PART_BYTES
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.tracing import called
+from zoofleet._wire.traffic import size_metadata
 from zoofleet.errors import InvalidMediaError, UnavailableError
 from zoofleet.v1 import vision_pb2
 
@@ -99,7 +100,8 @@ class AsyncVideoAnalysis:
                     shift.restart()
 
     async def _attempt(self) -> AsyncGenerator[vision_pb2.FrameResults]:
-        with _reader(self._video) as read, called("zoofleet.v1.Vision/AnalyzeVideo") as metadata:
+        with _reader(self._video) as read, called("zoofleet.v1.Vision/AnalyzeVideo") as traced:
+            metadata = (*(traced or ()), *size_metadata(_size(self._video)))
             call = self._open_call(metadata=metadata) if metadata else self._open_call()
             writer = asyncio.create_task(_send_video(call, self._header, read))
             joiner = Joiner(vision_pb2.FrameResults, MAX_RESULT_BYTES)
@@ -184,6 +186,13 @@ async def _send_video(
     except OSError as error:
         call.cancel()
         raise InvalidMediaError(f"cannot read the video: {error.strerror or error}") from None
+
+
+def _size(video: VideoSource) -> int:
+    """Return the number of bytes that will be sent, or 0 if unknown."""
+    if isinstance(video, str | os.PathLike):
+        return os.stat(video).st_size  # noqa: PTH116
+    return len(video) if isinstance(video, bytes) else 0
 
 
 @contextmanager

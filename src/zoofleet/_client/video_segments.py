@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import BinaryIO
 
@@ -13,11 +14,13 @@ from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
 from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.sources import read_error
-from zoofleet._values.segment_items import failed_segment, set_source, span_of
+from zoofleet._values.recordings import consecutive_warning, describe, order_of, place
+from zoofleet._values.segment_items import failed_segment, numbered, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
 from zoofleet._wire.limits import SEGMENT_FRAMES, SEGMENT_ID_BYTES
+from zoofleet._wire.sampling import stream_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
@@ -32,16 +35,20 @@ class Videos:
     `pip install '.[video]'` in a clone.
 
     Attributes:
-        paths: the files. A path is its video's name in the results; of one that is too long for that, its end.
+        paths: the files. A path is its video's name in the results; of one that is too long for that, its end. Those
+            of a joined `Recording` are sorted by the time in their names, and then in natural order.
         segment_frames: maximum frames per segment, 1 or more. A worker that dies loses what it has done of its segment.
-        seconds: the time of each video's last frame, by the video's name. Known once the job is created.
+            By default, a segment may grow to end at a key frame, and with motion gating only analyzed frames count.
+        seconds: the length of each video's time range, by the video's name. Known once the job is created.
         last_frames: the last frame that a task takes of each, likewise.
+        warnings: what may be unintended, such as a video stream that is not analyzed, likewise.
     """
 
     paths: Sequence[str | os.PathLike[str]]
     segment_frames: int = SEGMENT_FRAMES
     seconds: dict[str, float] = field(default_factory=dict, init=False, compare=False)
     last_frames: dict[str, int] = field(default_factory=dict, init=False, compare=False)
+    warnings: list[str] = field(default_factory=list, init=False, compare=False)
 
     def __post_init__(self) -> None:
         if self.segment_frames < 1:
@@ -88,6 +95,14 @@ class SegmentItems:
         if isinstance(videos.paths, str | os.PathLike):
             raise InvalidArgumentError(f"a single path {os.fspath(videos.paths)!r}; accepted: a list of paths")
         self._files = item_ids((Path(path) for path in videos.paths), room=SEGMENT_ID_BYTES)
+        self._recording, self._stream = tasks[0].video.recording, stream_of(task.video for task in tasks)
+        names = sorted(self._files, key=order_of)
+        if self._recording.joined:
+            self._files = {name: self._files[name] for name in names}
+        found = (consecutive_warning(*pair, tasks) for pair in pairwise(sorted(names)))
+        videos.warnings[:] = islice(filter(None, found), 1)
+        self._placements: dict[str, vision_pb2.Placement] = {}
+        self._previous: vision_pb2.Placement | None = None
         self._videos = videos
         self._tasks = tasks
         self._skipper = skipper or Skipper(None)
@@ -99,6 +114,7 @@ class SegmentItems:
         What is wrong with a file, or keeps it from being read, is the result of the last item of its video: the others
         go on.
         """
+        self._previous, count = None, 0
         for name, path in self._files.items():
             identity = self._skipper.files.identity(path)
             if identity is not None and self._skipper.skips(name, identity, by_source=True):
@@ -108,25 +124,39 @@ class SegmentItems:
                     set_source(item, identity, self._videos.last_frames.get(name, -1))
                     if needs_by_source(name, identity[0]):
                         item.source.by_source = True
+                if self._recording.joined:
+                    item.item_id, count = numbered(item.item_id, count), count + 1
                 yield item
+        has_range = self._recording.WhichOneof("since") or self._recording.WhichOneof("until")
+        if has_range and len(self._cut) == len(self._files) > 0 and all(each.is_empty for each in self._cut.values()):
+            raise InvalidArgumentError("no frame is in the time range; check since, until and the time zone")
 
     def _items(self, name: str, path: Path) -> Iterator[vision_pb2.Item]:
         end = 0
         try:
             with path.open("rb") as file:
-                for item in self._segments(name, file):
+                for item in (self._cut.get(name) or self._read(name, file)).items(file):
                     end = span_of(item.item_id)[2]
                     yield item
         except (OSError, ValueError) as error:
+            self._placements.setdefault(name, place(vision_pb2.Placement(), self._previous, self._recording))
             yield failed_segment(name, end, error if isinstance(error, ZoofleetError) else read_error(path, error))
+        self._previous = self._placements.get(name)
 
-    def _segments(self, name: str, file: BinaryIO) -> Iterator[vision_pb2.Item]:
+    def _read(self, name: str, file: BinaryIO) -> SegmentedVideo:
         from zoofleet._media.video.cutting import read_index
 
-        video = self._cut.get(name)
-        if video is None:
-            video = SegmentedVideo(name, read_index(file), self._tasks, self._videos.segment_frames)
-            self._cut[name] = video
-            self._videos.seconds[name] = video.seconds
-            self._videos.last_frames[name] = video.last_taken
-        yield from video.items(file)
+        index = read_index(file, stream=self._stream)
+        if self._recording.joined:
+            self._placements[name] = place(
+                describe(name, index.seconds, index.frame_rate, index.creation_time, self._recording),
+                self._previous,
+                self._recording,
+            )
+        placement = self._placements[name] if self._recording.joined else None
+        video = self._cut[name] = SegmentedVideo(name, index, self._tasks, self._videos.segment_frames, placement)
+        self._videos.seconds[name] = video.seconds
+        self._videos.last_frames[name] = video.last_taken
+        if index.warning:
+            self._videos.warnings.append(f"{name}: {index.warning}")
+        return video

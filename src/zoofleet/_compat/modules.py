@@ -96,7 +96,7 @@ _MOVED: Final = {
     "worker.residency": "worker.runtime.cache.model_cache",
     "worker.runner": "worker.runtime.runners.runner",
     "worker.runners": "worker.runtime.runners.task_runners",
-    "worker.sparse_reader": "worker.ffmpeg.sparse_reader",
+    "worker.sparse_reader": "_media.video.sparse_reader",
     "worker.transfer": "worker.runtime.device.transfer",
     "worker.turns": "worker.engine.fair_queue",
     "worker.video_call": "worker.api.analyze_video",

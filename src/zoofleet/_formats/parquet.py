@@ -76,6 +76,8 @@ def schema_of(layout: Layout) -> Any:
     import pyarrow as pa
 
     own = _stream_schema() if layout.of_camera else _schema()
+    if any(task.video.HasField("recording") for task in layout.tasks):
+        own = own.append(_stream_schema().field("time"))
     return pa.schema([*own, *((key, column.arrow_type()) for key, column in _passed_through(layout).items())])
 
 

@@ -79,6 +79,8 @@ def column_keys(names: tuple[str, ...]) -> tuple[str, ...]:
 def frame_rows(frame: FrameResults, *, arrays: bool = False) -> list[dict[str, Any]]:
     """Return a flat record for each result of a frame, as a job's output has them."""
     row = {"video": frame.video} | _position(frame) | {"ticks": frame.ticks, "key_frame": frame.key_frame}
+    if frame.time is not None:
+        row["time"] = frame.time if arrays else rfc3339(frame.time)
     return [row | record for record in _results(frame, arrays=arrays)]
 
 
@@ -89,6 +91,8 @@ def frame_record(frame: FrameResults, *, named: bool = False) -> dict[str, Any]:
         record |= {"latency": round(frame.latency, 3), "dropped": frame.dropped_frame_count}
     if frame.time is not None:
         record["time"] = rfc3339(frame.time)
+    if frame.gap_seconds:
+        record["gap_seconds"] = round(frame.gap_seconds, 3)
     return record
 
 

@@ -170,10 +170,11 @@ def frame_pairs(paths: Iterable[str], name_of: Callable[[str], str] = str) -> It
     for path in paths:
         folders.setdefault(path.rpartition("/")[0], []).append(path)
     for files in folders.values():
-        yield from pairwise(sorted(files, key=lambda path: (_natural(name_of(path.rpartition("/")[2])), path)))
+        yield from pairwise(sorted(files, key=lambda path: (natural_key(name_of(path.rpartition("/")[2])), path)))
 
 
-def _natural(name: str) -> list[str | int]:
+def natural_key(name: str) -> list[str | int]:
+    """Return the key that sorts file names with their numbers by value: 2.mp4 before 10.mp4."""
     parts = re.split(r"(\d+)", name.rpartition(".")[0] or name)
     return [int(part) if position % 2 else part.casefold() for position, part in enumerate(parts)]
 

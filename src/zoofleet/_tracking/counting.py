@@ -1,7 +1,7 @@
 """Counts tracked objects at lines and in zones.
 
-An object's position is the bottom center of its box. Boxes flicker, so an object changes sides only once it is a margin
-beyond a line or a zone's border (hysteresis).
+An object's position is the bottom center of its box, or its center. Boxes flicker, so an object changes sides only once
+it is a margin beyond a line or a zone's border (hysteresis).
 """
 
 from __future__ import annotations
@@ -110,6 +110,7 @@ class Counter:
     def __init__(self, options: vision_pb2.VideoTaskOptions) -> None:
         self._lines = {line.name: _ends(line) for line in options.lines}
         self._zones = {zone.name: np.array([(point.x, point.y) for point in zone.points]) for zone in options.zones}
+        self._is_centered = options.center_anchor
         self._crossings: dict[tuple[str, str], vision_pb2.LineCount] = {}
         self._stays: dict[tuple[str, str], vision_pb2.ZoneCount] = {}
         self._objects: dict[int, _Object] = {}
@@ -171,7 +172,7 @@ class Counter:
             if track_id not in alive:
                 del self._objects[track_id]
         boxes = np.array([sighting.box for sighting in sightings]).reshape(-1, 4)
-        positions = _positions(boxes)
+        positions = _positions(boxes, self._is_centered)
         margins = np.maximum(_MARGIN * (boxes[:, 2:] - boxes[:, :2]).min(axis=1), _MIN_MARGIN_PIXELS).tolist()
         depths = {name: _depths(corners, positions, size) for name, corners in self._zones.items()}
         for index, (sighting, position) in enumerate(zip(sightings, positions.tolist(), strict=True)):
@@ -280,14 +281,17 @@ class Counter:
         )
 
 
-def are_inside(zone: vision_pb2.Zone, boxes: npt.NDArray[np.float64], size: tuple[int, int]) -> list[bool]:
+def are_inside(
+    zone: vision_pb2.Zone, boxes: npt.NDArray[np.float64], size: tuple[int, int], is_centered: bool = False
+) -> list[bool]:
     """Return which objects are in a polygon, given their boxes (N, 4) and the frame's (W, H) in pixels."""
     corners = np.array([(point.x, point.y) for point in zone.points])
-    return [depth > 0 for depth in _depths(corners, _positions(boxes), size)[0]]
+    return [depth > 0 for depth in _depths(corners, _positions(boxes, is_centered), size)[0]]
 
 
-def _positions(boxes: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-    return np.stack([(boxes[:, 0] + boxes[:, 2]) / 2, boxes[:, 3]], axis=1)
+def _positions(boxes: npt.NDArray[np.float64], is_centered: bool) -> npt.NDArray[np.float64]:
+    centers = (boxes[:, :2] + boxes[:, 2:]) / 2
+    return centers if is_centered else np.stack([centers[:, 0], boxes[:, 3]], axis=1)
 
 
 def _ends(line: vision_pb2.Line) -> tuple[float, float, float, float]:

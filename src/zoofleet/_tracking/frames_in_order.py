@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from zoofleet._tracking.tracking import TrackedTask
 from zoofleet._values.results import Result
-from zoofleet._values.segment_items import span_of
+from zoofleet._values.segment_items import number_of, span_of
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import vision_pb2
@@ -31,19 +31,24 @@ def _label_frames(name: str, result: vision_pb2.Result) -> None:
 
 @dataclass(slots=True)
 class _Place:
-    """How far the results of one task on one video have come.
+    """How far the results of one task on one video, or on a joined recording, have come.
 
     Attributes:
-        next_frame: the first frame of the segment whose result comes next.
+        next_frame: the first frame of the segment whose result comes next. In a joined recording, segments are
+            identified by their numbers instead.
         pts: the time of the last frame.
         waiting: results that came before their turn, with the frame after each, by their first frame.
         tracker: follows objects. None where nothing is followed.
+        video: the video of the last segment.
+        gap: the seconds of outages since the last frame. None before the first.
     """
 
     next_frame: int = 0
     pts: float = 0.0
     waiting: dict[int, tuple[int, vision_pb2.Result]] = field(default_factory=dict)
     tracker: TrackedTask | None = None
+    video: str = ""
+    gap: float | None = None
 
 
 class FramesInOrder:
@@ -78,18 +83,20 @@ class FramesInOrder:
     def add(self, result: vision_pb2.Result) -> Iterator[FrameResults]:
         """Take a segment's result, and yield the frames whose turn has come."""
         name, start, end = span_of(result.item_id)
+        if (number := number_of(result.item_id)) is not None:
+            name, start, end = "", number, number + 1
         place = self._places.get((name, result.model)) or self._begin(name, result.model)
         place.waiting[start] = end, result
         if self._only_tracked and place.tracker is None:
             place.next_frame = start
         while place.next_frame in place.waiting:
-            yield from self._frames(name, place, place.next_frame)
+            yield from self._frames(place, place.next_frame)
 
     def rest(self) -> Iterator[FrameResults]:
         """Yield what still waits for segments that will not come, since the job has ended early."""
-        for (name, _), place in self._places.items():
+        for place in self._places.values():
             for start in sorted(place.waiting):
-                yield from self._frames(name, place, start)
+                yield from self._frames(place, start)
 
     def _begin(self, name: str, model: str) -> _Place:
         place = _Place()
@@ -99,19 +106,30 @@ class FramesInOrder:
         self._places[name, model] = place
         return place
 
-    def _frames(self, name: str, place: _Place, start: int) -> Iterator[FrameResults]:
-        end, result = place.waiting.pop(start)
-        place.next_frame = end
+    def _frames(self, place: _Place, position: int) -> Iterator[FrameResults]:
+        place.next_frame, result = place.waiting.pop(position)
+        name, start, end = span_of(result.item_id)
+        placement, is_joined = result.segment.placement, number_of(result.item_id) is not None
+        if name != place.video:
+            place.video, place.pts = name, 0.0
+            if place.gap is not None:
+                place.gap += max(placement.gap_seconds, 0.0)
         if result.HasField("error"):
             yield FrameResults(start, place.pts, (Result.from_proto(result),), video=name)
             return
         _label_frames(name, result)
         for frame in result.segment.frames:
             place.pts = frame.pts.seconds + frame.pts.nanos / 1e9
+            seconds = placement.start_seconds + place.pts
             for found in frame.results:
                 if place.tracker is not None:
-                    place.tracker.follow(found, frame.pts.ToNanoseconds() / 1e9)
-            yield FrameResults.from_proto(frame, name)
+                    place.tracker.follow(found, seconds)
+            if placement.HasField("start_time"):
+                frame.time.FromMicroseconds(placement.start_time.ToMicroseconds() + round(place.pts * 1e6))
+            shown = FrameResults.from_proto(frame, name)
+            # Outages can be told only in order.
+            gap, place.gap = place.gap or 0.0, None if self._only_tracked and place.tracker is None else 0.0
+            yield replace(shown, recording_seconds=seconds, gap_seconds=gap) if is_joined else shown
         if result.segment.HasField("error"):
             damage = vision_pb2.Result(
                 item_id=result.item_id,

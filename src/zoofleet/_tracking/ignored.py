@@ -12,11 +12,11 @@ from zoofleet.v1 import vision_pb2
 __all__ = ["remove", "remove_ignored"]
 
 
-def remove_ignored(found: vision_pb2.Detections, regions: Sequence[vision_pb2.Zone]) -> None:
-    """Remove the objects whose position, the bottom center of the box, is in one of the regions."""
+def remove_ignored(found: vision_pb2.Detections, regions: Sequence[vision_pb2.Zone], is_centered: bool = False) -> None:
+    """Remove the objects whose position, the bottom center or the center of the box, is in one of the regions."""
     boxes = np.nan_to_num(np.array(found.boxes, np.float64)).reshape(-1, 4)
     size = max(found.width, 1), max(found.height, 1)
-    is_ignored = np.any([are_inside(region, boxes, size) for region in regions], axis=0)
+    is_ignored = np.any([are_inside(region, boxes, size, is_centered) for region in regions], axis=0)
     for place in np.flatnonzero(is_ignored)[::-1].tolist():
         remove(found, place)
 

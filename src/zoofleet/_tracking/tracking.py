@@ -65,6 +65,7 @@ class TrackedTask:
             height=height,
             intervals=self._tracker.intervals,
             lines=self._options.lines,
+            center_anchor=self._options.center_anchor,
             tracks=sorted(tracks, key=lambda track: not track.visits)[:MAX_TRACKS],
         )
 
@@ -82,7 +83,9 @@ class TrackedTask:
             self._tracker.tracks = list(map(restored_track, tracks))
         if self._counter or totals.zones:  # the visits of a removed zone still end
             self._counter = Counter(self._options)
-            self._counter.restore(totals, tracks, state.lines)
+            # Another anchor moves each object, which is no crossing.
+            lines = state.lines if state.center_anchor == self._options.center_anchor else []
+            self._counter.restore(totals, tracks, lines)
 
     def follow(self, result: vision_pb2.Result, time: float) -> None:
         """Add tracks and counts to a result, and leave out the objects of low score that belong to no track.
@@ -93,6 +96,7 @@ class TrackedTask:
         """
         if not result.HasField("detections"):
             return
+        time = round(time, 6)  # so that a recording counts alike at exact thresholds, however it is divided into files
         found = result.detections
         boxes = np.array(found.boxes, np.float64).reshape(-1, 4)
         scores = np.array(found.scores, np.float64)

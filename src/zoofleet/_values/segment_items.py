@@ -10,9 +10,12 @@ from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["failed_segment", "segment_item", "set_source", "span_of"]
+__all__ = ["CUTTING_LEVEL", "failed_segment", "number_of", "numbered", "segment_item", "set_source", "span_of"]
 
-_SEGMENT: Final = re.compile(r"(.*)#(\d{1,15})-(\d{1,15})", re.DOTALL | re.ASCII)
+CUTTING_LEVEL: Final = 5
+"""Videos of jobs below this feature level are cut exactly as by 0.4, because resuming compares a segment's digest."""
+
+_SEGMENT: Final = re.compile(r"(.*)#(\d{1,15})-(\d{1,15})(?:@(\d{1,11}))?", re.DOTALL | re.ASCII)
 
 
 def span_of(item_id: str) -> tuple[str, int, int]:
@@ -22,6 +25,17 @@ def span_of(item_id: str) -> tuple[str, int, int]:
     """
     found = _SEGMENT.fullmatch(item_id)
     return (found[1], int(found[2]), int(found[3])) if found else (item_id, 0, 0)
+
+
+def numbered(item_id: str, number: int) -> str:
+    """Return the id of a segment of a joined recording, which adds the segment's position in the job."""
+    return f"{item_id}@{number}"
+
+
+def number_of(item_id: str) -> int | None:
+    """Return the position that `numbered` has added to an id, or None."""
+    found = _SEGMENT.fullmatch(item_id)
+    return int(found[4]) if found and found[4] else None
 
 
 def segment_item(name: str, start: int, end: int, segment: vision_pb2.VideoSegment) -> vision_pb2.Item:

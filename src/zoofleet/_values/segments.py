@@ -10,21 +10,30 @@ import numpy as np
 import numpy.typing as npt
 
 from zoofleet._catalog import ModelName
+from zoofleet._media.video.times import Times
+from zoofleet._values.recordings import describe, frames_in_range, place
 from zoofleet._values.segment_items import segment_item
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.limits import SEGMENT_FRAMES, SEGMENT_RESULT_BYTES
-from zoofleet._wire.sampling import Times, rule
+from zoofleet._wire.packets import needed_packets
+from zoofleet._wire.sampling import rule
 from zoofleet._wire.status import to_status
 from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 
 if TYPE_CHECKING:
     from zoofleet._media.video.cutting import Run, VideoIndex
+    from zoofleet._media.video.segments import EncodedPacket
 
 __all__ = ["SegmentedVideo"]
 
 _FLOW_BYTES: Final = 8
 """Most bytes of a pixel's flow, in any encoding."""
+
+_MAX_FRAMES: Final = 32 * SEGMENT_FRAMES
+"""Maximum frames of a segment in which tasks take few."""
+
+_LEAD_FRAMES: Final = 16
 
 
 class SegmentedVideo:
@@ -34,30 +43,50 @@ class SegmentedVideo:
         name: the video's name in the results.
         index: the video's frames.
         tasks: the job's tasks, each with `video`.
-        most_frames: most frames of a segment, 1 or more.
+        most_frames: most frames of a segment, 1 or more. The default is flexible; see `Videos.segment_frames`.
+        placement: where the video lies in a joined recording. None if it is a recording by itself.
 
     Attributes:
-        seconds: the time of the last frame.
+        seconds: the time from the first to the last frame in the tasks' time range.
         last_taken: the last frame that a task takes.
+        is_empty: whether the tasks take no frame.
+
+    Raises:
+        InvalidArgumentError: the time range needs a clock time that the video lacks.
     """
 
     def __init__(
-        self, name: str, index: VideoIndex, tasks: Sequence[vision_pb2.Task], most_frames: int = SEGMENT_FRAMES
+        self,
+        name: str,
+        index: VideoIndex,
+        tasks: Sequence[vision_pb2.Task],
+        most_frames: int = SEGMENT_FRAMES,
+        placement: vision_pb2.Placement | None = None,
     ) -> None:
         self._name = name
         self._index = index
         self._keys = frozenset(index.packets[index.is_key].tolist())
-        self._samplings = [_Sampling(task, index) for task in tasks]
+        self._frames = range(len(index))
+        if tasks[0].video.HasField("recording"):
+            options = tasks[0].video.recording
+            placement = placement or place(
+                describe(name, index.seconds, index.frame_rate, index.creation_time, options), None, options
+            )
+            self._frames = frames_in_range(index.seconds, placement, options)
+        self._placement = placement
+        self._samplings = [_Sampling(task, index, self._frames, placement or vision_pb2.Placement()) for task in tasks]
+        self._taken = np.unique(np.concatenate([sampling.frames for sampling in self._samplings]))
         self._most_frames = _most(index, tasks, most_frames)
-        self.seconds = float(index.seconds[-1])
-        self.last_taken = max(
-            (int(sampling.frames[-1]) for sampling in self._samplings if len(sampling.frames)), default=0
-        )
+        is_default = _most(index, tasks, 2 * most_frames) == 2 * most_frames == 2 * SEGMENT_FRAMES
+        self._is_flexible = is_default and not index.legacy
+        self.seconds = float(index.seconds[self._frames[-1]] - index.seconds[self._frames[0]]) if self._frames else 0.0
+        self.is_empty = not len(self._taken)
+        self.last_taken = 0 if self.is_empty else int(self._taken[-1])
 
     def items(
         self, file: BinaryIO, first_frame: int = 0, on_packet: Callable[[], object] = lambda: None
     ) -> Iterator[vision_pb2.Item]:
-        """Yield the segments in order.
+        """Yield the segments in order. The ids of the first and last one include the frames outside the time range.
 
         Args:
             file: the video.
@@ -67,18 +96,60 @@ class SegmentedVideo:
         Raises:
             InvalidMediaError: the file has changed, and lacks some of the packets.
         """
-        from zoofleet._media.video.cutting import cut, runs_of
+        from zoofleet._media.video.cutting import Run, cut, runs_of
 
+        if not self._frames:
+            if not first_frame:
+                end = self._frames.stop
+                yield self._item(Run(end, end, end, 0, 0), [])
+            return
         runs = runs_of(
             self._index,
-            self._most_frames,
+            self._frames,
+            self._limits_of,
             lambda start: min(sampling.first_needed(start) for sampling in self._samplings),
         )
-        for run, packets in cut(file, (run for run in runs if run.start >= first_frame), on_packet):
-            segment = _segment(self._index, run, self._samplings)
-            for place, packet in enumerate(packets, run.first_packet):
-                segment.packets.add(data=packet.data, pts=packet.pts, dts=packet.dts, is_key=place in self._keys)
-            yield segment_item(self._name, run.start, run.end, segment)
+        for run, packets in cut(file, self._index, (run for run in runs if run.start >= first_frame), on_packet):
+            yield self._item(run, packets)
+
+    def _limits_of(self, start: int) -> tuple[int, int]:
+        """Return the latest end of a segment, and that of a segment within one group of pictures."""
+        limit = start + self._most_frames
+        if not self._is_flexible:
+            return limit, limit
+        first = int(np.searchsorted(self._taken, start))
+        once, twice = (
+            int(self._taken[end]) if end < len(self._taken) else len(self._index)
+            for end in (first + self._most_frames, first + 2 * self._most_frames)
+        )
+        # Motion gating settles anew in each segment, and a split group is decoded from its key frame each time.
+        if any(sampling.options.motion_gating for sampling in self._samplings):
+            limit = min(once, start + _MAX_FRAMES)
+        return limit, min(twice, start + _MAX_FRAMES)
+
+    def _item(self, run: Run, packets: Sequence[EncodedPacket]) -> vision_pb2.Item:
+        index, segment = self._index, _segment(self._index, run, self._samplings)
+        is_first, is_last = run.start <= self._frames.start, run.end == self._frames.stop
+        for position in range(run.first_packet, run.end_packet):
+            segment.packets.add(is_key=position in self._keys)
+        runs = [each for taken in segment.taken for each in needed_packets(segment, taken.frames)]
+        for position in range(len(packets)) if index.legacy else set().union(*runs):
+            packet = packets[position]
+            segment.packets[position].MergeFrom(
+                vision_pb2.VideoPacket(data=packet.data, pts=packet.pts, dts=packet.dts)
+            )
+        segment.is_last, segment.warning = is_last and not index.legacy, index.warning if is_first else ""
+        damage = index.damage
+        if self._placement is not None:
+            segment.placement.CopyFrom(self._placement)
+            if self._placement.gap_seconds < 0 and packets:
+                damage = (
+                    f"by its name, the file starts {-self._placement.gap_seconds:.0f} s before the previous one ends, "
+                    "so objects may be counted twice; accepted in one recording: consecutive files of one camera"
+                )
+        if damage is not None and is_last:
+            segment.error.CopyFrom(to_status(InvalidMediaError(damage)))
+        return segment_item(self._name, 0 if is_first else run.start, len(index) if is_last else run.end, segment)
 
 
 def _most(index: VideoIndex, tasks: Iterable[vision_pb2.Task], most_frames: int) -> int:
@@ -95,14 +166,25 @@ class _Sampling:
     Args:
         task: the task.
         index: the video's frames.
+        frames: those in the time range.
+        placement: where the video lies in its recording.
     """
 
-    def __init__(self, task: vision_pb2.Task, index: VideoIndex) -> None:
+    def __init__(
+        self, task: vision_pb2.Task, index: VideoIndex, frames: range, placement: vision_pb2.Placement
+    ) -> None:
         self.options = task.video
-        takes = rule(task.video)
-        times = zip(index.seconds.tolist(), index.is_key.tolist(), strict=True)
+        takes = rule(task.video, legacy=index.legacy)
+        earlier, start = placement.earlier_frame_count, placement.start_seconds
+        if earlier and task.video.frames_per_second and placement.duration_seconds:
+            # The rule resumes from the frames that would precede this file at its own rate.
+            interval = placement.duration_seconds / len(index)
+            earlier = round(start / interval)
+            for back in range(min(earlier, _LEAD_FRAMES), 0, -1):
+                takes(Times(earlier - back, start - back * interval, is_key=False))
+        times = enumerate(zip((index.seconds + start).tolist(), index.is_key.tolist(), strict=True))
         self.frames = np.array(
-            [place for place, (pts, is_key) in enumerate(times) if takes(Times(place, pts, is_key))], np.int64
+            [at for at, (pts, is_key) in times if takes(Times(earlier + at, pts, is_key)) and at in frames], np.int64
         )
         kind = kind_of(ModelName.parse(task.model))
         default = next((option.default for option in kind.options if option.name == "num_frames"), 0)
@@ -132,6 +214,4 @@ def _segment(index: VideoIndex, run: Run, samplings: Iterable[_Sampling]) -> vis
             first, end = np.searchsorted(sampling.frames, (run.context, run.end)).tolist()
             frames: npt.NDArray[np.int64] = sampling.frames[first:end] - run.context
             segment.taken.add(options=sampling.options, earlier_count=first, frames=frames.tolist())
-    if index.damage is not None and run.end == len(index):
-        segment.error.CopyFrom(to_status(InvalidMediaError(index.damage)))
     return segment

@@ -10,6 +10,7 @@ from fractions import Fraction
 from google.protobuf.duration_pb2 import Duration
 
 from zoofleet._values.counts import Line, Zone
+from zoofleet._values.recordings import Recording
 from zoofleet._values.results import Result
 from zoofleet._values.tasks import Task
 from zoofleet._wire.status import from_status
@@ -36,6 +37,11 @@ class VideoTask:
         zones: for `Detect`, count the objects in these zones and time their stay. Implies `track`.
         motion_gating: for `Detect`, skip the model while nothing moves. Such frames have `Detections.reused`.
         ignored_regions: for `Detect`, report no objects and disregard motion in these polygons. Names may be empty.
+        center_anchor: for `Detect`, locate objects by the center of their box instead of its bottom center.
+        video_stream: which of the file's video streams to analyze, from 0. None for the one that FFmpeg selects.
+            All tasks must have the same.
+        recording: in a job, the clock time and time range of the files, and whether they are one recording. All tasks
+            must have the same.
 
     Raises:
         InvalidArgumentError: more than one of `frame_step`, `frames_per_second` and `key_frames` is given.
@@ -51,6 +57,9 @@ class VideoTask:
     zones: Sequence[Zone] = ()
     motion_gating: bool = False
     ignored_regions: Sequence[Zone] = ()
+    center_anchor: bool = False
+    video_stream: int | None = None
+    recording: Recording | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "lines", tuple(self.lines))
@@ -75,6 +84,9 @@ class VideoTask:
             zones=tuple(map(Zone.from_proto, options.zones)),
             motion_gating=options.motion_gating,
             ignored_regions=tuple(map(Zone.from_proto, options.ignored_regions)),
+            center_anchor=options.center_anchor,
+            video_stream=options.video_stream if options.HasField("video_stream") else None,
+            recording=Recording.from_proto(options.recording) if options.HasField("recording") else None,
         )
 
     def to_proto(self) -> vision_pb2.VideoTaskOptions:
@@ -83,7 +95,13 @@ class VideoTask:
         Raises:
             ValueError: a number does not fit its field.
         """
-        options = vision_pb2.VideoTaskOptions(clip_stride=self.clip_stride, track=self.track)
+        options = vision_pb2.VideoTaskOptions(
+            clip_stride=self.clip_stride,
+            track=self.track,
+            center_anchor=self.center_anchor,
+            video_stream=self.video_stream,
+            recording=self.recording.to_proto() if self.recording else None,
+        )
         options.lines.extend(line.to_proto() for line in self.lines)
         options.zones.extend(zone.to_proto() for zone in self.zones)
         options.motion_gating = self.motion_gating
@@ -107,6 +125,7 @@ class VideoInfo:
         frame_rate: the average number of frames a second. 0 if unknown.
         frame_count: the number of frames. 0 if unknown.
         time_base: the seconds of a tick of `FrameResults.ticks`. None from servers that do not say.
+        warning: a warning about the video, such as that it has other video streams. Empty if there is none.
     """
 
     width: int
@@ -114,13 +133,14 @@ class VideoInfo:
     frame_rate: float
     frame_count: int
     time_base: Fraction | None = None
+    warning: str = ""
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.VideoInfo) -> VideoInfo:
         """Make one from the message of the same name."""
         known = proto.time_base_denominator > 0
         time_base = Fraction(proto.time_base_numerator, proto.time_base_denominator) if known else None
-        return cls(proto.width, proto.height, proto.frame_rate, proto.frame_count, time_base)
+        return cls(proto.width, proto.height, proto.frame_rate, proto.frame_count, time_base, proto.warning)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -137,7 +157,10 @@ class FrameResults:
         dropped_frame_count: number of a live source's frames that were dropped right before this one.
         reconnection_count: the number of reconnections to a live source before this frame.
         video: the video's name in a job of videos. Empty in an analysis of a single one.
-        time: when a live source's frame arrived at the worker, UTC. None for a file.
+        time: when a live source's frame arrived at the worker, UTC. For a file, the clock time that
+            `VideoTask.recording` gives it, if any.
+        recording_seconds: in a joined recording, the seconds from its start. Otherwise None.
+        gap_seconds: in a joined recording, the length of the outage between files right before this frame.
     """
 
     frame_index: int
@@ -150,6 +173,8 @@ class FrameResults:
     reconnection_count: int = 0
     video: str = ""
     time: datetime | None = None
+    recording_seconds: float | None = None
+    gap_seconds: float = 0.0
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.FrameResults, video: str = "") -> FrameResults:

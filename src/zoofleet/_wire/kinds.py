@@ -173,7 +173,7 @@ def check_video(options: vision_pb2.VideoTaskOptions, model: ModelName, kind: Ta
     """Raise InvalidArgumentError where what a task is to do in a video does not fit it, or a number is out of range."""
     rule(options)
     for field, _ in options.ListFields():
-        if not (option := OPTIONS[field.name]).applies_to(kind.field):
+        if (option := OPTIONS.get(field.name)) and not option.applies_to(kind.field):
             raise InvalidArgumentError(f"{field.name} is set for {model}, which is not {MODEL_NOUNS[option.kinds[0]]}")
     check_regions(options)
 

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+import math
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["FrameTimes", "Times", "every", "key", "rule"]
+__all__ = ["FrameTimes", "every", "key", "rule", "stream_of"]
 
 _MAX_RATE: Final = 1000.0
 """Most frames a second that a task may ask for."""
 
-_TICK: Final = 1e-3
-"""Share of the time between two frames by which one may come early: containers round their times."""
+_EARLY: Final = 0.47
+"""Fraction of the video's mean frame interval by which a frame may be early. At 0.5, common rates would tie."""
+
+_LEGACY_EARLY: Final = 1e-3
+"""The same in Zoofleet 0.4, as a fraction of the task's interval."""
 
 
 class FrameTimes(Protocol):
@@ -29,15 +32,6 @@ class FrameTimes(Protocol):
     def is_key(self) -> bool: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Times:
-    """The `FrameTimes` of a frame that is not decoded."""
-
-    index: int
-    pts: float
-    is_key: bool
-
-
 def every(frame: FrameTimes) -> bool:
     """Take a frame, whatever it is."""
     return True
@@ -48,11 +42,12 @@ def key(frame: FrameTimes) -> bool:
     return frame.is_key
 
 
-def rule(options: vision_pb2.VideoTaskOptions) -> Callable[[FrameTimes], bool]:
+def rule(options: vision_pb2.VideoTaskOptions, *, legacy: bool = False) -> Callable[[FrameTimes], bool]:
     """Return what says whether a task takes a frame. It is asked once for each frame, in order.
 
     It may be asked about those frames alone that another one of the same options has taken, and gives the same answers.
-    Where a task takes all frames, it is `every`; where it takes key frames, `key`.
+    Where a task takes all frames, it is `every`; where it takes key frames, `key`. With `legacy`, it takes the frames
+    that Zoofleet 0.4 did.
 
     Raises:
         InvalidArgumentError: a number is out of range.
@@ -73,12 +68,27 @@ def rule(options: vision_pb2.VideoTaskOptions) -> Callable[[FrameTimes], bool]:
 
         def takes(frame: FrameTimes) -> bool:
             nonlocal due
-            if frame.pts * rate < due - _TICK:
+            slot = frame.pts * rate
+            early = _LEGACY_EARLY if legacy else _EARLY * min(slot / max(frame.index, 1), 1)
+            if slot < due - early:
                 return False
-            due = int(frame.pts * rate + _TICK) + 1
+            # Missed slots expire. A frame uses up only one, so that jitter cannot take the next frame's.
+            due = int(slot + early) + 1 if legacy else max(due, math.floor(slot - early)) + 1
             return True
 
         return takes
     if which == "key_frames" and options.key_frames:
         return key
     return every
+
+
+def stream_of(options: Iterable[vision_pb2.VideoTaskOptions]) -> int | None:
+    """Return the video stream that tasks choose, or None for the default.
+
+    Raises:
+        InvalidArgumentError: they choose different ones.
+    """
+    streams = {each.video_stream if each.HasField("video_stream") else None for each in options}
+    if len(streams) > 1:
+        raise InvalidArgumentError("the tasks differ in video_stream; accepted: the same in all", "video_stream")
+    return next(iter(streams), None)

@@ -110,6 +110,10 @@ VIDEO_OPTIONS: Final = (
     Option("motion_gating", _DETECT, bool, "Skip the model and repeat the last result while nothing moves."),
     Option("ignored_regions", _DETECT, list, "Ignore objects and motion in a polygon: clock=0,0,0.3,0,0.3,0.1,0,0.1.",
            flag="--ignored-region", metavar="NAME=X,Y,..."),
+    Option("center_anchor", _DETECT, bool, "Locate objects by the center of their box instead of its bottom center. "
+           "For overhead cameras."),
+    Option("video_stream", (), int, "Analyze this video stream of the file, counted from 0. Default: the one that "
+           "FFmpeg selects.", (0, 1000), metavar="N"),
 )
 """The fields of `VideoTaskOptions`."""
 

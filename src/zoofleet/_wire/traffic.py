@@ -16,6 +16,8 @@ __all__ = [
     "name_of",
     "pool_metadata",
     "pool_of",
+    "size_metadata",
+    "size_of",
     "tenant_metadata",
     "tenant_of",
     "traffic_metadata",
@@ -31,6 +33,8 @@ _TENANT_KEY: Final = "zoofleet-tenant"
 
 _POOL_KEY: Final = "zoofleet-pool"
 
+_SIZE_KEY: Final = "zoofleet-video-bytes"
+
 EACH_ITEM: Final = "*"
 """What a stream says in the place of a tenant where each item has its own (`Item.tenant`)."""
 
@@ -45,7 +49,18 @@ def is_bulk(metadata: Iterable[tuple[str, Any]] | None) -> bool:
 
 def traffic_metadata(metadata: Iterable[tuple[str, Any]] | None) -> tuple[tuple[str, str], ...]:
     """Return what of a client's metadata goes on to the worker, with the trace of the call that is served."""
-    return (*(BULK_METADATA if is_bulk(metadata) else ()), *passed_on(metadata))
+    return (*(BULK_METADATA if is_bulk(metadata) else ()), *size_metadata(size_of(metadata)), *passed_on(metadata))
+
+
+def size_metadata(size: int) -> tuple[tuple[str, str], ...]:
+    """Return the metadata that announces a video's size in bytes. Unlike a field, older servers ignore it."""
+    return ((_SIZE_KEY, str(size)),) if size else ()
+
+
+def size_of(metadata: Iterable[tuple[str, Any]] | None) -> int:
+    """Return the size that a call's metadata announces, or 0."""
+    text = next((str(value) for key, value in metadata or () if key == _SIZE_KEY), "")
+    return int(text[:20]) if text.isdecimal() else 0
 
 
 def name_metadata(name: str) -> tuple[tuple[str, str], ...]:

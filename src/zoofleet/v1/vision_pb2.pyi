@@ -593,10 +593,17 @@ class VideoSegment(message.Message):
     CONTEXT_COUNT_FIELD_NUMBER: builtins.int
     TAKEN_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    PLACEMENT_FIELD_NUMBER: builtins.int
+    IS_LAST_FIELD_NUMBER: builtins.int
+    WARNING_FIELD_NUMBER: builtins.int
     first_frame: builtins.int
     """Position in the video of the first of these frames, from 0, in display order."""
     context_count: builtins.int
     """How many of these frames, the first ones, belong to segments before, and are there for clips and for optical flow."""
+    is_last: builtins.bool
+    """Whether this is the video's last segment."""
+    warning: builtins.str
+    """In the first segment: a warning about the video, such as that it has other video streams."""
     @builtins.property
     def codec(self) -> VideoCodec:
         """What the packets are decoded with."""
@@ -621,6 +628,10 @@ class VideoSegment(message.Message):
     def error(self) -> status_pb2.Status:
         """What is wrong with the video after these frames, unset if nothing is."""
 
+    @builtins.property
+    def placement(self) -> Placement:
+        """Set if the tasks have a `recording`."""
+
     def __init__(
         self,
         *,
@@ -632,10 +643,13 @@ class VideoSegment(message.Message):
         context_count: builtins.int = ...,
         taken: abc.Iterable[TakenFrames] | None = ...,
         error: status_pb2.Status | None = ...,
+        placement: Placement | None = ...,
+        is_last: builtins.bool = ...,
+        warning: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["codec", b"codec", "error", b"error"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["codec", b"codec", "error", b"error", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["codec", b"codec", "context_count", b"context_count", "error", b"error", "first_frame", b"first_frame", "frame_packets", b"frame_packets", "frame_seconds", b"frame_seconds", "packets", b"packets", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["codec", b"codec", "context_count", b"context_count", "error", b"error", "first_frame", b"first_frame", "frame_packets", b"frame_packets", "frame_seconds", b"frame_seconds", "is_last", b"is_last", "packets", b"packets", "placement", b"placement", "taken", b"taken", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -660,6 +674,7 @@ class VideoCodec(message.Message):
     TRANSFER_FIELD_NUMBER: builtins.int
     PRIMARIES_FIELD_NUMBER: builtins.int
     PALETTE_FIELD_NUMBER: builtins.int
+    CROP_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Such as `h264`."""
     tag: builtins.str
@@ -690,6 +705,10 @@ class VideoCodec(message.Message):
     """The color primaries, by their number in ITU-T H.273. 0 or 2 if unknown."""
     palette: builtins.bytes
     """256 colors of 4 bytes each (blue, green, red, alpha) for paletted frames, otherwise empty."""
+    @builtins.property
+    def crop(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Pixels that the container crops from the left, right, top and bottom, before any rotation. Empty for none."""
+
     def __init__(
         self,
         *,
@@ -708,10 +727,11 @@ class VideoCodec(message.Message):
         transfer: builtins.int = ...,
         primaries: builtins.int = ...,
         palette: builtins.bytes = ...,
+        crop: abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["bits_per_pixel", b"bits_per_pixel", "color_range", b"color_range", "extradata", b"extradata", "height", b"height", "matrix", b"matrix", "mirrored", b"mirrored", "name", b"name", "palette", b"palette", "pixel_format", b"pixel_format", "primaries", b"primaries", "reorder_depth", b"reorder_depth", "rotation", b"rotation", "tag", b"tag", "transfer", b"transfer", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["bits_per_pixel", b"bits_per_pixel", "color_range", b"color_range", "crop", b"crop", "extradata", b"extradata", "height", b"height", "matrix", b"matrix", "mirrored", b"mirrored", "name", b"name", "palette", b"palette", "pixel_format", b"pixel_format", "primaries", b"primaries", "reorder_depth", b"reorder_depth", "rotation", b"rotation", "tag", b"tag", "transfer", b"transfer", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -726,7 +746,7 @@ class VideoPacket(message.Message):
     DTS_FIELD_NUMBER: builtins.int
     IS_KEY_FIELD_NUMBER: builtins.int
     data: builtins.bytes
-    """Its bytes."""
+    """Its bytes. Empty if no task needs the packet."""
     pts: builtins.int
     """When its frame is shown, in ticks of the container. Unset if it does not say."""
     dts: builtins.int
@@ -969,6 +989,7 @@ class SegmentResults(message.Message):
 
     FRAMES_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    PLACEMENT_FIELD_NUMBER: builtins.int
     @builtins.property
     def frames(self) -> containers.RepeatedCompositeFieldContainer[FrameResults]:
         """The frames that the task has taken, in display order, each with one result, or with none if its clip continues. No
@@ -980,15 +1001,20 @@ class SegmentResults(message.Message):
     def error(self) -> status_pb2.Status:
         """Why there are no more of them, or what is wrong with the video after them. Unset if all is well."""
 
+    @builtins.property
+    def placement(self) -> Placement:
+        """The segment's `placement`."""
+
     def __init__(
         self,
         *,
         frames: abc.Iterable[FrameResults] | None = ...,
         error: status_pb2.Status | None = ...,
+        placement: Placement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["error", b"error"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["error", b"error", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["error", b"error", "frames", b"frames"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["error", b"error", "frames", b"frames", "placement", b"placement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1682,8 +1708,15 @@ class CutVideoRequest(message.Message):
     ITEM_FIELD_NUMBER: builtins.int
     TASKS_FIELD_NUMBER: builtins.int
     FIRST_FRAME_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    DESCRIBE_FIELD_NUMBER: builtins.int
+    PLACEMENT_FIELD_NUMBER: builtins.int
     first_frame: builtins.int
     """Leaves out the segments before the one that begins with this frame."""
+    feature_level: builtins.int
+    """The job's feature level. Below 5, segments are exactly those of Zoofleet 0.4, so that any worker can resume."""
+    describe: builtins.bool
+    """Returns one segment without packets, whose `placement` has only the file's own properties."""
     @builtins.property
     def item(self) -> Item:
         """Has the video's `uri` as its one media. Its `item_id` is the video's name, with which those of all segments begin; they
@@ -1694,16 +1727,23 @@ class CutVideoRequest(message.Message):
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[Task]:
         """The tasks of the job, each with `video`."""
 
+    @builtins.property
+    def placement(self) -> Placement:
+        """Where the file lies in a joined recording. If unset, the file is a recording by itself."""
+
     def __init__(
         self,
         *,
         item: Item | None = ...,
         tasks: abc.Iterable[Task] | None = ...,
         first_frame: builtins.int = ...,
+        feature_level: builtins.int = ...,
+        describe: builtins.bool = ...,
+        placement: Placement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["item", b"item"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["item", b"item", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["first_frame", b"first_frame", "item", b"item", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["describe", b"describe", "feature_level", b"feature_level", "first_frame", b"first_frame", "item", b"item", "placement", b"placement", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1900,12 +1940,15 @@ class TrackingState(message.Message):
     INTERVALS_FIELD_NUMBER: builtins.int
     LINES_FIELD_NUMBER: builtins.int
     TRACKS_FIELD_NUMBER: builtins.int
+    CENTER_ANCHOR_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The task's model."""
     width: builtins.int
     """The frame's width in pixels."""
     height: builtins.int
     """The frame's height in pixels."""
+    center_anchor: builtins.bool
+    """Whether `TrackState.sides` refers to the centers of boxes."""
     @builtins.property
     def intervals(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
         """The seconds between the last few frames."""
@@ -1927,10 +1970,11 @@ class TrackingState(message.Message):
         intervals: abc.Iterable[builtins.float] | None = ...,
         lines: abc.Iterable[Line] | None = ...,
         tracks: abc.Iterable[TrackState] | None = ...,
+        center_anchor: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["height", b"height", "intervals", b"intervals", "lines", b"lines", "model", b"model", "tracks", b"tracks", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["center_anchor", b"center_anchor", "height", b"height", "intervals", b"intervals", "lines", b"lines", "model", b"model", "tracks", b"tracks", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2149,6 +2193,9 @@ class VideoTaskOptions(message.Message):
     ZONES_FIELD_NUMBER: builtins.int
     MOTION_GATING_FIELD_NUMBER: builtins.int
     IGNORED_REGIONS_FIELD_NUMBER: builtins.int
+    CENTER_ANCHOR_FIELD_NUMBER: builtins.int
+    VIDEO_STREAM_FIELD_NUMBER: builtins.int
+    RECORDING_FIELD_NUMBER: builtins.int
     frame_step: builtins.int
     """Every `frame_step`-th frame, the first one always. 1 or more."""
     frames_per_second: builtins.float
@@ -2165,6 +2212,10 @@ class VideoTaskOptions(message.Message):
     """
     motion_gating: builtins.bool
     """For detection: while nothing moves, frames skip the model and repeat the last result, with `Detections.reused`."""
+    center_anchor: builtins.bool
+    """For detection: an object's position is the center of its box instead of the bottom center, as for overhead cameras."""
+    video_stream: builtins.int
+    """Which of the file's video streams to analyze, from 0. If unset, the one that FFmpeg selects. The same in all tasks."""
     @builtins.property
     def lines(self) -> containers.RepeatedCompositeFieldContainer[Line]:
         """Counts the objects that cross these lines. Requires `track`. At most 32 lines and zones in all, with distinct names."""
@@ -2176,6 +2227,10 @@ class VideoTaskOptions(message.Message):
     @builtins.property
     def ignored_regions(self) -> containers.RepeatedCompositeFieldContainer[Zone]:
         """For detection: at most 32 regions in which objects are not reported and motion does not count. Names are optional."""
+
+    @builtins.property
+    def recording(self) -> Recording:
+        """In a job: gives frames clock time, and may join the files and select a time range. The same in all tasks."""
 
     def __init__(
         self,
@@ -2189,14 +2244,137 @@ class VideoTaskOptions(message.Message):
         zones: abc.Iterable[Zone] | None = ...,
         motion_gating: builtins.bool = ...,
         ignored_regions: abc.Iterable[Zone] | None = ...,
+        center_anchor: builtins.bool = ...,
+        video_stream: builtins.int | None = ...,
+        recording: Recording | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "rule", b"rule"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_video_stream", b"_video_stream", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "key_frames", b"key_frames", "recording", b"recording", "rule", b"rule", "video_stream", b"video_stream"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["clip_stride", b"clip_stride", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "ignored_regions", b"ignored_regions", "key_frames", b"key_frames", "lines", b"lines", "motion_gating", b"motion_gating", "rule", b"rule", "track", b"track", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_video_stream", b"_video_stream", "center_anchor", b"center_anchor", "clip_stride", b"clip_stride", "frame_step", b"frame_step", "frames_per_second", b"frames_per_second", "ignored_regions", b"ignored_regions", "key_frames", b"key_frames", "lines", b"lines", "motion_gating", b"motion_gating", "recording", b"recording", "rule", b"rule", "track", b"track", "video_stream", b"video_stream", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__video_stream: _TypeAlias = typing.Literal["video_stream"]  # noqa: Y015
+    _WhichOneofArgType__video_stream: _TypeAlias = typing.Literal["_video_stream", b"_video_stream"]  # noqa: Y015
     _WhichOneofReturnType_rule: _TypeAlias = typing.Literal["frame_step", "frames_per_second", "key_frames"]  # noqa: Y015
     _WhichOneofArgType_rule: _TypeAlias = typing.Literal["rule", b"rule"]  # noqa: Y015
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__video_stream) -> _WhichOneofReturnType__video_stream | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_rule) -> _WhichOneofReturnType_rule | None: ...
+
+@typing.final
+class Recording(message.Message):
+    """How the files of a video job relate to each other and to the clock."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    JOINED_FIELD_NUMBER: builtins.int
+    START_TIME_FIELD_NUMBER: builtins.int
+    TIME_ZONE_FIELD_NUMBER: builtins.int
+    SINCE_TIME_FIELD_NUMBER: builtins.int
+    SINCE_SECONDS_FIELD_NUMBER: builtins.int
+    UNTIL_TIME_FIELD_NUMBER: builtins.int
+    UNTIL_SECONDS_FIELD_NUMBER: builtins.int
+    joined: builtins.bool
+    """The files are one recording: sampling, tracks and counts continue from each file to the next."""
+    time_zone: builtins.str
+    """The IANA time zone of times in file names. UTC if empty."""
+    since_seconds: builtins.float
+    """Seconds from the start of the recording."""
+    until_seconds: builtins.float
+    """Seconds from the start of the recording."""
+    @builtins.property
+    def start_time(self) -> timestamp_pb2.Timestamp:
+        """The time of the recording's first frame. If unset, file names and then metadata provide it."""
+
+    @builtins.property
+    def since_time(self) -> timestamp_pb2.Timestamp:
+        """A clock time."""
+
+    @builtins.property
+    def until_time(self) -> timestamp_pb2.Timestamp:
+        """A clock time."""
+
+    def __init__(
+        self,
+        *,
+        joined: builtins.bool = ...,
+        start_time: timestamp_pb2.Timestamp | None = ...,
+        time_zone: builtins.str = ...,
+        since_time: timestamp_pb2.Timestamp | None = ...,
+        since_seconds: builtins.float = ...,
+        until_time: timestamp_pb2.Timestamp | None = ...,
+        until_seconds: builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["since", b"since", "since_seconds", b"since_seconds", "since_time", b"since_time", "start_time", b"start_time", "until", b"until", "until_seconds", b"until_seconds", "until_time", b"until_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["joined", b"joined", "since", b"since", "since_seconds", b"since_seconds", "since_time", b"since_time", "start_time", b"start_time", "time_zone", b"time_zone", "until", b"until", "until_seconds", b"until_seconds", "until_time", b"until_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_since: _TypeAlias = typing.Literal["since_time", "since_seconds"]  # noqa: Y015
+    _WhichOneofArgType_since: _TypeAlias = typing.Literal["since", b"since"]  # noqa: Y015
+    _WhichOneofReturnType_until: _TypeAlias = typing.Literal["until_time", "until_seconds"]  # noqa: Y015
+    _WhichOneofArgType_until: _TypeAlias = typing.Literal["until", b"until"]  # noqa: Y015
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_since) -> _WhichOneofReturnType_since | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_until) -> _WhichOneofReturnType_until | None: ...
+
+@typing.final
+class Placement(message.Message):
+    """Where a file lies in its recording."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    FRAME_COUNT_FIELD_NUMBER: builtins.int
+    DURATION_SECONDS_FIELD_NUMBER: builtins.int
+    STATED_TIME_FIELD_NUMBER: builtins.int
+    IS_NAMED_FIELD_NUMBER: builtins.int
+    EARLIER_FRAME_COUNT_FIELD_NUMBER: builtins.int
+    START_SECONDS_FIELD_NUMBER: builtins.int
+    START_TIME_FIELD_NUMBER: builtins.int
+    GAP_SECONDS_FIELD_NUMBER: builtins.int
+    SHIFT_SECONDS_FIELD_NUMBER: builtins.int
+    frame_count: builtins.int
+    """The file's number of frames. 0 if it cannot be read."""
+    duration_seconds: builtins.float
+    """Its length, including the last frame's duration."""
+    is_named: builtins.bool
+    """Whether `stated_time` comes from its name."""
+    earlier_frame_count: builtins.int
+    """The number of frames in the earlier files."""
+    start_seconds: builtins.float
+    """Its start in seconds from the start of the recording."""
+    gap_seconds: builtins.float
+    """The length of the outage before it. 0 if it continues the previous file, and negative if they overlap."""
+    shift_seconds: builtins.float
+    """What `Recording.start_time` adds to stated times."""
+    @builtins.property
+    def stated_time(self) -> timestamp_pb2.Timestamp:
+        """The start that its name or metadata states, if any."""
+
+    @builtins.property
+    def start_time(self) -> timestamp_pb2.Timestamp:
+        """The time of its first frame, if known."""
+
+    def __init__(
+        self,
+        *,
+        frame_count: builtins.int = ...,
+        duration_seconds: builtins.float = ...,
+        stated_time: timestamp_pb2.Timestamp | None = ...,
+        is_named: builtins.bool = ...,
+        earlier_frame_count: builtins.int = ...,
+        start_seconds: builtins.float = ...,
+        start_time: timestamp_pb2.Timestamp | None = ...,
+        gap_seconds: builtins.float = ...,
+        shift_seconds: builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "shift_seconds", b"shift_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__shift_seconds: _TypeAlias = typing.Literal["shift_seconds"]  # noqa: Y015
+    _WhichOneofArgType__shift_seconds: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shift_seconds) -> _WhichOneofReturnType__shift_seconds | None: ...
 
 @typing.final
 class Point(message.Message):
@@ -2523,6 +2701,7 @@ class VideoInfo(message.Message):
     TIME_BASE_DENOMINATOR_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    WARNING_FIELD_NUMBER: builtins.int
     width: builtins.int
     """Width in pixels."""
     height: builtins.int
@@ -2539,6 +2718,8 @@ class VideoInfo(message.Message):
     """Set if the worker supports the options of extended tasks; see `Task.extended`."""
     feature_level: builtins.int
     """The worker's feature level, if it is above 3."""
+    warning: builtins.str
+    """A warning about the video, such as that it has other video streams. Empty if there is none."""
     def __init__(
         self,
         *,
@@ -2550,10 +2731,11 @@ class VideoInfo(message.Message):
         time_base_denominator: builtins.int = ...,
         extended: builtins.bool = ...,
         feature_level: builtins.int = ...,
+        warning: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["extended", b"extended", "feature_level", b"feature_level", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "height", b"height", "time_base_denominator", b"time_base_denominator", "time_base_numerator", b"time_base_numerator", "width", b"width"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["extended", b"extended", "feature_level", b"feature_level", "frame_count", b"frame_count", "frame_rate", b"frame_rate", "height", b"height", "time_base_denominator", b"time_base_denominator", "time_base_numerator", b"time_base_numerator", "warning", b"warning", "width", b"width"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

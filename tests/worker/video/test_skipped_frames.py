@@ -15,10 +15,10 @@ from zoofleet import Classify, VideoTask
 from zoofleet._client.video_segments import video_tasks
 from zoofleet._media.video.cutting import read_index
 from zoofleet._media.video.references import LossDetector, is_disposable
+from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.videos import VideoReader
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet.worker.ffmpeg.decode_file import Takers, decode_segment
-from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 KINDS = {
     "pyramid": ("mp4", "b-pyramid=normal", 1),

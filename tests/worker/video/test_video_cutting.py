@@ -59,7 +59,7 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
         skipped="",
         cursor="",
         warnings=(),
-        spec=jobs_pb2.Job(tasks=TASKS, manifest_uri=f"{uri}list.txt"),
+        spec=jobs_pb2.Job(tasks=TASKS, feature_level=5, manifest_uri=f"{uri}list.txt"),
     )
     found: list[StagedItem] = []
     reader = None

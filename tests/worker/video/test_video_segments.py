@@ -22,6 +22,7 @@ from zoofleet import Classify, ClassifyClip, Detect, EstimateFlow, FrameResults,
 from zoofleet._client.video_segments import SegmentItems, video_tasks
 from zoofleet._media.video.cutting import cut, read_index, runs_of
 from zoofleet._media.video.segments import decode, is_predictable
+from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.segments import SegmentedVideo
@@ -30,9 +31,12 @@ from zoofleet.errors import InvalidMediaError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker
 from zoofleet.worker.ffmpeg.decode_file import Takers, decode_segment
-from zoofleet.worker.ffmpeg.sparse_reader import SparseReader
 
 _H264 = {"bf": "3", "g": "12", "preset": "ultrafast"}
+
+
+def nine(start):
+    return start + 9, start + 9
 
 
 def truncated() -> bytes:
@@ -88,7 +92,7 @@ def test_segments_have_the_frames_of_the_whole(make: Callable[[], bytes]) -> Non
     codec = index.codec
     assert index.damage == damage
     found = []
-    for run, packets in cut(file, runs_of(index, 9, lambda start: max(start - 3, 0))):
+    for run, packets in cut(file, index, runs_of(index, range(len(index)), nine, lambda start: max(start - 3, 0))):
         assert run.end - run.start <= 9
         places = {packet - run.first_packet: place for place, packet in enumerate(index.packets.tolist())}
         for packet, source in decode(index.codec, packets, 10**6):
@@ -126,6 +130,10 @@ def test_what_few_frames_do_not_need_is_not_decoded(make: Callable[[], bytes], s
     found = []
     for knows_keys in (True, False):
         if not knows_keys and segment.codec.name != "png":  # earlier clients, which refuse PNG, do not mark keys
+            everything = video_tasks([Classify("resnet18")])
+            (whole,) = SegmentedVideo("a", read_index(file, legacy=True), everything).items(file)
+            segment.ClearField("packets")
+            segment.packets.extend(whole.media[0].segment.packets)
             for packet in segment.packets:
                 packet.ClearField("is_key")
         with TemporaryFile() as sent:
@@ -146,7 +154,7 @@ def test_what_few_frames_do_not_need_is_not_decoded(make: Callable[[], bytes], s
     file.seek(0)
     options = [message.video.SerializeToString()]
     reader = SparseReader(file, 10**6, None, Takers(options).of)
-    is_regular = is_predictable(reader._container) and make not in UNUSUAL_KINDS.values()
+    is_regular = is_predictable(reader._stream) and make not in UNUSUAL_KINDS.values()
     arriving, came, takers = Frames(), 0, Takers(options)
     with suppress(InvalidMediaError):  # one is truncated
         while (frame := reader.next()) is not None:
@@ -166,7 +174,7 @@ def test_all_frames_around_a_hole_are_there_and_the_damage_is_told() -> None:
     file = io.BytesIO(bytes(data))
     index = read_index(file)
     assert index.damage is not None and "truncated or damaged after 13 frames" in index.damage
-    runs = [run for run, _ in cut(file, runs_of(index, 9, lambda start: start))]
+    runs = [run for run, _ in cut(file, index, runs_of(index, range(len(index)), nine, lambda start: start))]
     assert f"{runs[-1].end} could be decoded" in index.damage and runs[-1].end > 13
 
 

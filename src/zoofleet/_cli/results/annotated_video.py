@@ -33,6 +33,7 @@ class AnnotatedVideo:
         target: the path of the MP4 file to write. An existing file is kept until the first frame is added.
         models: names of the models, in the order of their panels.
         regions: the lines and zones, drawn in the panels of the models that count.
+        stream: the number of the video stream; None for the default.
 
     Raises:
         FailedPreconditionError: PyAV is not installed.
@@ -40,7 +41,12 @@ class AnnotatedVideo:
     """
 
     def __init__(
-        self, source: Path, target: Path, models: Sequence[ModelName], regions: Sequence[Line | Zone] = ()
+        self,
+        source: Path,
+        target: Path,
+        models: Sequence[ModelName],
+        regions: Sequence[Line | Zone] = (),
+        stream: int | None = None,
     ) -> None:
         try:
             from zoofleet._media.video.videos import VideoReader
@@ -53,7 +59,7 @@ class AnnotatedVideo:
         self._regions = regions
         self._file = source.open("rb")
         try:
-            self._source = VideoReader(self._file)
+            self._source = VideoReader(self._file, stream=stream)
         except BaseException:
             self._file.close()
             raise

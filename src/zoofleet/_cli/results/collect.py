@@ -19,7 +19,7 @@ from zoofleet._formats.records import frame_record
 from zoofleet._wire.sources import LocalSources, uri_name
 
 if TYPE_CHECKING:
-    from zoofleet import Client, Job, Line, Videos, Zone
+    from zoofleet import Client, Job, Videos, VideoTask
     from zoofleet._cli.results.merged_results import FolderResults
     from zoofleet._cli.results.output import ResultWriter
 
@@ -80,7 +80,7 @@ def collect_videos(
     unsent: Failures = (),
     *,
     annotate: bool = False,
-    regions: Sequence[Line | Zone] = (),
+    tasks: Sequence[VideoTask] = (),
     follow: bool = True,
 ) -> bool:
     """Write the results of a video job frame by frame as they arrive, and print a summary.
@@ -92,7 +92,7 @@ def collect_videos(
         videos: the job's videos, if they are on this machine.
         unsent: the files that failed before the upload.
         annotate: write annotated copies of `videos`.
-        regions: the lines and zones to draw in them.
+        tasks: the job's tasks, which say what to draw in them.
         follow: wait for further results until the job has finished.
 
     Returns:
@@ -104,14 +104,14 @@ def collect_videos(
     reached: dict[tuple[str, str], float] = {}
     count, done, is_written = 0, 0.0, True
     last_frames = videos.last_frames if videos and annotate else {}
-    annotated, totals = AnnotatedVideos(file, last_frames, regions), Totals()
+    annotated, totals = AnnotatedVideos(file, last_frames, tasks), Totals()
     manifest, sources = _start(client, job, file), LocalSources()
     is_whole = follow or job.finished
     with progress() as bars, JobMonitor(client, job) as monitor, closing(annotated):
         bar = Bar(bars, "Results", total, "s of video")
         for count, frame in enumerate(client.read_video_results(job.name, follow=follow), 1):
             for result in frame.results:
-                done += frame.pts - reached.get((frame.video, result.model), 0.0)
+                done += frame.pts - reached.get((frame.video, result.model), frame.pts)
                 reached[frame.video, result.model] = frame.pts
                 if result.error is not None:
                     failures.append((frame.video, str(result.error)))
@@ -129,6 +129,9 @@ def collect_videos(
                 totals.add(frame)
             bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(failures))
     totals.print()
+    has_range = any(task.recording and (task.recording.since or task.recording.until) for task in tasks)
+    if has_range and not count and not client.get_job(job.name).skipped:
+        failures.append((job.name, "no frame is in the time range; check --since, --until and --time-zone"))
     counts = f"{counted(count, 'frame')} in {time.monotonic() - started:.1f} s, {counted(len(failures), 'error')}"
     extra = f", {counted(len({video for video, _ in reached}), 'video')}"
     return _report(client.get_job(job.name), file, failures, counts, extra, is_whole=is_whole)

@@ -22,9 +22,13 @@ class ArrivingVideo:
         receive: waits for bytes, and returns at most as many as it is given; none at the end.
         max_bytes: bytes that the video may have.
         is_endless: whether it may have any number where it need not be written to disk.
+        size: the number of bytes that the sender has announced, or 0.
     """
 
-    def __init__(self, receive: Callable[[int], bytes], max_bytes: int, *, is_endless: bool = False) -> None:
+    def __init__(
+        self, receive: Callable[[int], bytes], max_bytes: int, *, is_endless: bool = False, size: int = 0
+    ) -> None:
+        self._size = size
         self._receive = receive
         self._max_bytes = max_bytes
         self._is_endless = is_endless
@@ -50,8 +54,11 @@ class ArrivingVideo:
             return data
         data = self._receive(size)
         self._received += len(data)
-        if self._received > self._max_bytes and not (self._is_endless and self._container.streams):
-            raise ItemTooLargeError(f"the video has more than {self._max_bytes} bytes, the worker's --max-video-bytes")
+        if max(self._received, self._size) > self._max_bytes and not (self._is_endless and self._container.streams):
+            raise ItemTooLargeError(
+                f"the video has more than {self._max_bytes} bytes, the worker's --max-video-bytes; run it as a job "
+                "with 'zoofleet submit', which has no such limit"
+            )
         return data
 
     @contextmanager

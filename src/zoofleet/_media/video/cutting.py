@@ -1,7 +1,7 @@
 """Cutting a long video into runs of frames that can be decoded each by itself.
 
 The video is read twice: first for its index, then for its packets. The index follows from the packets' times where
-these can be trusted. Else all frames are decoded once here, so that each frame has the place that it has in the whole.
+these can be trusted. Elsewhere, frames are decoded up to the next key frame, so that each has its place in the whole.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from av.container import InputContainer
 from av.packet import Packet
 
 from zoofleet._media.video.segments import CHECKED_KEYS, Codec, EncodedPacket, Position, is_predictable, stands_alone
+from zoofleet._media.video.sparse_reader import SparseReader
+from zoofleet._media.video.times import Times
 from zoofleet._media.video.videos import ANY_SIZE, VideoReader
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
@@ -39,6 +41,11 @@ class VideoIndex:
         offsets: int64 (P + 1,), the bytes before each of the video's P packets, and of all.
         damage: what is wrong with the video; all frames that can be decoded are there all the same. None where nothing
             is.
+        stream: the number of the video stream, or None for the default.
+        legacy: whether it was read, and is to be cut, as by Zoofleet 0.4.
+        warning: what the user should know about the video, or nothing.
+        creation_time: the container's tag of this name, or nothing.
+        frame_rate: the frames per second that the container states, or 0.
     """
 
     codec: Codec
@@ -47,6 +54,11 @@ class VideoIndex:
     is_key: npt.NDArray[np.bool_]
     offsets: npt.NDArray[np.int64]
     damage: str | None = None
+    stream: int | None = None
+    legacy: bool = False
+    warning: str = ""
+    creation_time: str = ""
+    frame_rate: float = 0.0
 
     def __len__(self) -> int:
         return len(self.packets)
@@ -72,7 +84,12 @@ class Run:
 
 
 def read_index(
-    file: BinaryIO, max_pixels: int = ANY_SIZE, on_packet: Callable[[], object] = lambda: None
+    file: BinaryIO,
+    max_pixels: int = ANY_SIZE,
+    on_packet: Callable[[], object] = lambda: None,
+    *,
+    stream: int | None = None,
+    legacy: bool = False,
 ) -> VideoIndex:
     """Read a video to its end, and return its index.
 
@@ -80,54 +97,62 @@ def read_index(
         file: the video.
         max_pixels: number of pixels that a frame may have at most.
         on_packet: called for each packet that is read, as a sign that it goes on.
+        stream: as for `VideoReader`.
+        legacy: as for `VideoReader`.
 
     Raises:
         InvalidMediaError: the file is no video, has a codec that is not accepted, or no frame that can be decoded.
         ItemTooLargeError: the frames have more than `max_pixels` pixels.
     """
-    for read in (_Numbered.predicted, _Numbered.decoded):
+    for decodes in (False, True):
         file.seek(0)
-        reader = _Numbered(file, max_pixels, on_packet)
+        reader = (_Decoding if decodes else _Numbered)(file, max_pixels, on_packet, stream, legacy)
         try:
-            index = read(reader)
+            index = reader.index()
         finally:
             reader.close()
         if index is not None:
             index.codec.open(max_pixels)  # raises where that does not go without the container
-            return replace(index, codec=_with_first_frame(index.codec, file, max_pixels))
+            return _with_first_frame(replace(index, stream=stream, legacy=legacy), file, max_pixels)
     raise InvalidMediaError("the video has no frame that can be decoded")
 
 
-def _with_first_frame(codec: Codec, file: BinaryIO, max_pixels: int) -> Codec:
-    """Add the container's orientation and palette, which PyAV only exposes on decoded frames."""
+def _with_first_frame(index: VideoIndex, file: BinaryIO, max_pixels: int) -> VideoIndex:
+    """Add what the container states. PyAV only exposes its orientation and palette on decoded frames."""
     file.seek(0)
-    reader = VideoReader(file, max_pixels)
+    reader = VideoReader(file, max_pixels, stream=index.stream, legacy=index.legacy)
     try:
-        first = reader.next()
-        if first is None:
-            return codec
-        rotation, mirrored = first.orientation()
-        palette = bytes(first.source.planes[1]) if first.source.format.has_palette else b""
-        return replace(codec, rotation=rotation, mirrored=mirrored, palette=palette)
+        codec = replace(index.codec, crop=reader.crop)
+        if (first := reader.next()) is not None:
+            rotation, mirrored = first.orientation()
+            palette = bytes(first.source.planes[1]) if first.source.format.has_palette else b""
+            codec = replace(codec, rotation=rotation, mirrored=mirrored, palette=palette)
+        return replace(
+            index, codec=codec, warning=reader.warning, creation_time=reader.creation_time, frame_rate=reader.frame_rate
+        )
     finally:
         reader.close()
 
 
-def runs_of(index: VideoIndex, most_frames: int, context_of: Callable[[int], int]) -> Iterator[Run]:
-    """Yield runs that have all frames together: as many whole groups of pictures as fit, or a part of one.
+def runs_of(
+    index: VideoIndex, frames: range, limits_of: Callable[[int], tuple[int, int]], context_of: Callable[[int], int]
+) -> Iterator[Run]:
+    """Yield runs that have some frames together: as many whole groups of pictures as fit, or a part of one.
 
     Args:
         index: the video's frames.
-        most_frames: most frames of a run.
+        frames: those that the runs have.
+        limits_of: returns the latest end of a run that begins at the given frame, and that of a run within one group.
         context_of: returns the first frame that is needed for a run that begins at the given one.
     """
     entries = np.flatnonzero(index.is_key)
-    start = 0
-    while start < len(index):
-        limit = min(start + most_frames, len(index))
-        ends = entries[np.searchsorted(entries, start, "right") : np.searchsorted(entries, limit, "right")].tolist()
-        if limit == len(index) or not ends:
-            ends.append(limit)
+    start = frames.start
+    while start < frames.stop:
+        limit, split = (min(each, frames.stop) for each in limits_of(start))
+        following = np.searchsorted(entries, start, "right")
+        ends = entries[following : np.searchsorted(entries, limit, "right")].tolist()
+        if limit == frames.stop or not ends:
+            ends.append(limit if ends else min([split, *entries[following : following + 1].tolist()]))
         context = min(context_of(start), start)
         run = None
         for end in reversed(ends):  # the largest that is small enough, or the smallest
@@ -147,12 +172,13 @@ def _run(index: VideoIndex, entries: npt.NDArray[np.int64], context: int, start:
 
 
 def cut(
-    file: BinaryIO, runs: Iterable[Run], on_packet: Callable[[], object] = lambda: None
+    file: BinaryIO, index: VideoIndex, runs: Iterable[Run], on_packet: Callable[[], object] = lambda: None
 ) -> Iterator[tuple[Run, list[EncodedPacket]]]:
     """Yield the packets of each run. Holds those of a run and of what it shares with the next one.
 
     Args:
         file: the video that the runs are of.
+        index: its frames.
         runs: the runs in order.
         on_packet: called for each packet that is read.
 
@@ -160,7 +186,7 @@ def cut(
         InvalidMediaError: the file has changed, and lacks some of the packets.
     """
     file.seek(0)
-    reader = _Numbered(file, ANY_SIZE, on_packet)
+    reader = _Numbered(file, ANY_SIZE, on_packet, index.stream, index.legacy)
     try:
         packets = reader.numbered()
         kept: deque[EncodedPacket] = deque()
@@ -185,8 +211,11 @@ def cut(
 class _Numbered(VideoReader):
     """Decodes a video as `VideoReader` does, and knows each frame's packet: `opaque` of both is its `Position`."""
 
-    def __init__(self, file: BinaryIO, max_pixels: int, on_packet: Callable[[], object]) -> None:
-        super().__init__(file, max_pixels)
+    def __init__(
+        self, file: BinaryIO, max_pixels: int, on_packet: Callable[[], object], stream: int | None, legacy: bool
+    ) -> None:
+        super().__init__(file, max_pixels, stream=stream, legacy=legacy)
+        self.crop = ()  # no pixels are needed
         self._on_packet = on_packet
         self._sizes = array("q")
         context = self._stream.codec_context
@@ -210,9 +239,9 @@ class _Numbered(VideoReader):
             if not isinstance(packet, str) and packet.opaque is not None:
                 yield len(self._sizes) - 1, packet
 
-    def predicted(self) -> VideoIndex | None:
+    def index(self) -> VideoIndex | None:
         """Return the index that follows from the packets, or None where they do not say enough."""
-        if not is_predictable(self._container):
+        if not is_predictable(self._stream):
             return None
         codec = Codec.of(self._stream.codec_context)
         times = array("q")  # of the packets that give a frame
@@ -226,6 +255,8 @@ class _Numbered(VideoReader):
                 continue
             if packet.pts is None or self._timeline.has_jumped or packet.has_sidedata("new_extradata"):
                 return None
+            if not (key_count or packet.is_keyframe or packet.is_discard):
+                return None  # it starts between key frames
             if packet.is_keyframe:
                 key_count += 1
                 if 1 < key_count <= CHECKED_KEYS and not stands_alone(codec, packet, self._max_pixels):
@@ -246,27 +277,6 @@ class _Numbered(VideoReader):
             np.array(places, np.int64)[order], seconds - seconds[0], np.array(keys, np.bool_)[order], None
         )
 
-    def decoded(self) -> VideoIndex | None:
-        """Return the index of the frames that come when all are decoded; None where none does."""
-        packets = array("q")
-        seconds = array("d")
-        keys = array("b")
-        damage = None
-        try:
-            while (frame := self.next()) is not None:
-                packets.append(cast(Position, frame.source.opaque).number)
-                seconds.append(frame.pts)
-                keys.append(frame.is_key)
-        except InvalidMediaError as error:
-            damage = str(error)
-        except ItemTooLargeError as error:
-            if not packets:
-                raise
-            damage = str(error)
-        if not packets:
-            return None
-        return self._index(np.array(packets, np.int64), np.array(seconds), np.array(keys, np.bool_), damage)
-
     def _index(
         self,
         packets: npt.NDArray[np.int64],
@@ -279,3 +289,49 @@ class _Numbered(VideoReader):
         depth = int((ranks - np.arange(len(packets))).max())
         offsets = np.concatenate([[0], np.cumsum(self._sizes)]).astype(np.int64)
         return VideoIndex(Codec.of(self._stream.codec_context, depth), packets, seconds, is_key, offsets, damage)
+
+
+class _Decoding(SparseReader, _Numbered):
+    """Finds the index by decoding only where the packets do not say enough, exactly as a stream that takes no frame."""
+
+    def __init__(
+        self, file: BinaryIO, max_pixels: int, on_packet: Callable[[], object], stream: int | None, legacy: bool
+    ) -> None:
+        _Numbered.__init__(self, file, max_pixels, on_packet, stream, legacy)
+        self._want(self._note_undecoded)
+        self._is_regular &= not legacy
+        self._positions: dict[int | None, int] = {}
+        """The packets whose frames are not placed yet, by their times."""
+        self._found: tuple[array[Any], ...] = array("q"), array("d"), array("b")
+
+    def _says_enough(self, packet: Packet[Any]) -> bool:
+        self._positions[packet.pts] = len(self._sizes) - 1
+        return super()._says_enough(packet)
+
+    def _note_undecoded(self, frame: Times) -> None:
+        self._note(frame, self._positions.pop(cast(int, self._last_decided), -1))
+
+    def _note(self, frame: Times, packet: int) -> None:
+        # A frame that the decoder held back may come after later ones were placed.
+        for values, value in zip(self._found, (packet, frame.pts, frame.is_key), strict=True):
+            values.extend([-1] * (frame.index + 1 - len(values)))
+            values[frame.index] = value
+
+    def index(self) -> VideoIndex | None:
+        """Return the index of the frames that come when all are decoded; None where none does."""
+        damage = None
+        try:
+            while (frame := self.next()) is not None:
+                self._note(Times(frame.index, frame.pts, frame.is_key), cast(Position, frame.source.opaque).number)
+        except InvalidMediaError as error:
+            damage = str(error)
+        except ItemTooLargeError as error:
+            if not self.decoded_count:
+                raise
+            damage = str(error)
+        packets, seconds, keys = (np.array(values[: self.decoded_count]) for values in self._found)
+        if not len(packets):
+            return None
+        if len(packets) < self.decoded_count or packets.min() < 0:
+            raise InvalidMediaError("the video's frames cannot be matched with its packets; convert it with ffmpeg")
+        return self._index(packets, seconds, keys.astype(np.bool_), damage)

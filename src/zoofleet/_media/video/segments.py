@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 import av
-from av.container import InputContainer
 from av.packet import Packet, PacketSideData, packet_sidedata_type_from_literal
 from av.video.codeccontext import VideoCodecContext
 from av.video.frame import VideoFrame
+from av.video.stream import VideoStream
 
-from zoofleet._media.video.videos import FFMPEG_ERRORS, main_stream
+from zoofleet._media.video.videos import FFMPEG_ERRORS
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["CHECKED_KEYS", "Codec", "EncodedPacket", "Position", "decode", "is_predictable", "stands_alone"]
@@ -66,6 +66,7 @@ class Codec:
         transfer: the transfer characteristics, by their number in ITU-T H.273. 0 or 2 if unknown.
         primaries: the color primaries, by their number in ITU-T H.273. 0 or 2 if unknown.
         palette: 256 colors of 4 bytes each for paletted frames, otherwise empty.
+        crop: pixels that the container crops from the left, right, top and bottom. Empty for none.
     """
 
     name: str
@@ -83,6 +84,7 @@ class Codec:
     transfer: int
     primaries: int
     palette: bytes
+    crop: Sequence[int] = ()
 
     @classmethod
     def of(cls, context: VideoCodecContext, reorder_depth: int = 0) -> Codec:
@@ -213,13 +215,13 @@ def _frames(context: VideoCodecContext, packet: Packet[Any] | None) -> Iterator[
             yield frame.opaque.number, frame
 
 
-def is_predictable(container: InputContainer) -> bool:
+def is_predictable(stream: VideoStream) -> bool:
     """Return whether each packet of a video gives one frame, and its time says which one."""
-    context = main_stream(container).codec_context
+    context = stream.codec_context
     return (
         context.codec.canonical_name in _PREDICTABLE
         and context.field_order in _PROGRESSIVE
-        and not (context.has_b_frames and container.format.name in _UNTIMED)
+        and not (context.has_b_frames and stream.container.format.name in _UNTIMED)
     )
 
 

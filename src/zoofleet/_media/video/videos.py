@@ -16,13 +16,10 @@ import numpy as np
 import numpy.typing as npt
 from av.codec.hwaccel import HWAccel
 from av.container import InputContainer
-from av.filter import Graph
 from av.format import Flags
 from av.packet import Packet
 from av.sidedata.sidedata import SideDataContainer
-from av.stream import Disposition
 from av.video.frame import VideoFrame
-from av.video.stream import VideoStream
 from PIL import Image
 
 from zoofleet._media.image.reduction import reduction_factor
@@ -32,21 +29,22 @@ from zoofleet._media.video.containers import HEAD_BYTES, is_playlist, recognise
 from zoofleet._media.video.elements import FollowedFile
 from zoofleet._media.video.hardware import planar
 from zoofleet._media.video.pyav import LENIENT_METADATA
+from zoofleet._media.video.streams import crop_of, cropped, filtered, other_streams, select_stream
 from zoofleet._media.video.timeline import Timeline, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
-__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "main_stream", "sampled"]
+__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "sampled"]
 
 # Playlists and the like make FFmpeg open other files and addresses, so only containers are read, without any protocol.
 _OPEN_OPTIONS: Final = {
     "format_whitelist": "mov,matroska,avi,mpegts,mpeg,mpegvideo,h264,hevc,ivf,flv,ogg,asf,gif,m4v,mxf,y4m,yuv4mpegpipe,"
-    "dv,mjpeg,mpjpeg,nut",
+    "dv,mjpeg,mpjpeg,nut,dhav",
     "protocol_whitelist": "none",
 }
 
 _NOT_LISTED: Final = (
     "the video cannot be decoded: unsupported container; accepted: MP4, MOV, Matroska, WebM, AVI, MPEG-TS, MPEG-PS, "
-    "MXF, FLV, Ogg, ASF, NUT, GIF, DV, Y4M, multipart Motion JPEG, raw H.264 and raw HEVC"
+    "MXF, FLV, Ogg, ASF, NUT, GIF, DV, DAV, Y4M, multipart Motion JPEG, raw H.264 and raw HEVC"
 )
 _PLAYLIST: Final = (
     "the file is a playlist (HLS, DASH or similar), and playlists are not read; convert it to a video first, for "
@@ -158,18 +156,7 @@ def _in_rgb(frame: VideoFrame, pixel_format: str, size: tuple[int, int] | None) 
 
     PyAV's own conversion, which is faster, gives the same for progressive frames of 8 bits. A `size` (W, H) scales it.
     """
-    graph = Graph()
-    source = graph.add_buffer(width=frame.width, height=frame.height, format=frame.format, time_base=Fraction(1, 25))
-    scale = graph.add("scale", size and f"{size[0]}:{size[1]}:flags=area")
-    graph.link_nodes(source, scale, graph.add("format", pixel_format), graph.add("buffersink")).configure()
-    graph.push(frame)
-    return cast(VideoFrame, graph.pull())
-
-
-def main_stream(container: InputContainer) -> VideoStream:
-    """Return the first video stream of a container, of one or more, that is no cover picture if there is another."""
-    streams = container.streams.video
-    return next((each for each in streams if not each.disposition & Disposition.attached_pic), streams[0])
+    return filtered(frame, ("scale", size and f"{size[0]}:{size[1]}:flags=area"), ("format", pixel_format))
 
 
 class VideoReader:
@@ -183,8 +170,12 @@ class VideoReader:
             live source on this machine.
         max_pixels: number of pixels that a frame may have at most.
         hardware: what decodes the codecs that it knows; None for FFmpeg's own decoders.
+        stream: the number of the video stream; None for the one that FFmpeg selects.
+        legacy: whether to select, crop and time frames as Zoofleet 0.4 did.
 
     Attributes:
+        crop: the pixels that are cropped from the left, right, top and bottom of each frame. Empty for none.
+        warning: names the other video streams, unless one was chosen.
         decoded_count: number of frames decoded so far, or left out because nobody wants them.
         skipped_count: number of frames left out so far after `skip`.
 
@@ -195,8 +186,15 @@ class VideoReader:
     """
 
     def __init__(
-        self, file: BinaryIO | ArrivingVideo | str, max_pixels: int = ANY_SIZE, hardware: HWAccel | None = None
+        self,
+        file: BinaryIO | ArrivingVideo | str,
+        max_pixels: int = ANY_SIZE,
+        hardware: HWAccel | None = None,
+        *,
+        stream: int | None = None,
+        legacy: bool = False,
     ) -> None:
+        self._is_legacy = legacy
         self._file = file if isinstance(file, str) else FollowedFile(file)
         self._max_pixels = max_pixels
         self._lock = threading.Lock()  # to close a container while it decodes crashes the process
@@ -222,15 +220,17 @@ class VideoReader:
                         raise InvalidMediaError(_NOT_LISTED) from None
                     raise
         try:
-            self._frames = self._opened(self._container)
+            self._frames = self._opened(self._container, stream)
         except BaseException:
             self._container.close()
             raise
 
-    def _opened(self, container: InputContainer) -> Iterator[Frame]:
+    def _opened(self, container: InputContainer, stream: int | None) -> Iterator[Frame]:
         if not container.streams.video:
             raise InvalidMediaError("the file has no video stream")
-        self._stream = main_stream(container)
+        self._stream = select_stream(container, stream, legacy=self._is_legacy)
+        self.crop = () if self._is_legacy else crop_of(self._stream)
+        self.warning = other_streams(self._stream) if stream is None and not self._is_legacy else ""
         context = self._stream.codec_context
         if context is None:  # whatever PyAV's types say
             raise InvalidMediaError("the video's codec is unknown")
@@ -255,6 +255,11 @@ class VideoReader:
     def duration(self) -> float:
         """The length in seconds according to the container. 0 if unknown."""
         return (self._container.duration or 0) / av.time_base
+
+    @property
+    def creation_time(self) -> str:
+        """The container's `creation_time` tag. Empty if it has none."""
+        return self._container.metadata.get("creation_time", "")
 
     @property
     def frame_count(self) -> int:
@@ -305,7 +310,8 @@ class VideoReader:
             self._check_size(source.width, source.height)
             index = self.decoded_count + self.skipped_count
             self.decoded_count += 1
-            yield Frame(index, self._timeline.place(source, index), source.pts, source.key_frame, source)
+            seconds = self._timeline.place(source, index)
+            yield Frame(index, seconds, source.pts, source.key_frame, cropped(source, self.crop))
         if damage is not None:
             raise InvalidMediaError(
                 f"the video is truncated or damaged {damage}; {self.decoded_count} could be decoded"
@@ -375,13 +381,15 @@ class VideoReader:
     def _packets(self, container: InputContainer) -> Iterator[Packet[Any] | str]:
         """Yield the packets of the stream, the last one without data, which has the decoder give what it holds back."""
         try:
-            is_told = False
+            is_told, is_avi = False, container.format.name == "avi" and not self._is_legacy
             for packet in self._pace(container.demux(self._stream)):
                 if not is_told and isinstance(self._file, FollowedFile) and self._file.has_hole:
                     is_told = True
                     yield "a part in its middle is missing"
                 if packet.size:
                     self._packet_count += 1
+                    if is_avi and packet.dts is not None and not self._stream.codec_context.has_b_frames:
+                        packet.pts = packet.dts  # AVI stores no pts, and FFmpeg's guess is wrong for the last frame
                     self._timeline.observe(packet)
                 elif packet.dts is not None:
                     continue  # a repeated frame, which the decoder would take for the end

@@ -16,8 +16,8 @@ from av.video.frame import VideoFrame
 from zoofleet._media.video.arriving import ArrivingVideo
 from zoofleet._media.video.references import LossDetector, is_disposable
 from zoofleet._media.video.segments import CHECKED_KEYS, Codec, is_predictable, stands_alone
+from zoofleet._media.video.times import Times
 from zoofleet._media.video.videos import VideoReader
-from zoofleet._wire.sampling import FrameTimes, Times
 
 __all__ = ["SparseReader"]
 
@@ -42,6 +42,7 @@ class SparseReader(VideoReader):
         max_pixels: number of pixels that a frame may have at most.
         hardware: what decodes the codecs that it knows; None for FFmpeg's own decoders.
         wanted: says whether a frame is wanted. It is asked in order, but not about all frames that come.
+        stream: as for `VideoReader`.
 
     Raises:
         InvalidMediaError: FFmpeg cannot read the file as a video, or the live source refuses.
@@ -54,11 +55,16 @@ class SparseReader(VideoReader):
         file: BinaryIO | ArrivingVideo | str,
         max_pixels: int,
         hardware: HWAccel | None,
-        wanted: Callable[[FrameTimes], object],
+        wanted: Callable[[Times], object],
+        *,
+        stream: int | None = None,
     ) -> None:
-        super().__init__(file, max_pixels, hardware)
+        super().__init__(file, max_pixels, hardware, stream=stream)
+        self._want(wanted)
+
+    def _want(self, wanted: Callable[[Times], object]) -> None:
         self._wanted = wanted
-        self._is_regular = is_predictable(self._container)
+        self._is_regular = is_predictable(self._stream)
         self._key_count = 0
         """Key frames that were found to need no others."""
         self._undecided: list[tuple[int, bool]] = []
@@ -115,6 +121,8 @@ class SparseReader(VideoReader):
                 yield from self._due()
             yield from self._due()
             if not packet.size:
+                if self._held:  # without these, the frames that the decoder holds back would get wrong indexes
+                    context.flush_buffers()
                 yield packet
         if self._next_index is not None:
             self.decoded_count = self._next_index - self.skipped_count

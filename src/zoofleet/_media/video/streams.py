@@ -1,0 +1,117 @@
+"""Selects a container's video stream, and crops its frames, as the ffmpeg command does."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Any, Final, cast
+
+import av.logging
+from av.container import InputContainer
+from av.filter import Graph
+from av.stream import Disposition
+from av.video.frame import VideoFrame
+from av.video.stream import VideoStream
+
+from zoofleet.errors import InvalidArgumentError
+
+__all__ = ["crop_of", "cropped", "filtered", "other_streams", "select_stream"]
+
+_DEFAULT_PIXELS: Final = 5_000_000
+"""The pixels that the default disposition is worth to FFmpeg."""
+
+_LISTED_STREAMS: Final = 8
+_LOG_LOCK: Final = threading.Lock()
+
+
+def select_stream(container: InputContainer, number: int | None, *, legacy: bool = False) -> VideoStream:
+    """Return a video stream by its number, or else the default or largest one. With `legacy`, the first one.
+
+    Raises:
+        InvalidArgumentError: there is no stream of this number.
+    """
+    streams = container.streams.video
+    if number is None:
+        candidates = _moving(container) or streams
+        return candidates[0] if legacy else max(candidates, key=_score)
+    if number >= len(streams):
+        raise InvalidArgumentError(f"video_stream is {number}; accepted: {_listed(streams)}", "video_stream")
+    return streams[number]
+
+
+def other_streams(stream: VideoStream) -> str:
+    """Return a warning that names the container's other video streams. Empty if there are none."""
+    others = [each for each in _moving(cast(InputContainer, stream.container)) if each.index != stream.index]
+    if not others:
+        return ""
+    return f"analyzing video stream {_listed([stream])}, not {_listed(others)}; choose with --video-stream"
+
+
+def crop_of(stream: VideoStream) -> tuple[int, ...]:
+    """Return the pixels that the container crops from the left, right, top and bottom. Empty for none."""
+    if stream.container.format.name.partition(",")[0] not in ("mov", "matroska"):
+        return ()
+    # PyAV exposes a stream's side data only in this description, which FFmpeg writes to its log.
+    with _LOG_LOCK:
+        level = av.logging.get_level()
+        av.logging.set_level(av.logging.INFO)
+        try:
+            description = cast(Any, stream.container).dumps_format()
+        finally:
+            av.logging.set_level(level)
+    own = description.partition(f"\n  Stream #0:{stream.index}")[2].partition("\n  Stream #")[0]
+    found = re.search(r"^ {6}Frame cropping: (\d+)/(\d+)/(\d+)/(\d+)$", own, re.IGNORECASE | re.MULTILINE)
+    crop = tuple(map(int, found.groups())) if found else ()
+    return crop if any(crop) else ()
+
+
+def cropped(frame: VideoFrame, crop: Sequence[int]) -> VideoFrame:
+    """Return a view of a frame without the edges that `crop_of` returned. A crop that leaves nothing is ignored."""
+    if len(crop) != 4:
+        return frame
+    left, right, top, bottom = crop
+    width, height = frame.width - left - right, frame.height - top - bottom
+    if min(width, height) < 2:
+        return frame
+    return filtered(frame, ("crop", f"{width}:{height}:{left}:{top}"))
+
+
+def filtered(frame: VideoFrame, *filters: tuple[str, str | None]) -> VideoFrame:
+    """Pass a frame through FFmpeg filters, each given by its name and arguments."""
+    graph = Graph()
+    graph.threads = 1  # by default, each graph starts a thread per core
+    source = graph.add(
+        "buffer",
+        video_size=f"{frame.width}x{frame.height}",
+        pix_fmt=frame.format.name,
+        time_base=str(frame.time_base or Fraction(1, 25)),
+        colorspace=str(int(frame.colorspace)),
+        range=str(int(frame.color_range)),
+    )
+    graph.link_nodes(source, *(graph.add(*each) for each in filters), graph.add("buffersink")).configure()
+    source.push(frame)
+    return cast(VideoFrame, graph.pull())
+
+
+def _moving(container: InputContainer) -> list[VideoStream]:
+    """Return the video streams that are no cover images."""
+    return [each for each in container.streams.video if not each.disposition & Disposition.attached_pic]
+
+
+def _size(stream: VideoStream) -> tuple[int, int]:
+    context: Any = stream.codec_context  # None for an unknown codec
+    return (context.width, context.height) if context else (0, 0)
+
+
+def _score(stream: VideoStream) -> int:
+    width, height = _size(stream)
+    return width and width * height + _DEFAULT_PIXELS * bool(stream.disposition & Disposition.default)
+
+
+def _listed(streams: Sequence[VideoStream]) -> str:
+    indexes = [each.index for each in cast(InputContainer, streams[0].container).streams.video]
+    return ", ".join(
+        "{} ({} x {})".format(indexes.index(each.index), *_size(each)) for each in streams[:_LISTED_STREAMS]
+    )

@@ -1,0 +1,236 @@
+"""Places the files of a video job in a recording, and on the clock."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, tzinfo
+from typing import Any, Final
+from urllib.parse import unquote
+
+import numpy as np
+import numpy.typing as npt
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from zoofleet._media.discovery import natural_key
+from zoofleet._wire.time_zones import time_zone
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.v1.vision_pb2 import Placement
+
+__all__ = ["Recording", "check_recording", "consecutive_warning", "describe", "frames_in_range", "order_of", "place"]
+
+_TOLERANCE: Final = 1.5
+"""Seconds by which consecutive files may seem apart, because stated times are whole seconds."""
+
+_UNKNOWN_GAP: Final = 3.0
+"""Seconds assumed for an unreadable file between files without times: enough for tracks to end."""
+
+_YEARS: Final = range(1990, 2100)
+"""Other years come from a clock that was never set."""
+
+_DATE_TIME: Final = re.compile(
+    r"(?<!\d)((?:19|20)\d\d)[-_./]?(\d\d)[-_./]?(\d\d)(?:[-_./T ]{0,3}| at )(\d\d)[-_.:h/]?(\d\d)[-_.:m]?(\d\d)"
+    r"(?:[.,]?\d{3,6})?(Z\b|Z_)?(?!\d)",
+    re.ASCII,
+)
+_UNIX_TIME: Final = re.compile(r"(?<![\da-f])(1[5-9]\d{8})(?:\d{3})?(?![\da-f])", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recording:
+    """Gives the frames of a video job clock time, and may join its files and select a time range.
+
+    Attributes:
+        joined: treat the files as one recording, so that sampling, tracks and counts continue across them.
+        start_time: the time of the first frame. If None, file names and then metadata provide it. Requires `joined`.
+        time_zone: the IANA time zone of times in file names, and of naive datetimes here.
+        since: analyze no earlier frames. A clock time, or seconds from the start of the recording.
+        until: the exclusive end, likewise.
+    """
+
+    joined: bool = True
+    start_time: datetime | None = None
+    time_zone: str = "UTC"
+    since: datetime | float | None = None
+    until: datetime | float | None = None
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Recording) -> Recording:
+        """Make one from the message of the same name."""
+        fields: dict[str, Any] = {"joined": False}
+        for field, value in proto.ListFields():
+            name = field.containing_oneof.name if field.containing_oneof else field.name
+            fields[name] = value.ToDatetime(UTC) if isinstance(value, Timestamp) else value
+        return cls(**fields)
+
+    def to_proto(self) -> vision_pb2.Recording:
+        """Return the message of the same name. Raises InvalidArgumentError for an unknown time zone."""
+        proto, zone = vision_pb2.Recording(joined=self.joined, time_zone=self.time_zone), time_zone(self.time_zone)
+        for name, value in (("start", self.start_time), ("since", self.since), ("until", self.until)):
+            if isinstance(value, datetime):
+                getattr(proto, f"{name}_time").FromDatetime(value if value.tzinfo else value.replace(tzinfo=zone))
+            elif value is not None:
+                setattr(proto, f"{name}_seconds", value)
+        return proto
+
+
+def check_recording(job: jobs_pb2.Job, *, skips_done: bool = False) -> None:
+    """Raise InvalidArgumentError if the `recording` of a job's tasks is invalid, or does not fit the job."""
+    first = job.tasks[0].video
+    options = first.recording
+    if any(
+        (task.video.HasField("recording"), task.video.recording) != (first.HasField("recording"), options)
+        for task in job.tasks
+    ):
+        raise InvalidArgumentError("the tasks differ in recording; accepted: the same in all", "recording")
+    _zone(options)
+    if options.HasField("start_time") and not options.joined:
+        raise InvalidArgumentError("start_time is the start of one recording, so it requires joined", "start_time")
+    if options.joined and (skips_done or job.skip_done):
+        raise InvalidArgumentError(
+            "one recording needs all of its files, so skip_done is not accepted; to analyze a part, use since and until"
+        )
+    if first.HasField("recording") and job.output.format == jobs_pb2.Output.FORMAT_DELTA:
+        raise InvalidArgumentError("a Delta table cannot hold a recording; accepted: JSON Lines, Parquet or COCO")
+    if first.HasField("recording") and any(column.name.lower() == "time" for column in job.columns):
+        raise InvalidArgumentError("the frames of a recording have a time, so a column of that name is not accepted")
+    for name, value in options.ListFields():
+        seconds = value.seconds if isinstance(value, Timestamp) else value
+        if name.name.endswith(("_time", "_seconds")) and not 0 <= seconds < 2**34:
+            raise InvalidArgumentError(f"{name.name} is {seconds:g} s; accepted: 0 to {2**34} s", name.name)
+    since, until = options.WhichOneof("since") or "", options.WhichOneof("until") or ""
+    low, high = _limits(options, 0.0, 0.0)
+    if since[5:] == until[5:] and low >= high:
+        raise InvalidArgumentError(f"until is {low - high:g} s before since; accepted: a later time", "until")
+
+
+def order_of(name: str) -> tuple[float, list[list[str | int]]]:
+    """Return the key that sorts the files of a recording: the time in the name, then the natural order."""
+    return _named_time(name, UTC) or 0.0, [natural_key(part) for part in name.split("/")]
+
+
+def consecutive_warning(earlier: str, later: str, tasks: Sequence[vision_pb2.Task]) -> str:
+    """Return a warning if tasks count separately in two files whose names differ only in numbers, else nothing."""
+    counts = any((task.video.lines or task.video.zones) and not task.video.recording.joined for task in tasks)
+    patterns = {
+        (folder, re.sub(r"\d+", "0", file)) for folder, _, file in (each.rpartition("/") for each in (earlier, later))
+    }
+    if not counts or len(patterns) > 1:
+        return ""
+    return (
+        "some files look like parts of one recording, but each is counted separately, which miscounts objects at "
+        "their borders; pass --one-recording to join them"
+    )
+
+
+def describe(
+    name: str, seconds: npt.NDArray[np.float64], frame_rate: float, creation_time: str, options: vision_pb2.Recording
+) -> Placement:
+    """Return the properties of a file that do not depend on other files, given those of its `VideoIndex`."""
+    steps = np.diff(seconds[-10:])
+    last = float(np.median(steps)) if len(steps) else 1 / (frame_rate or 25)
+    own = Placement(frame_count=len(seconds), duration_seconds=float(seconds[-1]) + last)
+    stated = _named_time(name, _zone(options))
+    own.is_named = stated is not None
+    if stated is None and not options.HasField("start_time"):
+        with suppress(ValueError):
+            created = datetime.fromisoformat(creation_time)
+            if created.year in _YEARS:
+                stated = (created if created.tzinfo else created.replace(tzinfo=_zone(options))).timestamp()
+    if stated is not None:
+        own.stated_time.FromMicroseconds(round(stated * 1e6))
+    return own
+
+
+def place(own: Placement, previous: Placement | None, options: vision_pb2.Recording) -> Placement:
+    """Return where a file lies, given what `describe` returned (empty if it is unreadable) and the previous file."""
+    placed = Placement()
+    placed.CopyFrom(own if own.frame_count or previous is None else previous)
+    placed.frame_count = own.frame_count
+    expected = _time(options, "start_time")
+    if previous is not None:
+        placed.earlier_frame_count = previous.earlier_frame_count + previous.frame_count
+        start = _time(previous, "start_time")
+        expected = start + previous.duration_seconds if start is not None and previous.frame_count else None
+    if not own.frame_count:
+        return placed
+    stated, gap = _time(own, "stated_time"), 0.0
+    if previous is not None and (before := _time(previous, "stated_time")) is not None and stated is not None:
+        step = stated - before - previous.duration_seconds
+        if not own.is_named and (stated <= before or step < -_TOLERANCE):
+            stated = None  # tools that split a file copy its metadata, or write their own time
+        elif abs(step) > _TOLERANCE:
+            gap = step
+    if previous is not None and previous.HasField("shift_seconds"):
+        placed.shift_seconds = previous.shift_seconds
+    elif not options.HasField("start_time"):
+        placed.shift_seconds = 0.0
+    elif stated is not None and expected is not None:
+        placed.shift_seconds = expected - stated
+    clock = stated + placed.shift_seconds if stated is not None and placed.HasField("shift_seconds") else expected
+    if clock is not None:
+        continues = expected is not None and not gap and abs(clock - expected) <= _TOLERANCE
+        placed.start_time.FromMicroseconds(round((expected if continues and expected else clock) * 1e6))
+    if previous is not None:
+        placed.gap_seconds = gap or (0.0 if previous.frame_count or stated is not None else _UNKNOWN_GAP)
+        placed.start_seconds = previous.start_seconds + previous.duration_seconds + max(placed.gap_seconds, 0.0)
+    return placed
+
+
+def frames_in_range(seconds: npt.NDArray[np.float64], placement: Placement, options: vision_pb2.Recording) -> range:
+    """Return the frames of a file, given their times, between `since` and `until`.
+
+    Raises:
+        InvalidArgumentError: the range has a clock time, but the file has none.
+    """
+    start = _time(placement, "start_time")
+    if start is None and (options.HasField("since_time") or options.HasField("until_time")):
+        raise InvalidArgumentError(
+            "the time range needs the video's clock time, which neither its name nor its metadata has; pass "
+            "--start-time, or give the range as durations from the start"
+        )
+    # Times are rounded to microseconds, so a frame exactly on a limit may seem just before it.
+    limits = np.subtract(_limits(options, start or 0.0, placement.start_seconds), 1e-5)
+    first, end = np.searchsorted(seconds, limits).tolist()
+    return range(min(first, end), end)
+
+
+def _limits(options: vision_pb2.Recording, start_time: float, start_seconds: float) -> tuple[float, float]:
+    """Return `since` and `until` in seconds from a file's start."""
+
+    def limit(name: str, default: float) -> float:
+        if (time := _time(options, f"{name}_time")) is not None:
+            return time - start_time
+        is_set = options.HasField(f"{name}_seconds")  # type: ignore[arg-type]
+        return getattr(options, f"{name}_seconds") - start_seconds if is_set else default
+
+    return limit("since", -math.inf), limit("until", math.inf)
+
+
+def _time(message: Placement | vision_pb2.Recording, field: str) -> float | None:
+    time: Timestamp = getattr(message, field)
+    return time.seconds + time.nanos / 1e9 if message.HasField(field) else None  # type: ignore[arg-type]
+
+
+def _zone(options: vision_pb2.Recording) -> tzinfo:
+    return time_zone(options.time_zone) if options.time_zone else UTC
+
+
+def _named_time(name: str, zone: tzinfo) -> float | None:
+    """Return the time in a file's name, which may begin in its folders' names, in seconds since the epoch."""
+    path = unquote(name.partition("?")[0]) if "://" in name else name
+    file_start = path.rfind("/") + 1
+    for found in (*_DATE_TIME.finditer(path, file_start), *_DATE_TIME.finditer(path)):
+        if found.end() > file_start:  # a time in a folder's name alone is not that of each file
+            with suppress(ValueError):
+                year, month, day, hour, minute, second = map(int, found.groups()[:6])
+                if year in _YEARS:
+                    return datetime(
+                        year, month, day, hour, minute, second, tzinfo=UTC if found[7] else zone
+                    ).timestamp()
+    unix = _UNIX_TIME.search(path, file_start)
+    return float(unix[1]) if unix else None

@@ -1,0 +1,169 @@
+"""Files are placed in a recording and on the clock, and only what is needed of them is decoded and sent."""
+
+import io
+from datetime import UTC, datetime, timedelta
+
+import av
+import pytest
+from tests.support.video_files import video
+
+from zoofleet import Detect, Line, Recording, Videos, VideoTask
+from zoofleet._client.video_segments import SegmentItems, video_tasks
+from zoofleet._media.video import cutting
+from zoofleet._media.video.cutting import read_index
+from zoofleet._values.recordings import check_recording, order_of
+from zoofleet._values.segment_items import span_of
+from zoofleet._values.segments import SegmentedVideo
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import jobs_pb2
+
+DETECT = Detect("ssdlite320_mobilenet_v3_large")
+EIGHT = datetime(2027, 3, 1, 8, tzinfo=UTC)
+
+
+def clip(count, container="mp4", g=25, created=""):
+    data = video(container, "libx264", options={"preset": "ultrafast", "g": str(g)}, count=count, size=(96, 96))
+    if not created:
+        return data
+    file = io.BytesIO()
+    with av.open(io.BytesIO(data)) as source, av.open(file, "w", container) as target:
+        target.metadata["creation_time"] = created
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for packet in (each for each in source.demux() if each.size):
+            packet.stream = stream
+            target.mux(packet)
+    return file.getvalue()
+
+
+def segments(folder, files, **options):
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
+    items = SegmentItems(Videos([folder / name for name in files]), video_tasks([VideoTask(DETECT, **options)]))
+    return [item.media[0].segment for item in items]
+
+
+def taken(found):
+    return [each.placement.earlier_frame_count + each.first_frame + at for each in found for at in each.taken[0].frames]
+
+
+def starts(found):
+    """Return each file's seconds after 8:00, and the gap before it."""
+    placements = [each.placement for each in found if each.HasField("placement")]
+    return [((each.start_time.ToDatetime(UTC) - EIGHT).total_seconds(), each.gap_seconds) for each in placements]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "cam1/2027-03-01_08-00-00.mp4",
+        "2027-03-01_08-00-00-123456.mp4",
+        "NVR_ch1_main_20270301080000_20270301090000.dav",
+        "VID_20270301_080000.mp4",
+        "2027_0301_080000_001F.MP4",
+        "s3://b/2027-03-01T08%3A00%3A00Z.ts",
+        "2027-03-01/08.00.00-08.05.00[R][0@0][0].dav",
+        "2026-01-01_00-00-00/Screen Recording 2027-03-01 at 08.00.00.mov",
+        "door-1803888000.ts",
+    ],
+)
+def test_times_in_names(name):
+    assert order_of(name)[0] == EIGHT.timestamp()
+
+
+@pytest.mark.parametrize("name", ["2027-03-01_08-00-00/1.mp4", "20271301080000.mp4", "00001803888000.mp4"])
+def test_names_without_times(name):
+    assert order_of(name)[0] == 0
+
+
+@pytest.mark.parametrize("sampling", [{"frame_step": 7}, {"frames_per_second": 2}, {"frames_per_second": 20}], ids=str)
+def test_sampling_continues_across_files(tmp_path, sampling):
+    files = {"10.mp4": clip(38), "1.mp4": clip(13), "2.mp4": clip(1), "3.mp4": clip(48)}
+    whole = segments(tmp_path, {"whole.mp4": clip(100)}, **sampling)
+    assert taken(segments(tmp_path, files, recording=Recording(), **sampling)) == taken(whole)
+
+
+def test_names_give_times_gaps_and_overlaps(tmp_path):
+    files = {f"20270301_0900{second:02}.mp4": clip(110) for second in (0, 4, 30, 31)}
+    files["20270301_090020.mp4"] = b""
+    found = segments(tmp_path, files, recording=Recording(time_zone="Europe/Berlin"))
+    assert starts(found) == [(0, 0), (4.4, 0), (30, pytest.approx(21.6)), (31, pytest.approx(-3.4))]
+    assert [each.HasField("error") for each in found] == [False, False, True, False, True]
+    assert "3 s before the previous one ends" in found[-1].error.message
+    shifted = segments(tmp_path, files, recording=Recording(start_time=EIGHT + timedelta(seconds=100)))
+    assert [start for start, _ in starts(shifted)] == [100, 104.4, 130, 131]
+
+
+def test_metadata_gives_times_unless_it_was_copied(tmp_path):
+    first, later = (clip(50, created=f"2027-03-01T08:0{minute}:00Z") for minute in (0, 1))
+    assert starts(segments(tmp_path, {"a.mp4": first, "b.mp4": later}, recording=Recording())) == [(0, 0), (60, 58)]
+    copied = dict.fromkeys(["a.mp4", "b.mp4", "c.mp4"], first)
+    assert starts(segments(tmp_path, copied, recording=Recording())) == [(0, 0), (2, 0), (4, 0)]
+
+
+@pytest.mark.parametrize(("since", "until"), [(5.2, 6), (EIGHT + timedelta(seconds=5.2), EIGHT + timedelta(seconds=6))])
+def test_a_time_range_sends_only_its_packets(tmp_path, since, until):
+    recording = Recording(start_time=EIGHT, since=since, until=until)
+    assert Recording.from_proto(recording.to_proto()) == recording
+    found = segments(tmp_path, dict.fromkeys(["a.mp4", "b.mp4", "c.mp4"], clip(100)), recording=recording)
+    assert taken(found) == list(range(130, 150))
+    assert [len(each.packets) for each in found] == [0, 25, 0]
+
+
+def test_a_range_without_frames_or_without_a_clock_is_an_error(tmp_path):
+    with pytest.raises(InvalidArgumentError, match="no frame is in the time range"):
+        segments(tmp_path, {"a.mp4": clip(10)}, recording=Recording(since=60))
+    (found,) = segments(tmp_path, {"a.mp4": clip(10)}, recording=Recording(since=EIGHT))
+    assert "--start-time" in found.error.message
+
+
+@pytest.mark.parametrize(
+    ("recording", "job", "message"),
+    [
+        (Recording(since=5, until=5), {}, "until is 0 s before since"),
+        (Recording(since=float("nan")), {}, "since_seconds is nan"),
+        (Recording(joined=False, start_time=EIGHT), {}, "requires joined"),
+        (Recording(), {"skip_done": ["file:///out"]}, "needs all of its files"),
+    ],
+)
+def test_invalid_recordings(recording, job, message):
+    with pytest.raises(InvalidArgumentError, match=message):
+        check_recording(jobs_pb2.Job(tasks=video_tasks([VideoTask(DETECT, recording=recording)]), **job))
+
+
+@pytest.mark.parametrize(
+    ("names", "recording", "warns"),
+    [(["a1.mp4", "a2.mp4"], None, True), (["a1.mp4", "a2.mp4"], Recording(), False), (["a.mp4", "b.mp4"], None, False)],
+)
+def test_counting_consecutive_files_separately_warns(names, recording, warns):
+    videos = Videos(names)
+    SegmentItems(videos, video_tasks([VideoTask(DETECT, lines=[Line("a", (0, 0), (1, 1))], recording=recording)]))
+    assert ["--one-recording" in each for each in videos.warnings] == [True] * warns
+
+
+def test_only_the_start_of_a_stream_between_key_frames_is_decoded(monkeypatch):
+    whole = clip(200, "mpegts")
+    file, decoded, place = io.BytesIO(whole[len(whole) // 188 // 5 * 188 :]), [], cutting._Decoding._place
+    monkeypatch.setattr(cutting._Decoding, "_place", lambda *given: decoded.append(1) or place(*given))
+    index, count = read_index(file), len(decoded)
+    full = read_index(file, legacy=True)
+    assert count < 5 < 140 < len(full) == len(decoded) - count
+    for name in ("packets", "seconds", "is_key"):
+        assert getattr(index, name).tolist() == getattr(full, name).tolist()
+
+
+@pytest.mark.parametrize(
+    ("legacy", "g", "options", "spans", "sent"),
+    [
+        (False, 300, {}, [(0, 300), (300, 600)], 600),
+        (True, 300, {}, [(0, 256), (256, 300), (300, 556), (556, 600)], 1112),
+        (False, 50, {"frames_per_second": 0.1}, [(0, 250), (250, 500), (500, 600)], 3),
+        (True, 50, {"frames_per_second": 0.1}, [(0, 250), (250, 500), (500, 600)], 600),
+        (False, 50, {"frame_step": 50, "motion_gating": True}, [(0, 600)], 12),
+    ],
+)
+def test_segments_hold_few_packets_except_for_jobs_of_the_last_release(legacy, g, options, spans, sent):
+    file = io.BytesIO(video("mp4", "libx264", options={"preset": "ultrafast", "g": str(g)}, count=600, size=(16, 16)))
+    tasks = video_tasks([VideoTask(DETECT, **options)])
+    items = list(SegmentedVideo("a", read_index(file, legacy=legacy), tasks).items(file))
+    assert [span_of(item.item_id)[1:] for item in items] == spans
+    assert sum(bool(packet.data) for item in items for packet in item.media[0].segment.packets) == sent

@@ -1,0 +1,130 @@
+"""A recording in several files is counted as the whole, also when servers die.
+
+`ZOOFLEET_TEST_VIDEO` names another video to cut, and `ZOOFLEET_TEST_DETECTOR` an ONNX file to count its objects with.
+"""
+
+import csv
+import io
+import json
+import math
+import os
+import random
+import subprocess
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+
+import av
+import pytest
+from demo import world
+from pyarrow import parquet
+from tests.support.forked import PYTHON
+from tests.support.waiting import block_until
+
+from zoofleet import Client, Detect, Line, Manifest, Output, OutputFormat, Recording, Videos, VideoTask, Zone
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+START = datetime(2027, 3, 1, 7, 59, 55, tzinfo=UTC)
+LINE, ZONE = "mid=0.5,1,0.5,0", "left=0,0,0.5,0,0.5,1,0,1"
+
+
+def frames_and_rate():
+    """Return the frames of a square that crosses the middle every 2 seconds."""
+    if path := os.environ.get("ZOOFLEET_TEST_VIDEO"):
+        with av.open(path) as file:
+            return [frame.to_ndarray(format="rgb24") for frame in file.decode(video=0)], file.streams[0].average_rate
+    scene = replace(world.scene(3, count=(1, 1), radius=(0.2, 0.2)), noise=0.0)
+    square = replace(scene.shapes[0], category=world.CATEGORIES.index("square"))
+    poses = (replace(square.pose, x=160 - 90 * math.cos(math.pi * (at + 0.5) / 10), y=120) for at in range(20))
+    return 3 * [replace(scene, shapes=(replace(square, pose=pose),)).frame().image for pose in poses], 5
+
+
+def write(path, frames, rate):
+    """Write losslessly, so that a frame is the same in any file."""
+    with av.open(path, "w") as file:
+        height, width, _ = frames[0].shape
+        stream = file.add_stream(
+            "libx264", rate, {"qp": "0", "preset": "ultrafast", "g": "8"}, width=width, height=height
+        )
+        for frame in frames:
+            file.mux(stream.encode(av.VideoFrame.from_ndarray(frame)))
+        file.mux(stream.encode(None))
+
+
+def counted(frames):
+    return [(frame.time, frame.results[0].outcome.counts) for frame in frames]
+
+
+def test_files_are_counted_as_the_whole(cluster, tmp_path):
+    def zoofleet(*arguments, code=0):
+        command = [PYTHON, "-m", "zoofleet", *arguments, "--address", cluster.address]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stderr
+        return done
+
+    frames, rate = frames_and_rate()
+    cuts = [0, *sorted(random.Random(1).sample(range(1, len(frames)), 24)), len(frames)]
+    parts = [tmp_path / f"{number}.mp4" for number in range(len(cuts) - 1)]
+    for path, (start, end) in zip(parts, pairwise(cuts), strict=True):
+        write(path, frames[start:end], rate)
+    write(tmp_path / "whole.mp4", frames, rate)
+    (tmp_path / "list.txt").write_text("\n".join(path.name for path in parts))
+    allowed = ("--uri-prefix", tmp_path.as_uri())
+    options = (
+        *allowed,
+        "--output-prefix",
+        tmp_path.as_uri(),
+        "--manifest-window",
+        "1",
+        "--blob-uri",
+        (tmp_path / "b").as_uri(),
+    )
+    scheduler = cluster.start_scheduler(*options)
+    workers = [cluster.start_worker(*allowed) for _ in range(2)]
+    with Client(cluster.address) as client:
+        block_until(lambda: len(list(client.list_workers())) == 2, "the cluster is ready")
+        model = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
+        if detector := os.environ.get("ZOOFLEET_TEST_DETECTOR"):
+            zoofleet("weights", "add", "people", detector)
+            model = "onnx@people"
+        regions = {"lines": [Line.parse(LINE)], "zones": [Zone.parse(ZONE)]}
+        tasks = [VideoTask(Detect(model), recording=Recording(start_time=START), **regions)]
+        output = Output((tmp_path / "table").as_uri(), OutputFormat.PARQUET)
+        job = client.create_job(Manifest((tmp_path / "list.txt").as_uri()), tasks, output=output)
+        block_until(lambda: client.get_job(job.name).committed_count > 0, "a segment is done")
+        assert client.get_job(job.name).expanding
+        for process in (workers[0], scheduler):
+            process.kill()
+            process.wait()
+        cluster.start_scheduler(*options)
+        found = counted(client.read_video_results(job.name))
+        whole = counted(client.read_video_results(client.create_job(Videos([tmp_path / "whole.mp4"]), tasks).name))
+        assert found == whole
+        assert [time for time, _ in whole] == [START + timedelta(seconds=float(at / rate)) for at in range(len(frames))]
+        totals = whole[-1][1]
+        crossings = sum(line.in_count + line.out_count for line in totals.lines)
+        assert crossings >= 6
+        client.wait_output(job.name)
+        rows = sorted(
+            parquet.read_table(sorted(tmp_path.glob("table/*.parquet"))).to_pylist(), key=lambda row: row["time"]
+        )
+        assert [(row["time"], len(row["events"])) for row in rows] == [(time, len(each.events)) for time, each in whole]
+
+    printed = zoofleet("jobs", "counts", job.name, "--per", "minute", "--time-zone", "UTC", "--csv").stdout
+    print(totals, printed, sep="\n")
+    minutes = list(csv.DictReader(io.StringIO(printed)))
+    assert [row["start"] for row in minutes[:4:2]] == ["2027-03-01T07:59:00+00:00", "2027-03-01T08:00:00+00:00"]
+    for name, expected in (("mid", crossings), ("left", sum(z.enter_count + z.exit_count for z in totals.zones))):
+        assert sum(int(row["in"]) + int(row["out"]) for row in minutes if row["name"] == name) == expected
+    assert sum(float(row["observed_seconds"]) for row in minutes) == pytest.approx(2 * (len(frames) - 1) / rate)
+
+    # Uploaded files are sorted, and a missing one is an outage.
+    for at, path in zip(cuts, parts[:2], strict=False):
+        path.rename(tmp_path / f"cam-{START + timedelta(minutes=at):%Y%m%d-%H%M%S}.mp4")
+    arguments = ("submit", *sorted(tmp_path.glob("cam-*"), reverse=True), "-m", model, "--zone", ZONE)
+    assert "--one-recording" in zoofleet(*arguments, "--out", tmp_path / "separate").stderr
+    assert "1 gap" in zoofleet(*arguments, "--one-recording", "--time-zone", "UTC", "--out", tmp_path / "out").stderr
+    records = [json.loads(line) for line in (tmp_path / "out/results.jsonl").read_text().splitlines()]
+    assert [at for at, record in enumerate(records) if "gap_seconds" in record] == [cuts[1]]
+    assert records[0]["time"] == "2027-03-01T07:59:55.000000Z"

@@ -1,0 +1,87 @@
+"""The stream and the image that are analyzed are those that FFmpeg shows."""
+
+import io
+import struct
+from fractions import Fraction
+
+import av
+import numpy as np
+import pytest
+from tests.support.video_files import pictures, video
+
+from zoofleet._media.video.cutting import read_index
+from zoofleet._media.video.videos import VideoReader
+from zoofleet.errors import InvalidArgumentError
+
+
+def frames(data, **options):
+    return list(iter(VideoReader(io.BytesIO(data), **options).next, None))
+
+
+def two_streams(container, default):
+    file = io.BytesIO()
+    with av.open(file, "w", format=container) as writer:
+        streams = [writer.add_stream("mpeg4", 25, width=side, height=side) for side in (32, 64)]
+        for number, stream in enumerate(streams):
+            stream.disposition = av.stream.Disposition.default.value * (number == default)
+        for stream in streams:
+            writer.mux(stream.encode(av.VideoFrame.from_ndarray(next(pictures()))))
+            writer.mux(stream.encode(None))
+    return file.getvalue()
+
+
+@pytest.mark.parametrize(("container", "default", "side"), [("mp4", 1, 64), ("matroska", 0, 32), ("avi", None, 64)])
+def test_the_default_or_largest_stream_is_taken_and_others_are_named(container, default, side):
+    data, other = two_streams(container, default), 96 - side
+    index = read_index(io.BytesIO(data))
+    assert frames(data)[0].size() == (side, side) == (index.codec.height, index.codec.width)
+    assert f"not {other // 64} ({other} x {other}); choose with --video-stream" in index.warning
+    chosen = read_index(io.BytesIO(data), stream=other // 64)
+    assert (chosen.codec.width, chosen.warning) == (other, "")
+    assert read_index(io.BytesIO(data), legacy=True).codec.width == 32
+    with pytest.raises(InvalidArgumentError, match=r"video_stream is 2; accepted: 0 \(32 x 32\), 1 \(64 x 64\)"):
+        frames(data, stream=2)
+
+
+@pytest.mark.parametrize("rotation", [0, 90])
+def test_the_containers_crop_is_applied_before_the_rotation(rotation):
+    whole = video("mov", "libx264", count=3, rotation=rotation)
+    data, box = bytearray(whole), struct.pack(">I4s8i", 40, b"clap", 120, 1, 96, 1, -8, 1, 0, 1)
+    movie = data.rindex(b"moov")
+    for parent in (b"moov", b"trak", b"mdia", b"minf", b"stbl", b"stsd", b"avc1"):
+        at = data.index(parent, movie) - 4
+        struct.pack_into(">I", data, at, struct.unpack_from(">I", data, at)[0] + len(box))
+    at = data.index(b"avcC", movie) - 4
+    data[at:at] = box
+    assert read_index(io.BytesIO(data)).codec.crop == (12, 28, 16, 16)
+    for cropped, full in zip(frames(data), frames(whole), strict=True):
+        expected = np.rot90(np.rot90(full.pixels(), -rotation // 90)[16:-16, 12:-28], rotation // 90)
+        assert (cropped.pts, cropped.is_key, cropped.size()) == (full.pts, full.is_key, expected.shape[:2])
+        np.testing.assert_array_equal(cropped.pixels(), expected)
+
+
+def test_the_last_frame_of_h264_in_a_padded_avi_has_its_time():
+    file = io.BytesIO()
+    with av.open(io.BytesIO(video("h264", "libx264", options={"bf": "0"}))) as raw, av.open(file, "w", "avi") as avi:
+        stream = avi.add_stream_from_template(raw.streams.video[0])
+        stream.time_base = Fraction(1, 600)
+        for at, packet in enumerate(each for each in raw.demux() if each.size):
+            packet.stream, packet.time_base, packet.duration = stream, stream.time_base, 1
+            packet.pts = packet.dts = 24 * at
+            avi.mux(packet)
+    data = file.getvalue()
+    expected = pytest.approx(np.arange(40) / 25)
+    assert [frame.pts for frame in frames(data)] == expected
+    assert read_index(io.BytesIO(data)).seconds == expected
+
+
+def test_dahuas_export_format_is_read():
+    data = b""
+    with av.open(io.BytesIO(video("h264", "libx264", options={"bf": "0"}, count=20))) as raw:
+        for at, packet in enumerate(each for each in raw.demux() if each.size):
+            extension = bytes([0x80, 0, 160 // 8, 128 // 8, 0x81, 0, 8, 25])  # the size; H.264 at 25 frames/s
+            size, kind = 32 + len(extension) + packet.size, 0xFD if packet.is_keyframe else 0xFC
+            head = struct.pack("<4sB3xIIIHBx", b"DHAV", kind, at, size, 24 << 26 | 6 << 22 | 1 << 17, 40 * at, 8)
+            data += head + extension + bytes(packet) + struct.pack("<4sI", b"dhav", size)
+    assert read_index(io.BytesIO(data)).seconds == pytest.approx(np.arange(20) / 25)
+    assert len(frames(data)) == 20

@@ -303,8 +303,8 @@ class SchedulerConfig(LimitSettings):
     )
     manifest_window: int = setting(
         8192,
-        "Maximum items of a manifest held in Redis at once, counted from the first item without a result. Raised to "
-        "twice the workers' total capacity if that is larger.",
+        "Maximum unfinished items of a manifest held in Redis at once. Raised to twice the workers' total capacity if "
+        "that is larger.",
         unit="items",
         minimum=1,
         panel=_LIMITS,

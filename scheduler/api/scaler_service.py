@@ -19,7 +19,7 @@ from zoofleet._serving.handlers import aborting
 from zoofleet._wire.names import DEFAULT_POOL, check_pool
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.backlog import added_costs, count_backlog, device_of, item_costs
+from zoofleet.scheduler.fleet.backlog import Backlog, added_costs, count_backlog, device_of, item_costs
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.store import keys
@@ -194,12 +194,13 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         costs = await item_costs(self._store, self._fleet.view.values())
         known = [item_seconds for device, item_seconds in costs.items() if trigger.device in ("", device)]
         results = await self._results(trigger)
-        added = await added_costs(self._store, (model for model, _ in results))
+        added = await added_costs(self._store, (work.model for work in results))
         expected = [expected_item_seconds(item_seconds, added) for item_seconds in known or [{}]]
-        seconds = sum(
-            count * min(each.get(model) or each[model.partition("@")[0]] for each in expected)
-            for model, count in results
-        )
+        tenants: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
+        for work in results:
+            cost = min(each.get(work.model) or each[work.model.partition("@")[0]] for each in expected)
+            tenants[work.tenant].append((work.results, work.weight * cost))
+        seconds = sum(self._usable(rows, trigger) for rows in tenants.values())
         seconds += await self._is_wanted(trigger)  # any work at all asks for one worker
         loads = await self._stream_loads(trigger)
         seconds += trigger.seconds * loads.get("", 0.0) / DIRECT_LOAD
@@ -211,6 +212,14 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
             for worker in self._workers(trigger)
         )
         return seconds + trigger.seconds * direct / DIRECT_LOAD
+
+    def _usable(self, rows: list[tuple[int, float]], trigger: _Trigger) -> float:
+        """Return the device seconds of a tenant's results, capped at what the workers that it can occupy stand for."""
+        config = self._config
+        results, seconds = sum(count for count, _ in rows), sum(cost for _, cost in rows)
+        chunk = min(max(config.chunk_seconds * results / seconds, 1), config.chunk_items) if seconds else 1
+        workers = min(results, max(config.max_tenant_running / chunk, 1))
+        return min(seconds, workers * trigger.seconds)
 
     async def _stream_loads(self, trigger: _Trigger) -> dict[str, float]:
         """Return the device shares that camera streams need, by scaled worker; under "" if they have no worker."""
@@ -229,10 +238,9 @@ class ScalerService(pb_grpc.ExternalScalerServicer):
         converting = [keys.CONVERTING] if trigger.counts_unpooled else []
         return bool(await self._store.call("EXISTS", *map(keys.unserved, trigger.pools), *converting))
 
-    async def _results(self, trigger: _Trigger) -> list[tuple[str, int]]:
-        """Return the models of the work that counts, each with its results to come."""
-        backlog = await count_backlog(self._store)
-        return [(model, count) for (pool, model), count in backlog.items() if trigger.takes(pool, model)]
+    async def _results(self, trigger: _Trigger) -> list[Backlog]:
+        """Return the work that counts."""
+        return [work for work in await count_backlog(self._store) if trigger.takes(work.pool, work.model)]
 
 
 @functools.lru_cache(maxsize=64)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import statistics
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from zoofleet import _catalog
 from zoofleet.errors import ResourceExhaustedError
@@ -16,7 +16,7 @@ from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import models_pb2
 
-__all__ = ["added_costs", "count_backlog", "device_of", "item_costs"]
+__all__ = ["Backlog", "added_costs", "count_backlog", "device_of", "item_costs"]
 
 _MOST_JOBS: Final = 10_000
 """Jobs that are counted at most. So many are enough to want every worker that there may be."""
@@ -25,8 +25,26 @@ _STEP: Final = 200
 """Jobs that are counted in one step of Redis, which serves nobody else meanwhile."""
 
 
-async def count_backlog(store: Store) -> dict[tuple[str, str], int]:
-    """Return how many results unfinished jobs still need, by pool ("" for any worker) and model. Paused jobs need none.
+class Backlog(NamedTuple):
+    """The results that one task of a job still needs, with those of its manifest's unread part.
+
+    Attributes:
+        tenant: the job's tenant.
+        pool: the job's pool; "" for any worker.
+        model: the task's model.
+        results: their number.
+        weight: the number of plain items that they are as much work as.
+    """
+
+    tenant: str
+    pool: str
+    model: str
+    results: int
+    weight: int
+
+
+async def count_backlog(store: Store) -> list[Backlog]:
+    """Return what unfinished jobs still need. Paused jobs need nothing.
 
     Raises:
         UnavailableError: Redis does not answer.
@@ -47,12 +65,12 @@ async def count_backlog(store: Store) -> dict[tuple[str, str], int]:
     )
     # Entries of lanes begin with their job.
     jobs = list({member.partition(b":")[0] for member in chain(postponed, expanding, *members)})[:_MOST_JOBS]
-    results: Counter[tuple[str, str]] = Counter()
-    for first in range(0, len(jobs), _STEP):
-        rows = await store.run("backlog", *jobs[first : first + _STEP])
-        for queued, count in zip(rows[::2], rows[1::2], strict=True):
-            results[keys.pool_of(queued), keys.model_of(queued)] += int(count)
-    return {work: count for work, count in results.items() if count > 0}
+    return [
+        Backlog(tenant.decode(), keys.pool_of(queued), keys.model_of(queued), results, weight)
+        for first in range(0, len(jobs), _STEP)
+        for tenant, queued, results, weight in await store.run("backlog", *jobs[first : first + _STEP])
+        if results > 0
+    ]
 
 
 def device_of(worker: WorkerRecord) -> str:

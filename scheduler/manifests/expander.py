@@ -35,6 +35,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.estimate import Estimate
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.video_reader import VideoReader
 from zoofleet.scheduler.manifests.window import Extension, Window
@@ -75,6 +76,9 @@ _SHARD_BYTES: Final = 64 * 1024 * 1024
 _SHARD_BYTES_PER_WORKER: Final = 32 * 1024 * 1024
 """Bytes of shard members that Redis holds for a job, and further bytes for each worker."""
 
+_SURVEYS: Final = 4
+"""Manifests whose size is surveyed at once."""
+
 _FIRST_RETRY: Final = 0.5
 _LONGEST_RETRY: Final = 10.0
 """Seconds between two attempts at a manifest that cannot be read at present."""
@@ -100,6 +104,7 @@ class Expander:
         self._name = uuid.uuid4().hex
         self._turns = Turns()
         self._suspects = asyncio.Lock()
+        self._surveys = asyncio.Semaphore(_SURVEYS)
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -142,8 +147,10 @@ class Expander:
                         weight = weight_of(job.spec.tasks[0])
                         if job.spec.tasks[0].HasField("video"):
                             reader: ManifestReader = VideoReader(storage, job, self._config, self._turns, self._fleet)
+                            estimate = None
                         else:
                             reader = ManifestReader(storage, job, self._config, self._turns)
+                            estimate = Estimate(storage, job, self._config, self._surveys, change.set)
                         size = functools.partial(self._window_size, weight)
                         expansion = _Expansion(
                             job,
@@ -154,12 +161,15 @@ class Expander:
                             self._window_bytes,
                             change,
                             self._queue.counts,
+                            estimate,
                         )
                         guard = _DeathGuard(self._window, job_id, self._name, self._suspects)
                         try:
                             failure = await expansion.run(guard)
                         finally:
                             reader.rest()
+                            if estimate is not None:
+                                estimate.stop()
                             await guard.end()
                         if failure is not None:
                             await self._queue.fail(job_id, failure)
@@ -237,10 +247,11 @@ class _Expansion:
         reader: reads its manifest from there on.
         window: the steps in Redis.
         config: the scheduler's limits and times.
-        size: returns the most items that the job may have from the first one on that lacks a result.
+        size: returns the maximum unfinished items of the job.
         max_bytes: returns the most bytes of those items, if they are members of shards.
         change: set at each change of the job.
         counts: the scheduler's metrics.
+        estimate: of the unread items; None if there is no way to tell.
     """
 
     def __init__(
@@ -253,6 +264,7 @@ class _Expansion:
         max_bytes: Callable[[], int],
         change: asyncio.Event,
         counts: Counts,
+        estimate: Estimate | None,
     ) -> None:
         self._job = job
         self._reader = reader
@@ -262,6 +274,7 @@ class _Expansion:
         self._max_bytes = max_bytes
         self._change = change
         self._counts = counts
+        self._estimate = estimate
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
 
@@ -380,9 +393,16 @@ class _Expansion:
             complete=complete,
             skipped=skipped,
             findings=reader.choices.findings,
+            unread=None if self._estimate is None else self._estimate.unread,
         )
-        self._count(items[: state.items - reader.first])
-        reader.drop(state.items - reader.first)
+        taken = items[: state.items - reader.first]
+        self._count(taken)
+        if self._estimate is not None:
+            self._estimate.note(reader.first, taken)
+            is_full = state.room <= 0 or (reader.cursor and state.item_bytes > self._max_bytes())
+            if state.items and not reader.is_complete and (is_full or state.items > _PAGE_ITEMS):
+                self._estimate.start()
+        reader.drop(len(taken))
         return state
 
     def _count(self, items: Sequence[StagedItem]) -> None:

@@ -125,6 +125,17 @@ class Listing:
         is_file = not is_listing(self._uri) and not self._has_braces
         return self.members(cursor, skipped, is_listed=is_file and json.loads(cursor)["shard"] != self._uri)
 
+    def files(self, cursor: str) -> Iterator[str]:
+        """Yield the shards from a cursor's on, all parts of a list, or without a cursor the files that are items."""
+        if not cursor:
+            return self._files("", Counter())
+        if cursor == _LISTS_CURSOR:
+            return self._parts(Counter(), is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri))
+        first = json.loads(cursor)["shard"]
+        if not is_listing(self._uri) and not self._has_braces and first != self._uri:
+            return dropwhile(lambda uri: uri != first, self._listed_shards())
+        return self._parts(Counter(), is_shard, first)
+
     def members(self, cursor: str = "", skipped: str = "", *, is_listed: bool = False) -> Iterator[ManifestItem]:
         """Yield the items of the shards, starting with the one that has this cursor and these counts, if given.
 

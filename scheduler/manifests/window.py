@@ -85,6 +85,7 @@ class Window:
         complete: bool,
         skipped: str = "",
         findings: str = "",
+        unread: int | None = None,
     ) -> Extension:
         """Add the next items to a job, as many as it has room for, and drop those that are done.
 
@@ -92,10 +93,11 @@ class Window:
             job: the job.
             first: the index of the first of these items, from 0.
             items: the items; none to learn how much room there is.
-            window: the most items that the job may have from the first one on that lacks a result.
+            window: the maximum unfinished items of the job.
             complete: whether the manifest ends with these items.
             skipped: `Job.skipped` at the end of the manifest, as JSON, if `complete`.
             findings: `Choices.findings`.
+            unread: the estimated plain items from `first` on, for the autoscaler; None keeps the last estimate.
 
         Raises:
             JobNotFoundError: there is no such job, or it expects no items.
@@ -114,7 +116,7 @@ class Window:
             _share(config.max_tenant_bytes),
             _share(config.max_stored_bytes),
             *fields,
-            json.dumps([*notes, [skipped, findings]]),
+            json.dumps([*notes, [skipped, findings, "" if unread is None else unread]]),
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":
@@ -123,7 +125,7 @@ class Window:
             raise AbortedError(f"{name} does not have {first} items")
         if outcome == b"LOST":
             raise DataLossError("Redis has lost items of this job; submit it again")
-        count, room, result_bytes, is_deadlocked, item_bytes = numbers
+        count, room, result_bytes, is_deadlocked, item_bytes, kept = numbers
         if outcome == b"OK" or await self._make_room(job, items[count - first]):
             return Extension(count, room, None, alone=False, item_bytes=item_bytes)
         if outcome == b"TENANT":
@@ -133,7 +135,7 @@ class Window:
         full = ResourceExhaustedError(
             f"{held} nearly reached the limit of {limit} bytes of items and results", _QUOTA_RETRY
         )
-        alone = room >= window and (2 * result_bytes > limit or bool(is_deadlocked))
+        alone = not kept and (2 * result_bytes > limit or bool(is_deadlocked))
         return Extension(count, room, full, alone, item_bytes)
 
     async def _make_room(self, job: JobRecord, item: StagedItem) -> bool:

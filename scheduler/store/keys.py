@@ -23,6 +23,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 (index of the first item kept), skipped and cursor (JSON,
                                 see `StagedItem`), findings (JSON, see `Choices`), and until all of it is
                                 read expanding, reader (the scheduler that reads it),
+                                unread (estimated plain items that it has yet to get),
                                 reading and reader_deaths (see reading.lua),
                                 tail (SHA-1 of the last item), last (its id), hindrance (serialized
                                 Status);
@@ -211,7 +212,7 @@ An entry is a run of a job's items still to be leased: one for each of its tasks
 off the front, and one for each chunk that came back. So a job of a million items costs as many steps to publish or
 cancel as one of ten.
 
-Of a job from a manifest Redis holds a window: some thousand items from the first one that lacks a result on.
+Of a job from a manifest Redis holds a window: some thousand unfinished items, and the ids from the first of them on.
 `extend.lua` adds what comes next and drops what is done, so that all that grows with such a job are its results and a
 bit for each.
 

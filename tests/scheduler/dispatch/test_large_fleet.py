@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from tests.support.ports import free_port
 from tests.support.scheduler.cluster import assert_right, numbered
 from tests.support.waiting import until
 
@@ -74,7 +75,7 @@ async def test_schedulers_divide_the_workers_and_take_over_those_of_one_that_sto
 @pytest.mark.parametrize("host", ["older", "unable to connect"])
 async def test_every_scheduler_supplies_a_worker_whose_own_scheduler_cannot(cluster, host):
     scheduler = await cluster.start()
-    worker = fleet_pb2.Worker(address="127.0.0.1:1").SerializeToString()
+    worker = fleet_pb2.Worker(address=f"127.0.0.1:{free_port()}").SerializeToString()
     await cluster.store.run("register", "w", "w", worker, b"", 600_000)
     await until(lambda: "w" in scheduler._fleet.view)
     assert not links(scheduler)

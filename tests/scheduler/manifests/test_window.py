@@ -80,6 +80,25 @@ async def test_a_job_gets_its_items_as_it_gets_on(queue: Queue, store: Store, wi
     assert await left_over(store) == {"bytes", "sequence", "token"}
 
 
+async def test_a_slow_item_occupies_only_its_own_place_and_bytes(queue, store, window):
+    job_id = await begin(queue)
+    await extend(queue, window, job_id, items(0, WINDOW), first=0)
+    slow = await claim(queue, 1)
+    for first in range(WINDOW, 50, WINDOW - 1):
+        await run(queue, 1, items=WINDOW)
+        assert (await held(store, job_id))[0] == 1
+        state = await extend(queue, window, job_id, items(first, first + WINDOW), first=first)
+        assert (state.items, state.item_bytes) == (first + WINDOW - 1, WINDOW * len(b"data"))
+    await queue.commit(slow, outcomes(slow))
+    await extend(queue, window, job_id, [], first=50, last=True)
+    assert await held(store, job_id) == (WINDOW - 1, WINDOW - 1)
+    await run(queue, 1, items=WINDOW)
+    results = await read(queue, await queue.get(job_id))
+    assert sorted(result.item_id for result in results) == sorted(f"item-{index}" for index in range(50))
+    await queue.delete(job_id)
+    assert await stored_bytes(store) == 0
+
+
 async def test_a_page_is_taken_once(queue: Queue, window: Window) -> None:
     job_id = await begin(queue)
     await extend(queue, window, job_id, items(0, 4), first=0)

@@ -83,3 +83,27 @@ local function pending(job, tasks, task, first, count, limit)
   end
   return found, math.min(index, last)
 end
+
+-- Drops the data of those of a manifest job's items that have all their results, so that an earlier, slow item does not keep
+-- them in the window. `indices` have just got a result.
+local function drop_finished(job, tenant, tasks, indices)
+  local name, bytes, gone = key('job', job), 0, {}
+  local items = name .. ':items'
+  for place, index in ipairs(indices) do
+    local is_finished = true
+    for task = tasks > 1 and tasks - 1 or -1, 0, -1 do
+      is_finished = is_finished and redis.call('GETBIT', name .. ':done', index * tasks + task) == 1
+    end
+    if is_finished then
+      gone[#gone + 1], bytes = index, bytes + redis.call('HSTRLEN', items, index)
+    end
+    if #gone == STEP or (place == #indices and #gone > 0) then
+      redis.call('HDEL', items, unpack(gone))
+      gone = {}
+    end
+  end
+  if bytes > 0 then
+    redis.call('HINCRBY', name, 'bytes', 0 - bytes)
+    count_bytes(tenant, 0 - bytes)
+  end
+end

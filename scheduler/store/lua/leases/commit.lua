@@ -14,23 +14,27 @@ if not lease then
   return 'GONE'
 end
 local job, task, first, count = lease.job, lease.task, lease.first, lease.count
-local tasks, tenant, room, paused = unpack(redis.call('HMGET', key('job', job), 'tasks', 'tenant', 'output:room', 'paused'))
+local tasks, tenant, room, paused, base =
+  unpack(redis.call('HMGET', key('job', job), 'tasks', 'tenant', 'output:room', 'paused', 'base'))
 if not tasks then
   drop_lease(job, lease.token)
   return 'GONE'
 end
-local stored, failed, bytes, latest = 0, 0, 0, nil
+local stored, failed, bytes, latest, indices = 0, 0, 0, nil, {}
 for place = 7, #ARGV, 3 do
   local index = tonumber(ARGV[place])
   if index >= first and index < first + count then
     local size = record(job, tonumber(tasks), task, index, 'r', ARGV[place + 2])
     if size then
-      stored, bytes = stored + 1, bytes + size
+      stored, bytes, indices[#indices + 1] = stored + 1, bytes + size, index
       if ARGV[place + 1] ~= '' then
         failed, latest = failed + 1, ARGV[place + 1]
       end
     end
   end
+end
+if base then
+  drop_finished(job, tenant, tonumber(tasks), indices)
 end
 if stored > failed then
   redis.call('DEL', key('faults', lease.worker))

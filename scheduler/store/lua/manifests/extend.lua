@@ -4,20 +4,24 @@
 -- ARGV[2]  index of the first of these items: nothing happens unless the job has just as many, so that none is added
 --          twice or left out, whoever reads the manifest
 -- ARGV[3]  1 where the manifest ends with these items, else 0
--- ARGV[4]  the window: most items from the first one that lacks a result on
+-- ARGV[4]  the window: maximum items that lack a result of any one task
 -- ARGV[5]  most bytes of items and results of a tenant
 -- ARGV[6]  most bytes of items and results over all tenants
 -- ARGV[7.. in threes]  item id; serialized item without its id; '' or the serialized status that stands for its results;
 --          STEP of them at most
 -- last     a JSON list: for each item [skipped files up to it or '', cursor or '', bytes of the source at its end], and
---          then [skipped files of the whole manifest or '', the reader's findings or '']
+--          then [skipped files of the whole manifest or '', the reader's findings or '', estimated plain items
+--          from the first of these on or '']
 --
--- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0, bytes of its items};
+-- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0, bytes of its items,
+-- ids that it keeps};
 -- the same with TENANT or ALL, where that limit keeps further ones out, and with 1 for the 0 where nothing else of the tenant will make room; MOVED: the job has another number of items; LOST: Redis has lost some of the job; GONE: there is no
 -- such job, or it expects no items.
 
 -- Most arguments of one command, since Lua's stack is bounded.
 local STEP = 1024
+-- Maximum ids that one call drops. Many may have gathered behind a slow item.
+local MAX_SLIDE = 16 * STEP
 
 local job, first, window = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[4])
 local given, notes = (#ARGV - 7) / 3, cjson.decode(ARGV[#ARGV])
@@ -36,11 +40,19 @@ if redis.call('LLEN', name .. ':window') ~= items - base
   return {'LOST'}
 end
 
--- Drops the items before the first one that lacks a result.
+local function unfinished()
+  local most = 0
+  for task = 0, tasks - 1 do
+    most = math.max(most, tonumber(redis.call('HGET', name, 'left:' .. task) or 0))
+  end
+  return most
+end
+
+-- Drops the ids before the first item that lacks a result, and the data that commit.lua has not dropped.
 local function slide()
   -- Bits before the window are all set, so that its first byte can be looked at whole.
   local open = redis.call('BITPOS', name .. ':done', 0, math.floor(base * tasks / 8))
-  local count = math.min(math.floor(open / tasks), items) - base
+  local count = math.min(math.floor(open / tasks), items, base + MAX_SLIDE) - base
   if count <= 0 then
     return
   end
@@ -66,7 +78,7 @@ end
 -- one out. Who reads the manifest anew knows by the last one whether it is still the same.
 local function store()
   local ids, fields, failed, bytes, id_bytes, over = {}, {}, {}, 0, 0, nil
-  for place = 7, 6 + 3 * math.min(given, window - items + base), 3 do
+  for place = 7, 6 + 3 * math.min(given, window - unfinished()), 3 do
     local id, data, status = ARGV[place], ARGV[place + 1], ARGV[place + 2]
     over = exceeded(tenant, bytes + id_bytes + #id + #data + tasks * #status, ARGV[5], ARGV[6])
     if over then
@@ -130,6 +142,11 @@ if notes[given + 1][2] ~= '' then -- before any result, whose output needs the c
 end
 local taken, failed, over = store()
 items = items + taken
+local unread, weight = unpack(redis.call('HMGET', name, 'unread', 'weight'))
+unread = tonumber(notes[given + 1][3]) or unread
+if unread then
+  redis.call('HSET', name, 'unread', whole(math.max(unread - taken * (weight or 1), 0)))
+end
 if taken > 0 then
   redis.call('HSET', name, 'items', items, 'results', items * tasks)
   redis.call('HDEL', name, 'hindrance', 'reading', 'reader_deaths')
@@ -164,6 +181,6 @@ if ARGV[3] == '1' and taken == given then
   count_results(job, 0, 0, 0, 0) -- they may all be in
 end
 return {
-  over or 'OK', items, window - (items - base), tonumber(redis.call('HGET', name, 'result_bytes')),
-  over == 'TENANT' and is_deadlocked() and 1 or 0, tonumber(redis.call('HGET', name, 'bytes')),
+  over or 'OK', items, window - unfinished(), tonumber(redis.call('HGET', name, 'result_bytes')),
+  over == 'TENANT' and is_deadlocked() and 1 or 0, tonumber(redis.call('HGET', name, 'bytes')), items - base,
 }

@@ -74,7 +74,7 @@ class _RemoteFile(io.RawIOBase):
 
 
 def _describe(table: Any) -> None:
-    """Send the fields of each `ParquetColumn`, and Hugging Face's features."""
+    """Send the fields of each `ParquetColumn`, Hugging Face's features, and the number of rows."""
     features = {}
     with suppress(LookupError, TypeError, ValueError, RecursionError):
         if len(text := table.schema_arrow.metadata[b"huggingface"]) <= _BATCH_BYTES:
@@ -87,7 +87,7 @@ def _describe(table: Any) -> None:
     ]
     if len(pickle.dumps(columns)) > _BATCH_BYTES:
         raise ValueError(f"its schema has more than {_BATCH_BYTES} bytes")
-    _send("done", columns, features)
+    _send("done", columns, features, table.metadata.num_rows)
 
 
 def _media_kind(kind: Any) -> str:

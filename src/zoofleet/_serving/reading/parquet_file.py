@@ -91,6 +91,7 @@ class ParquetFile:
     Attributes:
         columns: its columns.
         features: Hugging Face's description of each column, by name; empty if the file has none.
+        rows: the number of rows, according to the footer.
 
     Raises:
         UnreadableError: it is damaged, or not Parquet.
@@ -118,6 +119,7 @@ class ParquetFile:
             needed = sys.maxsize
         self.columns = [ParquetColumn(*each) for each in details[0]]
         self.features: dict[str, Any] = details[1]
+        self.rows: int = details[2]
 
     def read(
         self,

@@ -26,7 +26,7 @@ _DERIVED: Final = re.compile(
 
 _BATCH_ROWS: Final = 64
 _SAMPLE_ROWS: Final = 16
-_ROW_POSITIONS: Final = 1 << 20
+ROW_POSITIONS: Final = 1 << 20
 """Positions that each row has for the images of a list."""
 
 
@@ -115,13 +115,13 @@ def read_embedded(file: BinaryIO, start: int, max_bytes: int, choices: Choices) 
         )
     choices.require_none("a Parquet shard", suffix=True)
     names = [column, *passed_columns(table, choices)]
-    start_row, repeats = start // _ROW_POSITIONS, Repeats()
+    start_row, repeats = start // ROW_POSITIONS, Repeats()
     if start_row and (leaf := next(each.path_leaf for each in table.columns if each.name == column)):
         _count_paths(table, leaf, start_row, repeats)
     for first, end, columns in table.read(names, start_row, batch_rows=_BATCH_ROWS, max_bytes=max_bytes):
         if isinstance(columns, ZoofleetError):
             lost = type(columns)(f"rows {first} to {end - 1} are unreadable: {columns}")
-            yield Member(first * _ROW_POSITIONS, f"#{first}", lost)
+            yield Member(first * ROW_POSITIONS, f"#{first}", lost)
             continue
         for row, (value, *values) in enumerate(zip(*columns, strict=True), first):
             for member in _members(row, value, values):
@@ -142,7 +142,7 @@ def _count_paths(table: ParquetFile, leaf: str, stop: int, repeats: Repeats) -> 
 def _members(row: int, value: Any, values: Sequence[object]) -> Iterator[Member]:
     for index, image in enumerate(value if isinstance(value, list) and value else [value]):
         data, path = (image.get("bytes"), image.get("path")) if isinstance(image, dict) else (image, None)
-        position = row * _ROW_POSITIONS + index
+        position = row * ROW_POSITIONS + index
         item_id = f"#{row}.{index}" if isinstance(value, list) else f"#{row}"
         if not (isinstance(path, str) and path):
             yield Member(position, item_id, data or InvalidArgumentError(f"row {row} has no image"), values=values)

@@ -1,0 +1,245 @@
+"""Estimates how many items of a manifest have not been read yet, for the autoscaler."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import io
+import json
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, groupby, islice
+from typing import BinaryIO, Final, cast
+
+from zoofleet._formats.done_items import done_count
+from zoofleet._media.discovery import FileKind
+from zoofleet._serving.manifests.formats import is_listing, is_shard, is_tar, read_rows
+from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.embedded import ROW_POSITIONS
+from zoofleet._serving.manifests.formats.rows import FormatError
+from zoofleet._serving.manifests.formats.tar import read_tar
+from zoofleet._serving.manifests.formats.text import decode
+from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
+from zoofleet._serving.storage.calls import progress
+from zoofleet._serving.storage.storage import Storage
+from zoofleet.errors import UnavailableError, ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.listing import Listing
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.reading.turns import read_within_budget
+
+_log: Final = logging.getLogger(__name__)
+
+_MAX_SHARDS: Final = 100_000
+"""Shards that are surveyed at once. They are work enough for any fleet."""
+
+_SAMPLE_BYTES: Final = 32 * 1024 * 1024
+"""Bytes of a tar shard from which the number of its members is extrapolated."""
+
+_RETRY_SECONDS: Final = 30.0
+
+
+class Estimate:
+    """The unread items of one job.
+
+    A survey in the background counts entries: the lines of lists, the files of a folder, or the members or rows of
+    shards, from their sizes. The reader's pages show how far it is, and what share of the entries become items.
+
+    Args:
+        storage: reads the manifest.
+        job: the job as it stands.
+        config: the scheduler's limits and times.
+        surveys: limits the surveys that run at once.
+        on_change: called when the survey has made progress.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        job: JobRecord,
+        config: SchedulerConfig,
+        surveys: asyncio.Semaphore,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._storage = storage
+        self._spec = job.spec
+        self._config = config
+        self._surveys = surveys
+        self._on_change = on_change
+        self._task: asyncio.Task[None] | None = None
+        self._cursor = job.cursor
+        self._shard, self._place = _place_of(job.items - 1, job.skipped, job.cursor)
+        self._share = _Ratio()
+        """Items per entry."""
+        self._density = _Ratio()
+        """Entries per byte of a shard."""
+        self._entries = 0.0
+        """The entries of the whole manifest, unless it has shards."""
+        self._sizes: dict[int, tuple[float, float]] = {}
+        """By the hash of a shard's URI: its bytes, and those of the later shards."""
+
+    @property
+    def unread(self) -> int | None:
+        """The items after those that were noted; None while that is unknown."""
+        if not self._shard:
+            entries = self._entries - self._place - 1
+        elif sizes := self._sizes.get(hash(self._shard)):
+            entries = max(sizes[0] * self._density.value - self._place - 1, 0) + sizes[1] * self._density.value
+        else:
+            return None
+        return max(round(entries * self._share.value), 0) if self._entries or self._shard else None
+
+    def note(self, first: int, items: Sequence[StagedItem]) -> None:
+        """Take in the items that the job has got, from the index `first` on."""
+        for _, group in groupby(enumerate(items, first), lambda pair: pair[1].cursor.partition('"position"')[0]):
+            run = list(group)
+            (shard, start), (_, end) = (_place_of(at, item.skipped, item.cursor) for at, item in (run[0], run[-1]))
+            if shard != self._shard and (sizes := self._sizes.get(hash(self._shard))):
+                self._density.add(self._place + 1, sizes[0])
+            self._share.add(len(run) - 1, end - start)
+            self._shard, self._place, self._cursor = shard, end, run[-1][1].cursor
+
+    def start(self) -> None:
+        """Start the survey unless it has started, or start it again if the reader has passed all of its shards."""
+        if self._task is None or (self._task.done() and len(self._sizes) == _MAX_SHARDS and self.unread is None):
+            self._task = asyncio.create_task(self._run())
+
+    def stop(self) -> None:
+        """Stop the survey."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        while True:
+            async with self._surveys:
+                survey = asyncio.create_task(read_within_budget(self._config, self._spec.tenant, self._survey))
+                try:
+                    while not survey.done():
+                        await asyncio.wait([survey], timeout=self._config.sweep_interval)
+                        self._on_change()
+                finally:
+                    survey.cancel()
+            if (error := survey.exception()) is not None:  # the reader reports it when it gets there
+                _log.info("cannot estimate the size of a manifest: %s", type(error).__name__)
+            if not isinstance(error, UnavailableError):
+                return
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    def _survey(self) -> None:
+        uri, cursor, shard = self._spec.manifest_uri, self._cursor, self._shard
+        files = Listing(self._storage, self._spec).files(cursor) if cursor or is_listing(uri) else iter([uri])
+        if shard:
+            self._survey_shards(list(islice(files, _MAX_SHARDS)))
+        elif is_listing(uri) and not cursor:
+            for count, _ in enumerate(files, 1):
+                self._entries = count
+                progress()
+        else:
+            parts, counted = list(files), 0
+            for number, part in enumerate(parts):
+                rows = 0
+                with _unless_damaged():
+                    for rows, fraction in self._count_rows(part):
+                        self._entries = (counted + rows) * len(parts) / (number + fraction)
+                counted += rows
+
+    def _count_rows(self, uri: str) -> Iterator[tuple[int, float]]:
+        """Yield the rows of a list so far, each time with the fraction of the file that has them."""
+        with self._storage.open(uri) as file:
+            if is_shard(uri):
+                yield ParquetFile(file).rows, 1.0
+                return
+            is_gzip, size = file.read(2) == b"\x1f\x8b", file.seek(0, io.SEEK_END)
+            file.seek(0)
+            head, rest = decode(cast(BinaryIO, gzip.GzipFile(fileobj=file)) if is_gzip else file, "")
+            # Counting lines is far cheaper than parsing, but wrong for a JSON array and for line breaks within quotes.
+            if not head.lstrip().startswith("[") and not any(line.count('"') % 2 for line in head.split("\n")[:-1]):
+                rows = 0
+                for block in chain([head], rest):
+                    rows += block.count("\n") - block.count("\n\n")
+                    yield rows, file.tell() / size
+                return
+        for rows, _ in enumerate(read_rows(self._storage, uri, choices=Choices(self._spec)), 1):
+            yield rows, 1.0
+
+    def _survey_shards(self, shards: Sequence[str]) -> None:
+        """Sample one shard, and assume that the others have its size until their own is known."""
+        sizes: list[float] = []
+        for uri in shards:
+            with _unless_damaged(), self._storage.open(uri) as file:
+                size = file.seek(0, io.SEEK_END)
+                file.seek(0)
+                if entries := self._sample(uri, file, size):
+                    self._density.add(entries, size)
+                    sizes = [size] * len(shards)
+                    break
+        for number, uri in enumerate(shards if sizes else ()):
+            if not number & (number - 1):  # at powers of two
+                self._publish(shards, sizes)
+            if not self._storage.is_web(uri):  # opening would download it
+                with _unless_damaged(), self._storage.open(uri) as file:
+                    sizes[number] = file.seek(0, io.SEEK_END)
+            progress()
+        self._publish(shards, sizes)
+
+    def _sample(self, uri: str, file: BinaryIO, size: int) -> float:
+        """Return the estimated entries of a shard."""
+        if not is_tar(uri):
+            return ParquetFile(file).rows
+        entries = items = 0
+        fraction = 1.0
+        for member in read_tar(file, 0, self._config.max_item_bytes, Choices(self._spec)):
+            entries, items = member.position + 1, items + (not isinstance(member.content, FileKind))
+            if file.tell() >= _SAMPLE_BYTES:
+                fraction = file.tell() / size
+                break
+        if not self._share.is_known:
+            self._share.add(items, entries)
+        return entries / fraction if items > 1 else 0.0
+
+    def _publish(self, shards: Sequence[str], sizes: Sequence[float]) -> None:
+        found, later = {}, 0.0
+        for uri, size in zip(reversed(shards), reversed(sizes), strict=False):
+            found[hash(uri)] = size, later
+            later += size
+        self._sizes = found
+
+
+class _Ratio:
+    """A ratio of two sums in which recent terms weigh more. It is 1 until a term is added."""
+
+    def __init__(self) -> None:
+        self._sums = (0.0, 0.0)
+
+    @property
+    def is_known(self) -> bool:
+        return self._sums[1] > 0
+
+    @property
+    def value(self) -> float:
+        numerator, denominator = self._sums
+        return numerator / denominator if denominator else 1.0
+
+    def add(self, numerator: float, denominator: float) -> None:
+        if denominator > 0:
+            self._sums = (self._sums[0] * 0.75 + numerator, self._sums[1] * 0.75 + denominator)
+
+
+def _place_of(index: int, skipped: str, cursor: str) -> tuple[str, int]:
+    """Return an item's shard, or "", and the index of its entry there or else in the manifest."""
+    state = json.loads(cursor or "{}")
+    if shard := state.get("shard", ""):
+        return shard, state["position"] // (1 if is_tar(shard) else ROW_POSITIONS)
+    return "", index + done_count(json.loads(skipped or "{}"))
+
+
+@contextmanager
+def _unless_damaged() -> Iterator[None]:
+    """Skip a file that is permanently unreadable."""
+    try:
+        yield
+    except UnavailableError:
+        raise
+    except (ZoofleetError, FormatError, UnreadableError, OSError, EOFError):
+        pass

@@ -1,0 +1,230 @@
+"""Measures what a large fleet and each way of submitting cost real schedulers and Redis.
+
+`idle` and `job` use simulated workers (`simulated_workers.py`). `ways` uses one real worker whose model costs nothing.
+Redis is configured as in the Helm chart. CPU time includes the schedulers' child processes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import itertools
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pyarrow as pa
+import redis
+from benchmarks.harness.cluster import free_port
+from benchmarks.harness.machine import Machine
+from benchmarks.queue.simulated_workers import MODEL
+from pyarrow import parquet
+
+from zoofleet import Classify, Client, Job, Manifest, Output, OutputFormat
+from zoofleet._local import child
+from zoofleet._local.redis_server import find_redis_server
+
+_IMAGE_BYTES = 110_000
+"""The mean size of an ImageNet photo."""
+
+_SHARD_IMAGES = 1000
+_WORKER = "import json, sys; from benchmarks.harness.noop_model import worker; worker(json.loads(sys.argv[1]))"
+
+
+class Rig:
+    """Redis and schedulers in a temporary folder, which `stack` removes."""
+
+    def __init__(self, stack: ExitStack, schedulers: int, *options: str) -> None:
+        self._stack = stack
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zoofleet-fleet-")))
+        self._outputs = itertools.count()
+        port, prefix = free_port(), f"{self.folder.as_uri()}/"
+        settings = ("--port", port, "--bind", "127.0.0.1", "--appendonly", "yes", "--save", "", "--dir", self.folder)
+        self.server = self.start("redis", find_redis_server(), *settings)
+        self.redis = stack.enter_context(redis.Redis("127.0.0.1", port))
+        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(schedulers)]
+        options += ("--redis-url", f"redis://127.0.0.1:{port}", "--uri-prefix", prefix, "--output-prefix", prefix)
+        options += ("--blob-uri", str(self.folder / "blobs"))
+        (self.folder / "blobs").mkdir()
+        self.schedulers = [
+            self.start("scheduler", sys.executable, "-m", "zoofleet", "scheduler", "--address", address, *options)
+            for address in self.addresses
+        ]
+        self.client = stack.enter_context(Client(self.addresses[0]))
+
+    def start(self, name: str, *command: object) -> psutil.Popen:
+        with (self.folder / f"{name}.log").open("ab") as log:
+            arguments = child.command(signal.SIGKILL, list(map(str, command)))
+            process = psutil.Popen(arguments, stdout=log, stderr=subprocess.STDOUT)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
+        return process
+
+    def start_simulated(self, count: int, item_seconds: float) -> None:
+        arguments = json.dumps([self.addresses, count, item_seconds])
+        self._wait_for(
+            count, self.start("workers", sys.executable, "-m", f"{__package__}.simulated_workers", arguments)
+        )
+
+    def start_real(self) -> None:
+        settings = {"schedulers": self.addresses, "seconds": 0, "max_inflight_items": 256}
+        settings |= {"uri_prefixes": [f"{self.folder.as_uri()}/"], "address": f"127.0.0.1:{free_port()}"}
+        self._wait_for(1, self.start("workers", sys.executable, "-c", _WORKER, json.dumps(settings)))
+
+    def _wait_for(self, count: int, process: psutil.Popen) -> None:
+        while process.poll() is None:
+            with suppress(redis.ConnectionError):
+                if self.redis.scard("{zoofleet}:workers") == count:
+                    time.sleep(6)  # until all are connected
+                    return
+            time.sleep(0.5)
+        raise SystemExit((self.folder / "workers.log").read_text())
+
+    @contextmanager
+    def measured(self) -> Iterator[dict[str, float]]:
+        """Yield a dict that afterwards has the block's seconds of wall time and of CPU time."""
+        used: dict[str, float] = {}
+        before = self._seconds()
+        yield used
+        used.update({name: seconds - before[name] for name, seconds in self._seconds().items()})
+
+    def _seconds(self) -> dict[str, float]:
+        seconds: dict[str, float] = Counter()
+        for name, process in (("redis", self.server), *(("schedulers", each) for each in self.schedulers)):
+            for each in (process, *process.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    seconds[name] += sum(each.cpu_times()[:4])
+        return {**seconds, "wall": time.monotonic()}
+
+    def run(self, uri: str, count: int, kind: OutputFormat | None, *, embed: bool = False) -> Job:
+        """Run a manifest job to its end, and check its counts."""
+        output = kind and Output(f"{self.folder.as_uri()}/out-{next(self._outputs)}", kind)
+        job = self.client.create_job(Manifest(uri), [Classify(MODEL, embed=embed)], output=output)
+        while not (job.output.end_time if job.output else job.end_time):
+            time.sleep(0.5)
+            job = self.client.get_job(job.name)
+        assert (job.committed_count, job.error_count) == (count, 0), job
+        assert job.output is None or job.output.written_count == count, job
+        return job
+
+    def upload(self, count: int) -> Job:
+        job = self.client.create_job([os.urandom(_IMAGE_BYTES)] * count, [Classify(MODEL)])
+        assert sum(result.error is None for result in self.client.read_results(job.name)) == count
+        return job
+
+    def photos(self, count: int) -> str:
+        """Return a folder of hard links to a few files."""
+        folder = self.folder / f"photos-{count}"
+        if not folder.exists():
+            folder.mkdir()
+            for number in range(count):
+                path, first = (folder / f"{each:08}.jpg" for each in (number, number - number % 10_000))
+                path.hardlink_to(first) if number % 10_000 else path.write_bytes(_image())
+        return f"{folder.as_uri()}/"
+
+    def listed(self, count: int) -> str:
+        files, path = min(count, 10_000), self.folder / f"list-{count}.csv"
+        folder = self.photos(files)
+        with path.open("w") as file:
+            file.write("uri,item_id\n")
+            file.writelines(f"{folder}{number % files:08}.jpg,image-{number:09}\n" for number in range(count))
+        return path.as_uri()
+
+    def shards(self, suffix: str, count: int, images: int = _SHARD_IMAGES, size: int = _IMAGE_BYTES) -> str:
+        """Return a pattern of hard links to one shard."""
+        folder = self.folder / f"{suffix}-{count}"
+        if not folder.exists():
+            folder.mkdir()
+            first, members = folder / f"00000.{suffix}", {f"{number:06}.jpg": _image(size) for number in range(images)}
+            if suffix == "tar":
+                with tarfile.open(first, "w", format=tarfile.USTAR_FORMAT) as archive:
+                    for name, data in members.items():
+                        info = tarfile.TarInfo(name)
+                        info.size = len(data)
+                        archive.addfile(info, io.BytesIO(data))
+            else:
+                rows = [{"bytes": data, "path": name} for name, data in members.items()]
+                parquet.write_table(pa.table({"image": rows}), first, row_group_size=100)
+            for number in range(1, count // images):
+                (folder / f"{number:05}.{suffix}").hardlink_to(first)
+        return f"{folder.as_uri()}/*.{suffix}"
+
+
+def _image(size: int = _IMAGE_BYTES) -> bytes:
+    return b"\xff\xd8\xff\xe0" + os.urandom(size - 4)
+
+
+def idle(options: argparse.Namespace) -> None:
+    """Print the CPU time of a fleet without work."""
+    print("| Workers | Schedulers | Schedulers, % of a core | Redis, % |\n|--:|--:|--:|--:|")
+    for workers, schedulers in itertools.product(options.workers, options.schedulers):
+        with ExitStack() as stack:
+            rig = Rig(stack, schedulers)
+            rig.start_simulated(workers, 0.001)
+            with rig.measured() as used:
+                time.sleep(20)  # one period of gRPC's keepalive
+            assert len(list(rig.client.list_workers())) == workers, "workers have timed out"
+            shares = (f"{100 * used[name] / used['wall']:.1f}" for name in ("schedulers", "redis"))
+            print(f"| {workers} | {schedulers} | {' | '.join(shares)} |", flush=True)
+
+
+def ways(options: argparse.Namespace) -> None:
+    """Print the CPU time per image of each way to submit."""
+    with ExitStack() as stack:
+        rig = Rig(stack, 1)
+        rig.start_real()
+        sources: dict[str, Callable[[int], str]] = {"List": rig.listed, "Folder": rig.photos}
+        sources |= {f"{suffix.title()} shards": partial(rig.shards, suffix) for suffix in ("tar", "parquet")}
+        formats = {"no output": None, "JSON Lines": OutputFormat.JSONL, "Parquet": OutputFormat.PARQUET}
+        formats |= {"Delta": OutputFormat.DELTA, "Parquet, embeddings": OutputFormat.PARQUET}
+        for kind in (OutputFormat.DELTA, OutputFormat.PARQUET):  # imports, and the model's pace
+            rig.run(rig.listed(2000), 2000, kind)
+        print("| Way | Mode | Images | Schedulers, µs | Redis, µs |\n|---|---|--:|--:|--:|")
+        for source, output in (("Upload", "no output"), *itertools.product(sources, formats)):
+            if not re.search(options.only, name := f"{source}, {output}"):
+                continue
+            is_slow = source == "Upload" or (source.endswith("shards") and not formats[output])
+            count = min(options.images, 3000) if is_slow else options.images
+            uri = "" if source == "Upload" else sources[source](count)
+            with rig.measured() as used:
+                job = rig.run(uri, count, formats[output], embed="embeddings" in output) if uri else rig.upload(count)
+            costs = (f"{1e6 * used[name] / count:.1f}" for name in ("schedulers", "redis"))
+            print(f"| {name} | {_mode(job)} | {count} | {' | '.join(costs)} |", flush=True)
+            rig.client.delete_job(job.name)
+
+
+def _mode(job: Any) -> str:
+    return str(getattr(getattr(job, "mode", None), "name", "items")).lower()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser("scripts/bench fleet", description=__doc__)
+    commands = parser.add_subparsers(required=True)
+    command = commands.add_parser("idle", help=idle.__doc__)
+    command.add_argument("--workers", type=int, nargs="+", default=[100, 1000])
+    command.add_argument("--schedulers", type=int, nargs="+", default=[1, 2])
+    command.set_defaults(run=idle)
+    command = commands.add_parser("ways", help=ways.__doc__)
+    command.add_argument("--images", type=int, default=30_000, help="a multiple of 1,000")
+    command.add_argument("--only", default="", metavar="REGEX", help="the ways to run, such as 'List, Parquet$'")
+    command.set_defaults(run=ways)
+    options = parser.parse_args()
+    print(Machine.here())
+    options.run(options)
+
+
+if __name__ == "__main__":
+    main()

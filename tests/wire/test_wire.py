@@ -84,7 +84,8 @@ def test_a_kind_fits_the_contract() -> None:
         for option in kind.options:
             if enum := options.fields_by_name[option.name].enum_type:
                 assert list(map(option.enum_name, option.choices)) == [value.name for value in enum.values[1:]]
-    assert {option.name for option in VIDEO_OPTIONS} == {*vision_pb2.VideoTaskOptions.DESCRIPTOR.fields_by_name}
+    options = {option.name for option in VIDEO_OPTIONS} | {"recording"}  # only jobs have it
+    assert options == {*vision_pb2.VideoTaskOptions.DESCRIPTOR.fields_by_name}
     assert {option.name for option in task.oneofs_by_name["options"].fields} == {kind.field for kind in TaskKind}
 
 

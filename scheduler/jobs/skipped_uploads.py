@@ -58,6 +58,8 @@ class SkippedUploads:
             ZoofleetError: the table's folder cannot be written.
         """
         output = self._spec.output
+        if output.prune_all:
+            raise InvalidArgumentError("prune_all is set for uploaded items; accepted: a manifest")
         if output.prune and not output.prune_scope:
             raise InvalidArgumentError("prune is set for uploaded items without prune_scope; accepted: their folders")
         if output.prune and self._inventory is not None:

@@ -48,6 +48,7 @@ _BATCH_BYTES: Final = 4 * 1024 * 1024
 """Bytes of items from which on a batch is staged."""
 
 _SHARD_LEVEL: Final = 4
+_TABLE_LEVEL: Final = 5
 _RESULT_FOLDERS: Final = 16
 _EARLIER_OUTPUTS: Final = 1000
 _FOLDER_CHARACTERS: Final = 4096
@@ -228,6 +229,8 @@ class Upload:
             self._choices.require_none("uploaded items", columns=not self._choices.is_typed, image=True, suffix=True)
         # After the spec's digest was taken, so that a repeated request matches even if the name has been replaced.
         await self._pin(self._spec)
+        if self._spec.output.format == DELTA:  # 0.4 lets errors replace successes, and refuses other columns
+            self._spec.feature_level = max(self._spec.feature_level, _TABLE_LEVEL)
         if not self._known and not self._spec.manifest_uri:
             await self._skipped.store_inventory(self._job_id)
         self._spec.skipped.update(self._skipped.counts)
@@ -277,6 +280,8 @@ class Upload:
             job.CopyFrom(self._spec)
             job.manifest_uri = uri
             self._has_shards = await check_manifest(storage, job, config)
+            if job.columns and job.output.format == DELTA:  # now they have types
+                await check_output(job, config, rows=False)
             if self._has_shards:  # 0.3 chooses other columns, and knows neither braces nor lists of shards
                 self._spec.feature_level = max(self._spec.feature_level, _SHARD_LEVEL)
         self._spec.manifest_uri = uri

@@ -20,11 +20,14 @@ from zoofleet.v1 import jobs_pb2, vision_pb2
 _PAGE_ITEMS: Final = 1024
 
 
-async def named_items(job: JobRecord, config: SchedulerConfig) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
+async def named_items(
+    job: JobRecord, config: SchedulerConfig, *, skips_errors: bool = False
+) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
     """Yield the id and source of every item of a job's manifest, including those that the job skipped as done.
 
     Raises:
-        DataLossError: the manifest has an invalid line or a damaged shard, which may stand for any items.
+        DataLossError: the manifest has an invalid line or a damaged shard, which may stand for any items, and
+            `skips_errors` is not set.
         ZoofleetError: the manifest cannot be read.
     """
     spec = jobs_pb2.Job()
@@ -40,6 +43,8 @@ async def named_items(job: JobRecord, config: SchedulerConfig) -> AsyncGenerator
             for item in reader.page:
                 error = from_status(status_pb2.Status.FromString(item.status)) if item.status else None
                 if error is not None and not isinstance(error, ItemTooLargeError):
+                    if skips_errors:
+                        continue
                     raise DataLossError(f"{reader.uri}: {error}")
                 yield item.item_id, item.source
             reader.drop(len(reader.page))

@@ -93,12 +93,10 @@ class OutputFile(io.BufferedIOBase):
         return data
 
 
-def index_of(
-    tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]], *, is_update: bool = False
-) -> DoneItems:
+def index_of(tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]], **options: Any) -> DoneItems:
     """Return `DoneItems`, whose memory is charged to the budget while it lives. Raises as it and `keep` do."""
     charge = _Charge()
-    done = DoneItems(tasks, map(charge.charged, outputs), is_update=is_update)
+    done = DoneItems(tasks, map(charge.charged, outputs), **options)
     weakref.finalize(done, id, charge)  # keeps the charge alive for as long
     return done
 

@@ -58,7 +58,7 @@ PAGE_BYTES: Final = 4 * 1024 * 1024
 
 
 async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerConfig) -> bool:
-    """Look whether a job's manifest can be read, as far as that shows at once.
+    """Look whether a job's manifest can be read, as far as that shows at once, and set its columns' types.
 
     Returns:
         Whether it seems to have shards or parts, which older schedulers read differently or not at all.
@@ -73,6 +73,8 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
     if is_brace_pattern(uri):
         return True
 
+    choices = Choices(job)
+
     def look() -> bool:
         if is_listing(uri):
             return any(is_shard(each) or is_list(uri) for each in islice(storage.list(uri), _CHECKED_FILES))
@@ -80,7 +82,7 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
             storage.open(uri).close()
             return True
         try:
-            next(read_manifest(storage, uri, 0, choices=Choices(job)), None)
+            next(read_manifest(storage, uri, 0, choices=choices), None)
         except (EmbeddedImagesError, ShardListError):
             return True
         return False
@@ -88,7 +90,10 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
     is_parquet = is_shard(uri) and not is_tar(uri) and not storage.is_web(uri)
     with suppress(TimeoutError, UnavailableError, ResourceExhaustedError):
         async with asyncio.timeout(_PARQUET_CHECK_SECONDS if is_parquet else _CHECK_SECONDS):
-            return await read_within_budget(config, job.tenant, look)
+            has_parts = await read_within_budget(config, job.tenant, look)
+            for column, typed in zip(job.columns, choices.columns, strict=True):
+                column.type = typed.to_proto().type
+            return has_parts
     return is_shard(uri)
 
 

@@ -8,12 +8,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from zoofleet._formats.delta_log import has_table
+from zoofleet._formats.delta_log import has_empty_column, has_table
 from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
-from zoofleet._formats.identity import Entry
+from zoofleet._formats.identity import Entry, model_name_of
+from zoofleet._formats.records import column_keys
 from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.folder_files import FolderFiles
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown, split_pattern
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError
@@ -32,8 +34,9 @@ def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator
 
     def read(uri: str) -> Iterator[Entry]:
         is_own = uri.rstrip("/") == job.output.uri and job.output.format == jobs_pb2.Output.FORMAT_DELTA
-        if not is_own or has_table(lambda name: storage.open(f"{job.output.uri}/{name}")):  # a first job has none yet
-            yield from read_output(uri, partial(open_output, storage), shown(uri), WITHIN_BUDGET)
+        folder = FolderFiles(storage, uri)
+        if not is_own or has_table(folder.open, folder.list):  # a first job has none yet
+            yield from read_output(uri, partial(open_output, storage), shown(uri), WITHIN_BUDGET, folder.list)
 
     return [read(uri) for uri in job.skip_done]
 
@@ -88,12 +91,16 @@ def done_items(job: jobs_pb2.Job, config: SchedulerConfig) -> DoneItems | None:
 
 def done_options(job: jobs_pb2.Job, config: SchedulerConfig) -> dict[str, Any]:
     """Return the keyword arguments of a job's `DoneItems`. Workers receive them as JSON. This may block."""
-    return {"is_update": _is_update(job)}
+    if job.output.format != jobs_pb2.Output.FORMAT_DELTA:
+        return {"is_update": _is_update(job)}
+    folder = FolderFiles(_storage_of(job, config), job.output.uri)
+    names, models = column_keys(tuple(column.name for column in job.columns)), list(map(model_name_of, job.tasks))
+    return {"is_update": True, "adds_columns": has_empty_column(folder.open, folder.list, WITHIN_BUDGET, names, models)}
 
 
 def _is_update(job: jobs_pb2.Job) -> bool:
-    """Return whether a job's results are merged into an earlier output: its table, or the client's `--out` folder."""
+    """Return whether a job's results are merged into the client's `--out` folder."""
     if job.HasField("output"):
-        return job.output.format == jobs_pb2.Output.FORMAT_DELTA
+        return False
     earlier = {uri.removesuffix(f"/{RESULTS_FILE}").rstrip("/") for uri in job.skip_done}
     return any(folder.rstrip("/") in earlier for folder in job.result_folders)

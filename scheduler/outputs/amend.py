@@ -33,7 +33,7 @@ from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
-_ERROR_KEYS: Final = ("item", "video", "frame", "model", "error")
+_ERROR_KEYS: Final = ("item", "video", "frame", "model", "model_name", "error")
 _CHUNK_BYTES: Final = 1024
 """Memory for the footer, per column and row group."""
 
@@ -127,11 +127,11 @@ def amend_folder(folder: Folder, job: JobRecord, index: int, part: Slice, frames
 
     for place, entry in enumerate(parts):
         if entry["error_count"]:
-            parts[place] = _without(folder, FORMATS[output_format].part_names(place), entry, is_replaced)
+            parts[place] = without_errors(folder, FORMATS[output_format].part_names(place), entry, is_replaced)
     folder.write(MANIFEST, with_parts(manifest, [*parts, made.entry | {"requeued": origin}]))
 
 
-def _without(folder: Folder, names: Sequence[str], entry: dict[str, Any], is_replaced: Test) -> dict[str, Any]:
+def without_errors(folder: Folder, names: Sequence[str], entry: dict[str, Any], is_replaced: Test) -> dict[str, Any]:
     """Remove the replaced errors from a part, and return its new entry in the manifest."""
     errors_name = names[-1]  # only COCO has several files: detections, images and errors
     remove = _parquet_without if errors_name.endswith(".parquet") else _lines_without

@@ -61,8 +61,14 @@ def checked_output(
     else:
         FORMATS[wanted].check(kinds)
     _check_scopes(output)
+    if output.prune_all and (output.prune_scope or not output.prune):
+        raise InvalidArgumentError("prune_all is set; accepted: only with prune, and without prune_scope")
     return jobs_pb2.Output(
-        uri=output.uri.rstrip("/"), format=wanted, prune=output.prune, prune_scope=output.prune_scope
+        uri=output.uri.rstrip("/"),
+        format=wanted,
+        prune=output.prune,
+        prune_scope=output.prune_scope,
+        prune_all=output.prune_all,
     )
 
 
@@ -80,32 +86,33 @@ def _check_scopes(output: jobs_pb2.Output) -> None:
         filters(pattern)
 
 
-async def check_output(spec: jobs_pb2.Job, config: SchedulerConfig) -> None:
+async def check_output(spec: jobs_pb2.Job, config: SchedulerConfig, *, rows: bool = True) -> None:
     """Check that a job's output can be written, as far as that shows within seconds.
 
     Args:
         spec: the job, with its tasks resolved.
         config: the scheduler's settings.
+        rows: whether to read a table's keys too.
 
     Raises:
-        AlreadyExistsError: the folder has the output of another job, other files, or a table with other columns.
+        AlreadyExistsError: the folder has the output of another job, other files, or a table with other types.
         InvalidArgumentError: the table is damaged, or a model is named twice for it.
-        FailedPreconditionError: the table is another writer's, or of a newer format.
+        FailedPreconditionError: the table is another writer's, or has a newer format or an unsupported feature.
         PermissionDeniedError, NotFoundError, ResourceExhaustedError: the folder cannot be written.
     """
     folder = Folder(Storage(config.output_prefixes).of(spec.tenant), spec.output.uri)
     with suppress(TimeoutError, UnavailableError):  # then it is tried until it can be written
         async with asyncio.timeout(_CHECK_SECONDS):
-            check = (lambda: _check_table(folder, spec)) if spec.output.format == DELTA else folder.check
+            check = (lambda: _check_table(folder, spec, rows=rows)) if spec.output.format == DELTA else folder.check
             await read_within_budget(config, spec.tenant, check)
 
 
-def _check_table(folder: Folder, spec: jobs_pb2.Job) -> None:
+def _check_table(folder: Folder, spec: jobs_pb2.Job, *, rows: bool) -> None:
     from zoofleet.scheduler.outputs.delta.table import Table
 
     try:
         folder.probe()
-        Table(folder, Layout.of_job(spec)).check(rows=True)
+        Table(folder, Layout.of_job(spec)).check(rows=rows)
     except (AlreadyExistsError, FailedPreconditionError, InvalidArgumentError) as error:
         raise type(error)(f"cannot write a table to {spec.output.uri[:200]!r}: {error}") from None
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 import json
 import re
 from contextlib import suppress
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.registry import FORMATS
 from zoofleet._serving.reading.budget import JSON_COPIES, require
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.folder_files import FolderFiles
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AlreadyExistsError,
@@ -33,18 +34,17 @@ _OWNER_BYTES: Final = 4096
 TABLE_FILES: Final = "_zoofleet"
 """The subfolder of a table for files other than its data. Delta's `VACUUM` spares names that begin with `_`."""
 
+SET_ASIDE: Final = "_set_aside-"
+"""Begins the names of parts that Redis has forgotten, until `salvage` has taken their results."""
 
-class Folder:
+
+class Folder(FolderFiles):
     """The folder of an output. Its methods block, and raise what those of `Storage` raise.
 
     Args:
         storage: what the operator allows.
         uri: the folder.
     """
-
-    def __init__(self, storage: Storage, uri: str) -> None:
-        self._storage = storage
-        self._uri = uri.rstrip("/")
 
     def write(self, name: str, data: bytes) -> None:
         """Write a file, which is complete or absent."""
@@ -56,10 +56,6 @@ class Folder:
             return True
         with self.open(name) as file:  # a request that was retried finds the file of its first attempt
             return file.read(len(data) + 1) == data
-
-    def open(self, name: str) -> BinaryIO:
-        """Open a file."""
-        return self._storage.open(f"{self._uri}/{name}")
 
     def read(self, name: str, copies: int = 4) -> bytes:
         """Return a file's content, and reserve `copies` times its size. Also raises as `require` does."""
@@ -90,6 +86,19 @@ class Folder:
         except (NotFoundError, ValueError, TypeError):
             return None
 
+    def set_aside(self, output_format: int, number: int, data: bytes | None = None) -> None:
+        """Copy a part that is about to be replaced, unless `data` is its content.
+
+        It exists if Redis was restored from a backup, and may have results that the job cannot repeat.
+        """
+        main, *others = FORMATS[output_format].part_names(number)
+        with suppress(NotFoundError):
+            if (found := self.read(main, 1)) != data:
+                prefix = f"{SET_ASIDE}{hashlib.sha256(found).hexdigest()[:16]}-"
+                self.write(prefix + main, found)
+                for name in others:
+                    self.write(prefix + name, self.read(name, 1))
+
     def drop_parts(self, output_format: int, first: int) -> None:
         """Delete the parts from a number on.
 
@@ -98,6 +107,7 @@ class Folder:
         """
         part_names = FORMATS[output_format].part_names
         while self._read(part_names(first)[0]) is not None:
+            self.set_aside(output_format, first)
             for name in part_names(first):
                 self._storage.delete(f"{self._uri}/{name}")
             first += 1
@@ -115,7 +125,7 @@ class Folder:
                 raise AlreadyExistsError(
                     f"{self._uri[:200]!r} has the output of another job: {name}; choose an empty folder"
                 )
-        if has_table(self.open):
+        if has_table(self.open, self.list):
             raise AlreadyExistsError(f"{self._uri[:200]!r} has a Delta table; use that format, or an empty folder")
         self.probe()
 

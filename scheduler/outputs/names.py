@@ -9,11 +9,14 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from zoofleet._formats.identity import item_key
+from zoofleet._formats.identity import covers_content, item_key
 from zoofleet.scheduler.outputs.folder import TABLE_FILES
 from zoofleet.v1 import vision_pb2
 
 ITEM_DIGITS: Final = 24
+
+UNREADABLE_MARK: Final = "\0"
+"""Precedes the id of a missing file in an inventory. If a link in its path is gone too, its source has another name."""
 
 
 def hashed(name: str) -> str:
@@ -64,6 +67,8 @@ class Inventory:
         name = source.name or item_id
         for each in {name, item_key(item_id, name), item_key(item_id, name, by_source=True)}:
             self.data += hashed(each).encode()
+        if name.startswith("file:") and not covers_content(source.version):
+            self.data += hashed(UNREADABLE_MARK + item_id).encode()
         self.count += 1
 
     def to_set(self) -> HashSet:

@@ -9,27 +9,39 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import require_deltalake
 from zoofleet._formats.done_items import done_count
 from zoofleet._formats.image_ids import ENTRY_KEY, ImageIds
+from zoofleet._media.discovery import FileKind
 from zoofleet._serving.faults import fault
 from zoofleet._serving.reading.budget import Account
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
-from zoofleet.errors import AlreadyExistsError, DataLossError, JobNotFoundError, UnavailableError, ZoofleetError
+from zoofleet.errors import (
+    AlreadyExistsError,
+    DataLossError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    JobNotFoundError,
+    NotFoundError,
+    UnavailableError,
+    ZoofleetError,
+)
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.amend import amend_folder
 from zoofleet.scheduler.outputs.checks import DELTA
-from zoofleet.scheduler.outputs.folder import MANIFEST, Folder
+from zoofleet.scheduler.outputs.folder import MANIFEST, SET_ASIDE, Folder
 from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.scheduler.outputs.parts import encode_manifest, encode_part
+from zoofleet.scheduler.outputs.salvage import can_salvage, salvage, set_aside_parts
 from zoofleet.scheduler.outputs.videos import FollowedJobs
-from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
+from zoofleet.scheduler.queue.output_state import Claim, Ending, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.reading.turns import budget_of, read_within_budget
@@ -39,10 +51,23 @@ from zoofleet.v1 import jobs_pb2, vision_pb2
 if TYPE_CHECKING:
     from zoofleet.scheduler.outputs.delta.sink import TableSink
 
-NamedItems = Callable[[JobRecord, SchedulerConfig], AsyncGenerator[tuple[str, vision_pb2.Source]]]
+
+class NamedItems(Protocol):
+    """Reads a job's manifest again, as `manifests.inventory.named_items` does."""
+
+    def __call__(
+        self, job: JobRecord, config: SchedulerConfig, *, skips_errors: bool = False
+    ) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
+        """Yield the id and source of every item."""
+
 
 _log: Final = logging.getLogger(__name__)
 _T = TypeVar("_T")
+
+_PERMANENT: Final = (AlreadyExistsError, DataLossError, FailedPreconditionError, InvalidArgumentError)
+"""Errors that end an output at once. Others, such as a full disk or expired credentials, are retried."""
+
+_ADOPTED: Final = "the output was already complete, as after a restore of Redis, so the job ended without changing it"
 
 _LOCK: Final = 6.0
 """Most seconds until another replica goes on with the output of one that was killed."""
@@ -58,7 +83,7 @@ class OutputWriter:
         queue: the queue that results are read from.
         store: the connection to Redis.
         config: the scheduler's limits and times.
-        named_items: reads a job's manifest, for `Output.prune`.
+        named_items: reads a job's manifest, for `Output.prune` and for new pass-through values.
     """
 
     def __init__(
@@ -93,6 +118,35 @@ class OutputWriter:
         if output is None or output.end:
             return
         try:
+            if not await self._adopt(claim, job, output):
+                await self._write(claim, job, output)
+        except _SinkError as failure:
+            is_permanent = isinstance(failure.error, _PERMANENT)
+            if is_permanent and job.spec.output.format == DELTA and not job.finished:
+                await self._queue.fail(job.job_id, failure.error)  # its results would have nowhere to go
+            await self._fail(claim, failure.error, is_permanent=is_permanent)
+
+    async def _adopt(self, claim: Claim, job: JobRecord, output: OutputRecord) -> bool:
+        """End an output, and its job, if the storage says that it is complete. Redis may have been restored."""
+        is_table = job.spec.output.format == DELTA
+        ending = await self._in_thread(job, lambda: self._table(job).completed() if is_table else self._completed(job))
+        if ending is None:
+            return False
+        if not job.finished:
+            await self._queue.cancel(job.job_id)
+        is_behind = not job.finished or output.written < job.results
+        await self._progress.end(claim, replace(ending, notes=[_ADOPTED] if is_behind else []))
+        self._videos.forget(job)
+        return True
+
+    def _completed(self, job: JobRecord) -> Ending | None:
+        manifest = self._folder(job).manifest()
+        if manifest is None or manifest.get("job") != job_name(job.job_id):
+            return None
+        return Ending(totals=(int(manifest["part_count"]), int(manifest["result_count"])))
+
+    async def _write(self, claim: Claim, job: JobRecord, output: OutputRecord) -> None:
+        try:
             part = await read_slice(self._queue, job, output.cursor, output.rule)
             frames = await self._videos.frames(job, output) if part.complete else None
         except JobNotFoundError:
@@ -100,22 +154,13 @@ class OutputWriter:
         except ZoofleetError as error:  # the blob store is away, or has lost some of them
             await self._fail(claim, error)
             return
-        try:
-            if not part.complete:
-                if job.spec.output.format == DELTA and not output.parts:  # the columns' types are known by now
-                    await self._in_thread(job, lambda: self._table(job).table.check())
-                # Twice as many: what is read in vain is never more than what is written.
-                await self._progress.wait_for(claim, min(2 * len(part.results) + 1, output.rule.results))
-            elif part.results or (frames is not None and frames.is_waiting) or _lacks_part(job, output):
-                await self._add_part(claim, job, output, part, frames)
-            else:
-                await self._finish(claim, job)
-        except _SinkError as failure:
-            is_table = job.spec.output.format == DELTA
-            is_permanent = isinstance(failure.error, AlreadyExistsError if is_table else DataLossError)
-            if is_permanent and is_table and not job.finished:  # its results would have nowhere to go
-                await self._queue.fail(job.job_id, failure.error)
-            await self._fail(claim, failure.error, is_permanent=is_permanent)
+        if not part.complete:
+            # Twice as many: what is read in vain is never more than what is written.
+            await self._progress.wait_for(claim, min(2 * len(part.results) + 1, output.rule.results))
+        elif part.results or (frames is not None and frames.is_waiting) or _lacks_part(job, output):
+            await self._add_part(claim, job, output, part, frames)
+        else:
+            await self._finish(claim, job)
 
     async def _add_part(
         self, claim: Claim, job: JobRecord, output: OutputRecord, part: Slice, frames: FramesInOrder | None
@@ -141,18 +186,41 @@ class OutputWriter:
 
     async def _finish(self, claim: Claim, job: JobRecord) -> None:
         entries = await self._progress.parts(job.job_id)
-        pruned, warning = 0, ""
+        ending = Ending()
         if job.spec.output.format == DELTA:
+            await self._refill(job)
             inventory, warning = await self._inventory(job)
-            pruned = await self._in_thread(job, lambda: self._table(job).finish(entries, inventory, self._inputs(job)))
+            ending = await self._in_thread(job, lambda: self._table(job).finish(entries, inventory, self._inputs(job)))
+            ending = replace(ending, prune_warning=warning or ending.prune_warning)
         elif not job.spec.output.amends:
-            await self._in_thread(job, lambda: self._write_manifest(job, entries))
-        await self._progress.end(claim, pruned, warning)
+            ending = await self._in_thread(job, lambda: self._write_manifest(job, entries))
+        await self._progress.end(claim, ending)
         if job.spec.output.prune and not job.spec.manifest_uri:
             with suppress(_SinkError):
                 await self._in_thread(job, lambda: self._folder(job).delete(inventory_name(job.job_id)))
         self._videos.forget(job)
         _log.info("%s: %d parts written to its output", job_name(job.job_id), len(entries))
+
+    async def _refill(self, job: JobRecord) -> None:
+        """Write the pass-through values of the items that a job skipped although they had new ones."""
+        is_needed = json.loads(job.skipped or "{}").get(FileKind.DONE_NEW_COLUMNS)
+        if not is_needed or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
+            return
+        from zoofleet.scheduler.outputs.delta.columns import Refill
+
+        sink, layout, numbers = self._table(job), Layout.of_job(job.spec), count()
+        values = Refill(layout)
+        try:
+            async with aclosing(self._named_items(job, self._config, skips_errors=True)) as items:
+                async for item_id, source in items:
+                    if not values.add(item_id, source):
+                        await self._in_thread(job, partial(sink.refill, next(numbers), values))
+                        values = Refill(layout)
+        except NotFoundError as error:  # the manifest is gone
+            raise _SinkError(DataLossError(f"the pass-through values cannot be read: {error}")) from error
+        except ZoofleetError as error:
+            raise _SinkError(error) from error
+        await self._in_thread(job, partial(sink.refill, next(numbers), values))
 
     async def _inventory(self, job: JobRecord) -> tuple[Inventory | None, str]:
         """Return all items that a job names if it is to prune; otherwise None, and why that is unexpected."""
@@ -213,16 +281,25 @@ class OutputWriter:
             last=part.last,
             layout=replace(Layout.of_job(job.spec), image_ids=image_ids),
         )
+        folder.set_aside(job.spec.output.format, output.parts, made.files[0].data)
         for file in reversed(made.files):  # the part itself comes last, so that it is never there without the others
             folder.write(file.name, file.data)
         return made.entry | image_ids.entry
 
-    def _write_manifest(self, job: JobRecord, entries: Sequence[Mapping[str, Any]]) -> None:
+    def _write_manifest(self, job: JobRecord, entries: Sequence[Mapping[str, Any]]) -> Ending:
         folder = self._folder(job)
         folder.take(job.job_id)
         folder.drop_parts(job.spec.output.format, len(entries))
         public = [{key: value for key, value in entry.items() if key != ENTRY_KEY} for entry in entries]
+        earlier = set_aside_parts(folder)
+        if salvaged := earlier if can_salvage(job.spec) else []:
+            public = salvage(folder, job, salvaged, public)
         folder.write(MANIFEST, encode_manifest(job.to_proto(), public))
+        for name in salvaged:
+            folder.delete(name)
+        if earlier and not salvaged and job.errors:
+            return Ending(notes=[f"the parts that were written before Redis lost results are named {SET_ASIDE}*"])
+        return Ending(totals=(len(public), sum(entry["result_count"] for entry in public)) if salvaged else ())
 
     async def _in_thread(self, job: JobRecord, work: Callable[[], _T]) -> _T:
         """Do work that blocks. What it reads back from the output counts against the readers' budget.
@@ -234,6 +311,8 @@ class OutputWriter:
         try:
             return await asyncio.to_thread(account.run, work)
         except ZoofleetError as error:
+            if isinstance(error, _PERMANENT) and job.spec.output.format == DELTA:
+                error.args = (f"cannot write the table: {error}",)
             raise _SinkError(error) from error
         except Exception as error:
             raise _SinkError(fault("writing an output")) from error

@@ -100,6 +100,7 @@ class OutputRecord:
         dropped: the position of the last result that is only in the output; 0 for none.
         pruned: the number of rows that were pruned.
         prune_warning: why none were.
+        notes: warnings for `Job.warnings`.
     """
 
     rule: PartRule
@@ -112,6 +113,7 @@ class OutputRecord:
     dropped: int = 0
     pruned: int = 0
     prune_warning: str = ""
+    notes: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, fields: Mapping[bytes, bytes]) -> OutputRecord | None:
@@ -130,6 +132,7 @@ class OutputRecord:
             dropped=int(fields.get(b"output:dropped", 0)),
             pruned=int(fields.get(b"output:pruned", 0)),
             prune_warning=fields.get(b"output:warning", b"").decode(),
+            notes=tuple(fields.get(b"output:notes", b"").decode().splitlines()),
         )
 
     def add_to(self, output: jobs_pb2.Output) -> None:
@@ -141,6 +144,20 @@ class OutputRecord:
             output.end_time.FromMilliseconds(self.end)
         if self.error is not None:
             output.error.CopyFrom(self.error)
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """How an output ended. The first three attributes are those of `OutputRecord`.
+
+    Attributes:
+        totals: the numbers of its parts and results, if Redis has counted others.
+    """
+
+    pruned: int = 0
+    prune_warning: str = ""
+    notes: Sequence[str] = ()
+    totals: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,9 +228,10 @@ class Progress:
         )
         return bool(outcome == b"GIVEN_UP")
 
-    async def end(self, claim: Claim, pruned: int = 0, prune_warning: str = "") -> None:
+    async def end(self, claim: Claim, ending: Ending) -> None:
         """End an output of which all is written, so that its job may expire."""
-        await self._store.run("output_end", claim.job_id, claim.token, pruned, prune_warning)
+        fields = (ending.pruned, ending.prune_warning, "\n".join(ending.notes), *ending.totals)
+        await self._store.run("output_end", claim.job_id, claim.token, *fields)
 
     async def parts(self, job_id: str) -> list[dict[str, Any]]:
         """Return what the manifest says of each part that is written."""

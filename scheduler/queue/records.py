@@ -200,6 +200,7 @@ class JobRecord:
             job.skipped[reason] += count
         if self.output is not None:
             self.output.add_to(job.output)
+            job.warnings.extend(self.output.notes)
         for field, milliseconds in (
             ("create_time", self.create),
             ("start_time", self.start),

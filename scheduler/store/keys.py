@@ -33,7 +33,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 them), output:wanted (results for which it waits),
                                 output:token (of who writes), output:error (Status),
                                 output:since (of the first failure), output:end,
-                                output:pruned (rows), output:warning (why none);
+                                output:pruned (rows), output:warning (why none),
+                                output:notes (warnings, one per line);
                                 if written results are dropped: output:room (bytes
                                 that may still be committed before `paused` becomes
                                 `output`), output:dropped (last dropped position)

@@ -82,7 +82,7 @@ SKU = {"source": "file:///a/1.jpg"}
             True,
         ),
         (record("1.jpg"), record("1.jpg", error=INVALID), True),
-        (record("file:///a/1.jpg", **SKU), unsourced("file:///a/1.jpg", error=INVALID), True),
+        (record("file:///a/1.jpg", **SKU), unsourced("file:///a/1.jpg", error={"type": "ItemTooLargeError"}), True),
         (record("1.jpg"), unsourced("1.jpg", error=INVALID), False),
         (unsourced("1.jpg"), record("1.jpg"), True),
         (unsourced("1.jpg", error=CANCELLED), record("1.jpg"), True),
@@ -96,6 +96,35 @@ def test_an_item_that_never_ran_keeps_its_result(tmp_path):
     new = [unsourced("1.jpg", error=CANCELLED), unsourced("2.jpg", error=CANCELLED)]
     new.append(unsourced("1.jpg", error=CANCELLED, source="file:///b/1.jpg"))
     assert merged(tmp_path, [record("1.jpg")], new, is_complete=False) == [record("1.jpg"), *new[1:]]
+
+
+def failure(item, error, **fields):
+    return {key: value for key, value in record(item, error=error, **fields).items() if key != "task"}
+
+
+@pytest.mark.parametrize("error", ["NotFoundError", "PermissionDeniedError", "UnavailableError", "InternalError"])
+def test_an_outage_replaces_no_result(tmp_path, error):
+    old = [record("1.jpg"), failure("2.jpg", INVALID)]
+    new = [failure(f"{number}.jpg", {"type": error}, version="") for number in (1, 2, 3)]
+    assert merged(tmp_path, old, new) == [*old, new[2]]
+
+
+def test_errors_of_a_job_that_ended_early_replace_no_success(tmp_path):
+    new = [failure("1.jpg", INVALID, version="2"), record("2.jpg", version="2")]
+    assert merged(tmp_path, [record("1.jpg"), record("2.jpg")], new, is_complete=False) == [record("1.jpg"), new[1]]
+
+
+def test_an_older_job_replaces_nothing_and_keys_of_other_tools_stay(tmp_path):
+    old = [record("1.jpg", _job_time=3000), record("2.jpg", _job_time=1000, reviewed=True)]
+    old.append(record("3.jpg", _job_time=10**15))  # from a wrong clock
+    store(tmp_path, old)
+    new = [record(f"{number}.jpg", version="2") for number in (1, 2, 3)]
+    with FolderResults(tmp_path, merges=True) as file:
+        file.expect_job("jobs/a", 2000)
+        for each in new:
+            file.write(each)
+    assert "kept the stored result for 1 " in file.warning
+    assert stored(tmp_path) == [old[0], new[1] | {"_job_time": 2000, "reviewed": True}, new[2] | {"_job_time": 2000}]
 
 
 def test_retrained_weights_replace_their_earlier_versions_only(tmp_path):

@@ -346,4 +346,5 @@ def _thumbnail(data):
 
 def _comparable(record):
     """Leave out what differs between two fresh runs."""
-    return {key: value for key, value in record.items() if key not in ("duration", "scores", "pixels", *FILE_KEYS)}
+    varying = ("duration", "scores", "pixels", "_job_time", *FILE_KEYS)
+    return {key: value for key, value in record.items() if key not in varying}

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 from urllib.parse import unquote
 
 import numpy as np
 from pyarrow import compute as pc
 
-from zoofleet._formats.delta_log import MANIFEST, Snapshot
+from zoofleet._formats.delta_log import JOB, MANIFEST, Snapshot
 from zoofleet._formats.identity import model_name_of
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import filters, split_pattern
 from zoofleet._wire.sources import folder_uri, uri_name
 from zoofleet.errors import NotFoundError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import KEY_COLUMNS, item_parts, keys_in, mask_of, of_models
-from zoofleet.scheduler.outputs.names import HashSet, Inventory, hashed
+from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
+from zoofleet.scheduler.outputs.names import ITEM_DIGITS, UNREADABLE_MARK, HashSet, Inventory, hashed
 from zoofleet.v1 import jobs_pb2
+
+_UNNAMED: Final = np.dtype([("item", f"S{ITEM_DIGITS}"), ("is_gone", np.bool_)])
+
+_LISTS: Final = f"{TABLE_FILES}/lists"
+"""Has the inventory of each list's last job that pruned, because a row names only the list that wrote it."""
 
 
 class Pruner:
@@ -27,9 +33,17 @@ class Pruner:
         spec: the job's spec.
         inventory: its items, from a complete listing.
         inputs: the files that its manifest may name.
+        folder: the table's folder.
+
+    Attributes:
+        others: after `gone`, the number of rows that a list does not name, and that stay because they are another's.
+        warning: after `gone`, why nothing is pruned; empty if that is not so.
     """
 
-    def __init__(self, spec: jobs_pb2.Job, inventory: Inventory, inputs: Storage) -> None:
+    def __init__(self, spec: jobs_pb2.Job, inventory: Inventory, inputs: Storage, folder: Folder) -> None:
+        self.others, self.warning = 0, ""
+        self._inventory = inventory
+        self._folder = folder
         self._spec = spec
         self._named = inventory.to_set()
         self._inputs = inputs
@@ -40,28 +54,60 @@ class Pruner:
             root, pattern = split_pattern(spec.manifest_uri)
             scopes = [(folder_uri(inputs.real_path(root)) if root.startswith("file:") else root) + pattern]
         self._scopes = [_matcher(scope) for scope in scopes]
+        self._own_list = f"{_LISTS}/{hashed(self._manifest)}"
 
-    def gone(self, snapshot: Snapshot) -> HashSet:
+    def gone(self, snapshot: Snapshot, newer_jobs: Any) -> HashSet:
         """Return the item parts of the keys whose rows are to be removed, for all models.
 
         Only rows of the job's own models are compared, because other models may take other files or pairs of them.
+        A job prunes nothing if one of `newer_jobs`, an Arrow array of names, has written rows of its kind.
         """
-        batches = (batch for file in snapshot.files for batch in snapshot.batches(file, KEY_COLUMNS))
-        return HashSet(map(self._gone_in, batches))
+        self.others, self.warning = 0, ""
+        unnamed = []
+        for rows in snapshot.scan(KEY_COLUMNS):
+            of_kind = mask_of(rows["video"].is_valid()) == self._spec.tasks[0].HasField("video")
+            if (of_kind & mask_of(pc.is_in(rows[JOB], newer_jobs))).any():
+                self.others, self.warning = 0, "a newer job has written to the table"
+                return HashSet([])
+            unnamed.append(self._unnamed_in(rows.filter(of_kind)))
+        found = np.concatenate([np.empty(0, _UNNAMED), *unnamed])
+        items, is_gone = found["item"], found["is_gone"]
+        if len(found) and not (self._is_listing or self._spec.output.prune_all):
+            is_shared = np.zeros(len(found), np.bool_)
+            for name in self._folder.list(f"{_LISTS}/*"):
+                named = Inventory(self._folder.read(name)).to_set().has(items)
+                is_gone, is_shared = (
+                    (is_gone | named, is_shared) if name == self._own_list else (is_gone, is_shared | named)
+                )
+            is_gone &= ~is_shared
+            self.others = int((~is_gone).sum())
+        return HashSet([items[is_gone]])
 
-    def _gone_in(self, rows: Any) -> Any:
+    def remember(self) -> None:
+        """Store which items a list names, once the job has pruned."""
+        if self.warning:
+            return
+        for name in list(self._folder.list(f"{_LISTS}/*")) if self._spec.output.prune_all else ():
+            self._folder.delete(name)
+        if not self._is_listing:
+            self._folder.write(self._own_list, bytes(self._inventory.data))
+
+    def _unnamed_in(self, rows: Any) -> Any:
         items = item_parts(keys_in(rows))
         own = of_models(rows, map(model_name_of, self._spec.tasks)) & mask_of(rows["source"].is_valid())
-        own &= mask_of(rows["video"].is_valid()) == self._spec.tasks[0].HasField("video")
-        places = np.flatnonzero(own & ~self._named.has(items))
-        sources = rows["source"].take(places).to_pylist()
+        is_unnamed = own & ~self._named.has(items)
+        rows, items = rows.filter(is_unnamed), items[is_unnamed]
+        sources, ids = rows["source"].to_pylist(), pc.coalesce(rows["video"], rows["item"], "").to_pylist()
         is_named = self._named.has(np.array(list(map(hashed, sources)), items.dtype))
-        is_listed = mask_of(pc.equal(rows[MANIFEST], self._manifest))[places] & bool(self._manifest)
-        is_gone = [
-            (listed or (not named and self._is_in_scope(source))) and not self._may_exist(source)
-            for source, named, listed in zip(sources, is_named, is_listed, strict=True)
+        is_unreadable = self._named.has(np.array([hashed(UNREADABLE_MARK + each) for each in ids], items.dtype))
+        is_listed = mask_of(pc.equal(rows[MANIFEST], self._manifest)) & bool(self._manifest)
+        found = np.empty(len(items), _UNNAMED)
+        found["item"] = items
+        found["is_gone"] = [
+            (listed or not named) and not self._may_exist(source) if self._is_in_scope(source) else listed
+            for source, named, listed in zip(sources, is_named, is_listed | self._spec.output.prune_all, strict=True)
         ]
-        return items[places[np.array(is_gone, np.bool_)]]
+        return found[~is_unreadable]
 
     def _is_in_scope(self, source: str) -> bool:
         return any(matches(source) for matches in self._scopes)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import numpy as np
@@ -41,7 +41,9 @@ def model_part(model: str) -> str:
 def keys_in(rows: Any) -> NDArray[np.bytes_]:
     """Return the keys of a record batch, shape (N,), or raise AlreadyExistsError if another writer has added rows."""
     check_keys(rows)
-    return np.array(rows[KEY].to_pylist(), f"S{ITEM_DIGITS + _MODEL_DIGITS}")
+    width = ITEM_DIGITS + _MODEL_DIGITS
+    keys = rows[KEY].cast(pa.binary(width))
+    return np.frombuffer(keys.buffers()[1] or b"", f"S{width}", len(keys), keys.offset * width)
 
 
 def item_parts(keys: NDArray[np.bytes_]) -> NDArray[np.bytes_]:
@@ -49,9 +51,24 @@ def item_parts(keys: NDArray[np.bytes_]) -> NDArray[np.bytes_]:
     return keys.astype(f"S{ITEM_DIGITS}")
 
 
-def names_in(rows: Any) -> list[str]:
-    """Return the item's id or the video's name of each row."""
-    return list(pc.coalesce(rows["video"], rows["item"], "").to_pylist())
+def name_keys(rows: Any) -> NDArray[np.bytes_]:
+    """Return the key that each row would have if its id alone identified it."""
+    names = pc.coalesce(rows["video"], rows["item"], "").to_pylist()
+    pairs = zip(names, rows[KEY].to_pylist(), strict=True)
+    return np.array([hashed(name) + key[ITEM_DIGITS:] for name, key in pairs], np.bytes_)
+
+
+def where(rows: Any, mask: Mask, test: Callable[[Any], Mask]) -> Mask:
+    """Return `mask & test(rows)`, and give the test only the rows of the mask."""
+    found = mask.copy()
+    if mask.any():
+        found[mask] = test(rows.filter(mask))
+    return found
+
+
+def with_column(rows: Any, name: str, values: Any) -> Any:
+    """Return a record batch with other values in a column."""
+    return rows.set_column(rows.schema.get_field_index(name), rows.schema.field(name), values)
 
 
 def mask_of(condition: Any) -> Mask:

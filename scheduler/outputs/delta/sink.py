@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import time
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import astuple
 from typing import Any
@@ -16,12 +17,16 @@ from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import JOB, KEY, MANIFEST, DataFile, Snapshot
 from zoofleet._formats.identity import ENTRY_KEYS, Entry, model_name_of
 from zoofleet._formats.parquet import batches_of
+from zoofleet._formats.precedence import conclusive_rows, keeps_stored, kept_notice
 from zoofleet._formats.records import attachment_of
+from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
 from zoofleet._wire.sources import uri_name
 from zoofleet.scheduler.outputs.amend import Requeued
+from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
+from zoofleet.scheduler.outputs.delta.history import END, collect_attachments, ended_jobs, newer_jobs
 from zoofleet.scheduler.outputs.delta.prune import Pruner
 from zoofleet.scheduler.outputs.delta.rows import (
     KEY_COLUMNS,
@@ -31,21 +36,24 @@ from zoofleet.scheduler.outputs.delta.rows import (
     keys_in,
     mask_of,
     model_part,
-    names_in,
+    name_keys,
     of_models,
+    where,
+    with_column,
 )
-from zoofleet.scheduler.outputs.delta.table import Change, Table
+from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
 from zoofleet.scheduler.outputs.log import Slice
-from zoofleet.scheduler.outputs.names import ITEM_DIGITS, HashSet, Inventory, hashed
+from zoofleet.scheduler.outputs.names import HashSet, Inventory
 from zoofleet.scheduler.outputs.parts import File, in_parallel, read_records
 from zoofleet.scheduler.outputs.videos import BREATH
+from zoofleet.scheduler.queue.output_state import Ending
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.v1 import jobs_pb2
 
 Part = Mapping[str, Any]
-"""What Redis keeps of a part: its data file, and whether it ended a commit."""
+"""What Redis keeps of a part: its data file, whether it ended a commit, and what that kept and made obsolete."""
 
 
 class TableSink:
@@ -65,6 +73,15 @@ class TableSink:
         self._succeeded = job.state == jobs_pb2.Job.STATE_SUCCEEDED
         self.table = Table(folder, self._layout, self._report)
 
+    def completed(self) -> Ending | None:
+        """Return how the job's output ended, if the table has its last transaction. Otherwise, check the table."""
+        if self.table.exists():
+            with self.table.snapshot() as snapshot:
+                if (pruned := ended_jobs(snapshot).get(job_name(self._job.job_id))) is not None:
+                    return Ending(pruned)
+        self.table.check()
+        return None
+
     def write_part(self, earlier: Sequence[Part], first: int, part: Slice, frames: FramesInOrder | None) -> Part:
         """Write a part's data file, and commit the waiting files if they are enough.
 
@@ -80,28 +97,59 @@ class TableSink:
         # An item that never ran keeps its row. For a video, such an error shows that it is incomplete.
         results = part.results if frames and not amends else part.stored
         file = self.table.write_file(self._batches(results, first, frames, last=part.last), f"part-{self._job.job_id}")
-        entry = {"file": astuple(file), "committed": True}
         if amends:
             requeued = Requeued(results, of_frames=frames is not None)
-            self.table.commit(self._name([file]), lambda now, change: self._amend(now, change, file, requeued))
-            return entry
+            name = self._name([file]) + END * part.last
+            self.table.delete(self._commit(name, lambda now, change: self._amend(now, change, file, requeued)).obsolete)
+            return {"file": astuple(file), "committed": True}
+        return self.add_file(earlier, file, waits=bool(frames) or part.last)
+
+    def add_file(self, earlier: Sequence[Part], file: DataFile, *, waits: bool = False) -> Part:
+        """Take a data file with the job's columns as the next part, and commit unless it `waits` for `finish`."""
         waiting = [*_uncommitted(earlier), file]
         # A commit reads all keys, so commits get rarer as the job grows. Videos are replaced whole, at the end.
-        if frames or part.last or 4 * len(waiting) <= len(earlier) - len(waiting):
-            return entry | {"committed": False}
-        self.table.commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
-        return entry
+        if waits or 4 * len(waiting) <= len(earlier) - len(waiting):
+            return {"file": astuple(file), "committed": False}
+        change = self._commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
+        # Obsolete files stay until the end, because a restored Redis may still count on them.
+        return {"file": astuple(file), "committed": True, "kept": change.kept_rows, "obsolete": change.obsolete}
 
-    def finish(self, parts: Sequence[Part], inventory: Inventory | None, inputs: Storage) -> int:
-        """Commit what is left of a job that has finished, and return the number of rows that were pruned."""
+    def refill(self, number: int, values: Refill) -> None:
+        """Give rows their new pass-through values. `number` tells the calls of one job apart."""
+        name = f"zoofleet/{job_name(self._job.job_id)}/columns-{number}"
+        self._commit(name, lambda now, change: values.plan(self.table, now, change, self._newer(now)))
+
+    def finish(self, parts: Sequence[Part], inventory: Inventory | None, inputs: Storage) -> Ending:
+        """Commit what is left of a job that has finished."""
         if self._job.spec.output.amends or not (parts or self._succeeded):
-            return 0
+            return Ending()
         self.table.ensure()
         waiting = _uncommitted(parts)
-        pruner = None if inventory is None else Pruner(self._job.spec, inventory, inputs)
-        return self.table.commit(
-            f"{self._name(waiting)}/end", lambda now, change: self._merge(now, change, waiting, pruner, is_last=True)
-        )
+        pruner = None if inventory is None else Pruner(self._job.spec, inventory, inputs, self.table.folder)
+
+        def plan(snapshot: Snapshot, change: Change) -> None:
+            self._merge(snapshot, change, waiting, pruner, is_last=True)
+            change.is_forced = bool(parts)  # marks the output as complete
+
+        change = self._commit(self._name(waiting) + END, plan)
+        self.table.delete([*change.obsolete, *(name for part in parts for name in part.get("obsolete", ()))])
+        collect_attachments(self.table)
+        kept = change.kept_rows + sum(part.get("kept", 0) for part in parts)
+        notes = [kept_notice(kept, job_name(self._job.job_id))] if kept else []
+        if pruner is not None:
+            pruner.remember()
+            if pruner.others:
+                notes.append(
+                    f"did not prune {pruner.others} of the table's rows that this manifest lacks, because they are "
+                    "from other inputs; if it lists the whole table, use --prune-all"
+                )
+        return Ending(change.note, pruner.warning if pruner else "", notes)
+
+    def _commit(self, name: str, plan: Callable[[Snapshot, Change], None]) -> Change:
+        return self.table.commit(name, plan, self._job.create)
+
+    def _newer(self, snapshot: Snapshot) -> Any:
+        return newer_jobs(snapshot, self._job.job_id, self._job.create)
 
     def _name(self, files: Sequence[DataFile]) -> str:
         """Name a transaction by its content: after Redis has lost results, parts of the same number may differ."""
@@ -126,7 +174,7 @@ class TableSink:
                 keys.append(key_of(entry.name, entry.model) if frames else key_of(*entry.identity))
                 if (attachment := attachment_of(result.outcome)) is not None:
                     column, path, content = attachment
-                    unique = f"{self._job.job_id}-{first + place:08d}-{name}"
+                    unique = f"{self._job.job_id}-{first + place:08d}-{zlib.crc32(content):08x}-{name}"
                     record[column] = f"{TABLE_FILES}/{path.replace('NAME', unique)}"
                     write_later(File(record[column], content))
                 yield record
@@ -153,29 +201,83 @@ class TableSink:
         present = {file.name for file in snapshot.files}
         staged = [file for file in staged if file.name not in present]
         added = (self._whole_videos if self._layout.of_frames else self._distinct)(snapshot, change, staged)
-        new = _NewRows(batch for file in added for batch in snapshot.batches(file, KEY_COLUMNS))
-        gone = pruner.gone(snapshot) if pruner else HashSet([])
+        newer = self._newer(snapshot)
+        added, new = self._admitted(snapshot, change, added, newer)
+        gone = pruner.gone(snapshot, newer) if pruner else HashSet([])
         reruns_errors = is_last and self._succeeded and bool(self._manifest or pruner)
 
         def select(rows: Any) -> Mask:
             keys = keys_in(rows)
             has_no_source = mask_of(rows["source"].is_null())
             same_input = mask_of(pc.equal(pc.fill_null(rows[MANIFEST], ""), self._manifest))
+            is_older = ~mask_of(pc.is_in(rows[JOB], newer))
             replaced = new.keys.has(keys) | (has_no_source & new.by_name.has(keys))
-            if self._manifest and len(new.without_source):  # ids are unique within a manifest
-                replaced |= same_input & new.without_source.has(_name_keys(rows))
+            # Ids are unique within a manifest, and a source that cannot be read may have another name or none.
+            by_id = same_input & is_older & bool(self._manifest)
+            replaced |= where(rows, by_id & ~conclusive_rows(rows), lambda some: new.by_name.has(name_keys(some)))
+            by_id &= bool(len(new.without_source))
+            replaced |= where(rows, by_id, lambda some: new.without_source.has(name_keys(some)))
             if reruns_errors:  # such as those of invalid lines, which have no identity
                 errors = has_no_source & mask_of(rows["error"].is_valid()) & mask_of(rows["video"].is_null())
-                earlier = mask_of(pc.not_equal(rows[JOB], job_name(self._job.job_id)))
+                earlier = is_older & mask_of(pc.not_equal(rows[JOB], job_name(self._job.job_id)))
                 replaced |= errors & same_input & earlier & of_models(rows, map(model_name_of, self._job.spec.tasks))
             pruned = gone.has(item_parts(keys)) & ~replaced
             change.note += int(pruned.sum())
             return replaced | pruned
 
-        self.table.remove_rows(snapshot, select, change)
-        change.added += added
-        own = f"/{self._job.job_id}-"  # after Redis has lost results, a new row may use the file of the one it replaces
-        change.obsolete = [name for name in change.obsolete if own not in name]
+        self._replace(snapshot, change, select, new, lambda: added)
+
+    def _replace(
+        self,
+        snapshot: Snapshot,
+        change: Change,
+        select: Callable[[Any], Mask],
+        new: _NewRows,
+        files: Callable[[], list[DataFile]],
+    ) -> None:
+        """Remove the rows that `select` chooses, then add `files` with those rows' values of other columns."""
+        with WITHIN_BUDGET.memory("the other columns of the replaced rows") as charge:
+            carried = Carried(self.table, snapshot, new.keys, new.by_name, charge)
+            self.table.remove_rows(snapshot, select, change, carried.look)
+            change.added += carried.into(files(), change)
+
+    def _new_rows(self, snapshot: Snapshot, files: Sequence[DataFile]) -> _NewRows:
+        batches = (batch for file in files for batch in snapshot.batches(file, KEY_COLUMNS))
+        return _NewRows(batches, ended_early=self._job.finished and not self._succeeded)
+
+    def _admitted(
+        self, snapshot: Snapshot, change: Change, files: list[DataFile], newer: Any
+    ) -> tuple[list[DataFile], _NewRows]:
+        """Return the files without the rows that `precedence` drops. One frame decides for its whole video."""
+        new = self._new_rows(snapshot, files)
+        if not len(new.inconclusive) and not len(newer):
+            return files, new
+        keys, names = [], []
+        for rows in snapshot.scan(KEY_COLUMNS):
+            stored, is_newer = keys_in(rows), mask_of(pc.is_in(rows[JOB], newer))
+            is_conclusive, is_match = conclusive_rows(rows), new.keys.has(stored)
+            conclusive = ~new.inconclusive.has(stored)
+            stays = keeps_stored(conclusive=conclusive, stored_conclusive=is_conclusive, stored_is_newer=is_newer)
+            keys.append(stored[is_match & stays])
+            # As in `_merge`, an error may only be recognizable by its id.
+            by_id = mask_of(pc.equal(rows[MANIFEST], self._manifest)) & ~is_match & (is_conclusive | is_newer)
+            found = name_keys(rows.filter(by_id & bool(len(new.unidentified))))
+            names.append(found[new.unidentified.has(found)])
+        kept_keys, kept_names = HashSet(keys), HashSet(names)
+
+        def is_dropped(rows: Any) -> Mask:
+            dropped = kept_keys.has(keys_in(rows))
+            return dropped | where(rows, _failed(rows) & ~dropped, lambda some: kept_names.has(name_keys(some)))
+
+        admitted = []
+        for file in files:
+            if (dropped := selected(snapshot, file, is_dropped)).any():
+                admitted += self.table.without(snapshot, file, dropped, change)
+                change.obsolete.append(file.name)
+                change.kept_rows += int(dropped.sum())
+            else:
+                admitted.append(file)
+        return admitted, self._new_rows(snapshot, admitted) if change.kept_rows else new
 
     def _distinct(self, snapshot: Snapshot, change: Change, staged: Sequence[DataFile]) -> list[DataFile]:
         """Return the files with one row per key. A job may name an item twice, such as by two paths."""
@@ -225,10 +327,8 @@ class TableSink:
             for file in staged:
                 for batch in snapshot.batches(file):
                     keys = pa.array(keys_of(batch), pa.string())
-                    rows = batch.set_column(batch.schema.get_field_index(KEY), KEY, keys).filter(keys.is_valid())
-                    manifests = pa.array([manifest] * rows.num_rows, pa.string())
-                    rows = rows.set_column(rows.schema.get_field_index(MANIFEST), MANIFEST, manifests)
-                    yield rows.select(self.table.schema.names).cast(self.table.schema)
+                    rows = with_column(batch, KEY, keys).filter(keys.is_valid())
+                    yield with_column(rows, MANIFEST, pa.array([manifest] * rows.num_rows, pa.string()))
 
         change.obsolete += [file.name for file in staged]
         return self.table.write_copy(batches(), change)
@@ -255,8 +355,10 @@ class TableSink:
                 key = found.get((entry.name, requeued.start_of(entry.name, entry.frame)))
                 yield key if key is None or entry.frame is not None else key_of(*entry.identity)
 
-        self.table.remove_rows(snapshot, select, change)
-        change.added += self._with_keys(snapshot, change, [staged], keys_of, manifest)
+        new = self._new_rows(snapshot, [staged])
+        self._replace(
+            snapshot, change, select, new, lambda: self._with_keys(snapshot, change, [staged], keys_of, manifest)
+        )
 
 
 class _NewRows:
@@ -266,26 +368,23 @@ class _NewRows:
         keys: their keys.
         by_name: the keys that they would have without a source, as some errors are.
         without_source: the keys of those that are such errors.
+        inconclusive: the keys of those that are not conclusive.
+        unidentified: the `by_name` of these.
     """
 
-    def __init__(self, batches: Iterator[Any]) -> None:
-        keys, by_name, without_source = [], [], []
+    def __init__(self, batches: Iterator[Any], *, ended_early: bool) -> None:
+        found: list[tuple[Any, ...]] = []
         for rows in batches:
-            own, names = keys_in(rows), _name_keys(rows)
-            keys.append(np.unique(own))
-            by_name.append(np.unique(names))
-            without_source.append(own[(own == names) & mask_of(rows["source"].is_null()) & _failed(rows)])
-        self.keys, self.by_name, self.without_source = HashSet(keys), HashSet(by_name), HashSet(without_source)
+            own, names = keys_in(rows), name_keys(rows)
+            no_source = (own == names) & mask_of(rows["source"].is_null()) & _failed(rows)
+            doubtful = ~conclusive_rows(rows, ended_early=ended_early)
+            found.append((np.unique(own), np.unique(names), own[no_source], own[doubtful], names[doubtful]))
+        sets = (HashSet(each[place] for each in found) for place in range(5))
+        self.keys, self.by_name, self.without_source, self.inconclusive, self.unidentified = sets
 
 
 def _failed(rows: Any) -> Mask:
     return mask_of(rows["error"].is_valid())
-
-
-def _name_keys(rows: Any) -> Any:
-    """Return the key that each row would have if its id alone identified it."""
-    pairs = zip(names_in(rows), rows[KEY].to_pylist(), strict=True)
-    return np.array([hashed(name) + key[ITEM_DIGITS:] for name, key in pairs], np.bytes_)
 
 
 def _uncommitted(parts: Sequence[Part]) -> list[DataFile]:

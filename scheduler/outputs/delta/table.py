@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import io
-import re
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -16,20 +15,28 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import KEY, DataFile, Snapshot, check_keys, first_commit, has_table, read_snapshot
+from zoofleet._formats.delta_log import (
+    JOB,
+    KEY,
+    MANIFEST,
+    DataFile,
+    Snapshot,
+    check_keys,
+    first_commit,
+    has_table,
+    read_snapshot,
+)
 from zoofleet._formats.identity import ENTRY_KEYS
 from zoofleet._formats.records import column_keys
 from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import KEY_COLUMNS, Mask, table_schema
-from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
+from zoofleet.scheduler.outputs.folder import Folder
 
 _FILE_BYTES: Final = 32 * 1024 * 1024
 """Bytes of rows in memory at which a rewritten file is split."""
 
 _ATTEMPTS: Final = 10
-_ATTACHMENTS: Final = ("label_map", "flow")
-_ATTACHMENT: Final = re.compile(rf"{TABLE_FILES}/(?:label_maps|flows)/[\w-][\w.-]{{,1024}}", re.ASCII)
 
 
 @dataclass(slots=True)
@@ -40,9 +47,11 @@ class Change:
         added: the data files that it adds.
         removed: those that it removes.
         note: a number that is stored with the transaction.
-        scratch: the files written for this attempt, which are deleted if another writer commits first.
-        obsolete: the files that are deleted after the commit.
+        scratch: the files written for this attempt, which are deleted unless it commits them.
+        obsolete: the job's data files that the table will never list, because copies have taken their place.
         removed_rows: the rows that it replaces or removes.
+        kept_rows: the job's results that it drops in favor of stored ones.
+        is_forced: whether to commit it even if it has no files.
     """
 
     added: list[DataFile] = field(default_factory=list)
@@ -51,6 +60,8 @@ class Change:
     scratch: list[str] = field(default_factory=list)
     obsolete: list[str] = field(default_factory=list)
     removed_rows: int = 0
+    kept_rows: int = 0
+    is_forced: bool = False
 
 
 class Table:
@@ -66,26 +77,35 @@ class Table:
         self.folder = folder
         self.schema = table_schema(layout)
         keys = column_keys(tuple(column.name for column in layout.columns))
-        self._untyped = {key for key, column in zip(keys, layout.columns, strict=True) if not column.type}
+        self._passed = dict(zip(keys, layout.columns, strict=True))
         self._report = report or (lambda *_: None)
+
+    def snapshot(self) -> AbstractContextManager[Snapshot]:
+        """Open the latest version."""
+        return read_snapshot(self.folder.open, self.folder.list, WITHIN_BUDGET)
+
+    def exists(self) -> bool:
+        """Return whether the folder has a table."""
+        return has_table(self.folder.open, self.folder.list)
 
     def check(self, *, rows: bool = False) -> bool:
         """Return whether the table exists. With `rows`, also look for rows of another writer.
 
         Raises:
-            AlreadyExistsError: the folder has other files, or the table has other columns or another writer's rows.
+            AlreadyExistsError: the folder has other files, or the table has another writer's rows, or a column that
+                cannot hold the job's values.
+            FailedPreconditionError: the table uses a Delta feature that Zoofleet cannot write.
         """
-        if not has_table(self.folder.open):
+        if not self.exists():
             other = self.folder.any_file()
             if other is None:
                 return False
-            if not has_table(self.folder.open):  # unless it was created just now
+            if not self.exists():  # unless it was created just now
                 raise AlreadyExistsError(f"it has {other[:200]!r}, but no Delta table; choose an empty folder")
-        with read_snapshot(self.folder.open, WITHIN_BUDGET) as snapshot:
-            self._check_columns(snapshot.schema)
-            for file in snapshot.files if rows else ():
-                for batch in snapshot.batches(file, [KEY]):
-                    check_keys(batch)
+        with self.snapshot() as snapshot:
+            self._changed_columns(snapshot)
+            for batch in snapshot.scan([KEY]) if rows else ():
+                check_keys(batch)
         return True
 
     def ensure(self) -> None:
@@ -93,28 +113,40 @@ class Table:
         if not self.check() and not self.folder.create(*first_commit(self.schema)):
             self.check()
 
-    def _check_columns(self, found: pa.Schema) -> None:
-        ours, theirs = ({each.name: each.type for each in schema} for schema in (self.schema, found))
-        for name in (*ours, *theirs):
-            if name not in theirs:
-                problem = f"it lacks the job's column {name!r}"
-            elif name not in ours:
-                problem = f"it has the column {name[:200]!r}, which the job lacks"
-            elif ours[name] != theirs[name] and name not in self._untyped:
-                problem = f"its column {name!r} has the type {theirs[name]}, but the job's has {ours[name]}"
-            else:
+    def _changed_columns(self, snapshot: Snapshot) -> tuple[list[pa.Field], list[pa.Field]]:
+        """Return the job's columns that the table lacks, and those that it must widen. Raises as `check`."""
+        snapshot.check_writable()
+        theirs = {each.name.lower(): each for each in snapshot.schema}
+        absent, wider = [], []
+        for ours in self.schema:
+            found, column = theirs.get(ours.name.lower()), self._passed.get(ours.name)
+            if column is not None and not column.type:
                 continue
-            raise AlreadyExistsError(
-                f"{problem}; pass the table's pass-through columns with --column NAME:TYPE, or choose an empty folder"
-            )
+            if found is None and ours.name not in (*ENTRY_KEYS, KEY, JOB, MANIFEST):
+                absent.append(ours)
+            elif found is None or found.name != ours.name:
+                problem = (
+                    "lacks the column" if found is None else f"has {found.name!r}, which differs only in case from"
+                )
+                raise AlreadyExistsError(f"it {problem} {ours.name!r}; rename a column, or choose an empty folder")
+            elif column is not None and _widens(found.type, ours.type):
+                wider.append(ours)
+            elif found.type != ours.type and not (column is not None and _holds(found.type, ours.type)):
+                remedy = f"pass the table's type with --column {column.name}:TYPE" if column else "restore its type"
+                raise AlreadyExistsError(
+                    f"its column {ours.name!r} has the type {found.type!s:.200}, but the job's has {ours.type}; "
+                    f"{remedy}, or choose an empty folder"
+                )
+        return absent, wider
 
     def write_file(self, batches: Iterable[Any], prefix: str) -> DataFile:
         """Write record batches as a data file, whose name is a prefix and a hash of its content."""
-        rows = pa.Table.from_batches(batches, self.schema)
+        batches = list(batches)
+        rows = pa.Table.from_batches(batches, None if batches else self.schema)
         # Keys come last, next to the footer, so that reading ahead in a bucket does not fetch the whole file.
         last = dict.fromkeys((*ENTRY_KEYS, *KEY_COLUMNS))
         rows = rows.select([*(name for name in rows.column_names if name not in last), *last])
-        texts = [each.name for each in self.schema if each.type == pa.string()]
+        texts = [each.name for each in rows.schema if each.type == pa.string()]
         buffer = io.BytesIO()
         parquet.write_table(rows, buffer, use_dictionary=texts)
         data = buffer.getvalue()
@@ -131,69 +163,122 @@ class Table:
             group.clear()
         return files
 
-    def without(self, snapshot: Snapshot, file: DataFile, dropped: Mask, change: Change) -> list[DataFile]:
-        """Write a copy of a data file without some rows, whose label maps and flows become obsolete."""
+    def without(
+        self,
+        snapshot: Snapshot,
+        file: DataFile,
+        dropped: Mask,
+        change: Change,
+        look: Callable[[Any], None] | None = None,
+    ) -> list[DataFile]:
+        """Write a copy of a data file without some rows. `look` is given those rows."""
 
         def kept() -> Iterator[Any]:
             start = 0
             for batch in snapshot.batches(file):
                 mask, start = dropped[start : start + batch.num_rows], start + batch.num_rows
-                for column in _ATTACHMENTS:
-                    names = batch[column].filter(mask).drop_null().to_pylist()
-                    change.obsolete += filter(_ATTACHMENT.fullmatch, names)
-                yield batch.filter(~mask).select(self.schema.names).cast(self.schema)
+                if look is not None and mask.any():
+                    look(batch.filter(mask))
+                yield batch.filter(~mask)
 
-        return self.write_copy(kept(), change)
+        return [] if dropped.all() and look is None else self.write_copy(kept(), change)
 
-    def remove_rows(self, snapshot: Snapshot, select: Callable[[Any], Mask], change: Change) -> None:
+    def remove_rows(
+        self,
+        snapshot: Snapshot,
+        select: Callable[[Any], Mask],
+        change: Change,
+        look: Callable[[Any], None] | None = None,
+    ) -> None:
         """Rewrite each data file of which `select` chooses rows. It is given record batches of `KEY_COLUMNS`."""
         for file in snapshot.files:
-            dropped = np.concatenate([np.zeros(0, np.bool_), *map(select, snapshot.batches(file, KEY_COLUMNS))])
-            if dropped.any():
-                change.added += self.without(snapshot, file, dropped, change)
+            if (dropped := selected(snapshot, file, select)).any():
+                change.added += self.without(snapshot, file, dropped, change, look)
                 change.removed.append(file)
                 change.removed_rows += int(dropped.sum())
 
-    def commit(self, transaction: str, plan: Callable[[Snapshot, Change], None]) -> int:
-        """Commit a change once, however often this is called, and return its `note`.
+    def commit(self, transaction: str, plan: Callable[[Snapshot, Change], None], time: int = 0) -> Change:
+        """Commit a change once, however often this is called, and return it. A repeated call has only its `note`.
+
+        The table first gets the job's columns, in a commit of its own.
 
         Args:
             transaction: names the change.
             plan: fills in the change for a version. It is called again if another writer commits first.
+            time: the job's creation time, in milliseconds, which is stored with the transaction.
 
         Raises:
             AbortedError: other writers came first every time.
         """
         for _ in range(_ATTEMPTS):
             change = Change()
-            with read_snapshot(self.folder.open, WITHIN_BUDGET) as snapshot:
-                if (note := snapshot.transaction(transaction)) is not None:
-                    return note
+            with self.snapshot() as snapshot:
+                if transaction in snapshot.transactions:
+                    return Change(note=snapshot.transactions[transaction][0])
                 try:
-                    self._check_columns(snapshot.schema)
-                    plan(snapshot, change)
+                    altered = self._altered(snapshot, change)
+                    if not altered:
+                        plan(snapshot, change)
                 except ZoofleetError:
-                    self._delete(change.scratch)
+                    self.delete(change.scratch)
                     raise
-                if not change.added and not change.removed:
-                    self._delete(change.obsolete)
-                    return change.note
-                commit, *checkpoint = snapshot.next_commit(change.added, change.removed, transaction, change.note)
-            if self.folder.create(*commit):
-                self._report("committed", change)
-                with suppress(ZoofleetError):  # the commit is valid without it
-                    for name, data in checkpoint:
-                        self.folder.write(name, data)
-                self._delete(change.obsolete)
-                return change.note
-            self._report("conflict", change)
-            self._delete(change.scratch)
+                if not (altered or change.added or change.removed or change.is_forced):
+                    self.delete(change.scratch)
+                    return change
+                commit, *checkpoint = altered or snapshot.next_commit(
+                    change.added, change.removed, (transaction, change.note, time)
+                )
+            if not self.folder.create(*commit):
+                self._report("conflict", change)
+                self.delete(change.scratch)
+                continue
+            self._report("committed", change)
+            with suppress(ZoofleetError):  # the commit is valid without it
+                for name, data in checkpoint:
+                    self.folder.write(name, data)
+            self.delete(set(change.scratch) - {file.name for file in change.added})
+            if not altered:
+                return change
         raise AbortedError(f"other writers changed the table during each of {_ATTEMPTS} commits")
 
-    def _delete(self, names: Sequence[str]) -> None:
-        with suppress(ZoofleetError):  # no version of the table needs them
+    def _altered(self, snapshot: Snapshot, change: Change) -> list[tuple[str, bytes]]:
+        """Return the files of a version that brings the table's columns closer to the job's; none if they fit."""
+        absent, wider = self._changed_columns(snapshot)
+        if not wider:
+            return snapshot.with_columns(absent) if absent else []
+        types = {each.name: each.type for each in wider}
+        schema = pa.schema(each.with_type(types.get(each.name, each.type)) for each in snapshot.schema)
+        try:
+            change.added = self.write_copy((batch.cast(schema) for batch in snapshot.scan()), change)
+        except pa.ArrowInvalid as error:
+            raise AlreadyExistsError(
+                f"its column {wider[0].name!r} cannot hold fractions without rounding its integers ({error}); "
+                "pass the fractions under another name"
+            ) from None
+        return snapshot.with_schema(schema, change.added)
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete files that no version of the table needs, as far as possible."""
+        with suppress(ZoofleetError):
             for name in names:
                 self.folder.delete(name)
+
+
+def selected(snapshot: Snapshot, file: DataFile, select: Callable[[Any], Mask]) -> Mask:
+    """Return which rows of a data file a function of their `KEY_COLUMNS` chooses."""
+    return np.concatenate([np.zeros(0, np.bool_), *map(select, snapshot.batches(file, KEY_COLUMNS))])
+
+
+def _widens(narrow: pa.DataType, wide: pa.DataType) -> bool:
+    """Return whether two types are of integers and of doubles, or lists of these."""
+    if pa.types.is_list(narrow) and pa.types.is_list(wide):
+        return _widens(narrow.value_type, wide.value_type)
+    return bool(pa.types.is_integer(narrow) and wide == pa.float64())
+
+
+def _holds(stored: pa.DataType, ours: pa.DataType) -> bool:
+    """Return whether a table's column can take the job's values of another type. A cast checks each of them."""
+    return _widens(ours, stored) or bool(pa.types.is_integer(stored) and pa.types.is_integer(ours))
 
 
 def _groups(batches: Iterable[Any]) -> Iterator[list[Any]]:

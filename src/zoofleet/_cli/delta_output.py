@@ -16,6 +16,7 @@ import typer
 from zoofleet import Client, Output
 from zoofleet._cli.console import escape, stderr
 from zoofleet._cli.inputs import Selection
+from zoofleet._cli.reports import wait_for_output
 from zoofleet._media.sources import unreadable
 from zoofleet._wire.sources import folder_uri
 from zoofleet.errors import AlreadyExistsError, JobNotFoundError
@@ -61,6 +62,6 @@ def in_turn(client: Client, queue: Callable[[], _T]) -> _T:
                 raise
             stderr().print(f"Waiting for {owner[1]}, which is still writing to the table.", soft_wrap=True)
             try:
-                client.wait_output(owner[1])
+                wait_for_output(client, owner[1])
             except JobNotFoundError:  # it is another tenant's
                 raise error from None

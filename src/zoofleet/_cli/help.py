@@ -16,7 +16,8 @@ MAX_UNGROUPED: Final = 12
 PANELS: Final = {
     "Options": "--model --out --json --plots --like --precision",
     "Input": "--manifest --skip-done --secret --tls-fingerprint --annotations --limit --size",
-    "Output": "--annotate --annotate-limit --output-uri --output-format --prune --roll-interval --retention --webhook "
+    "Output": "--annotate --annotate-limit --output-uri --output-format --prune --prune-all "
+    "--roll-interval --retention --webhook "
     "--webhook-secret --webhook-outages --pictures --picture-retention --baseline",
     "Load": "--mode --concurrency --rate --arrivals --streams --job-items --duration --count --warmup --timeout",
     **dict.fromkeys(("Classification", "Detection", "Clips and flow"), ""),  # from the table of task options

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 _SHOWN_ERRORS: Final = 20
 
 _POLL_SECONDS: Final = 0.5
+_SLOW_OUTPUT_SECONDS: Final = 5.0
 
 _SKIP_HINTS: Final = {
     "video": " (pass --frame-step 1 to analyze the videos instead)",
@@ -29,6 +31,11 @@ _SKIP_HINTS: Final = {
 
 def wait_notice(job: Job) -> str:
     """Return why a job waits and what to do about it, as markup. Empty if it only waits for its turn."""
+    if job.output is not None and job.output.error is not None and job.output.end_time is None:
+        return (
+            f"[yellow]waiting: the output cannot be written yet: {escape(str(job.output.error))}[/]\n  → The scheduler "
+            f"retries until its --output-timeout. To abandon the output, run 'zoofleet jobs delete {job.name}'."
+        )
     if job.wait_reason is None:
         return ""
     reason, remedy = str(job.wait_reason), ""
@@ -58,6 +65,18 @@ class WaitNotices:
         if notice and notice != self._last:
             self._last = notice
             stderr().print(notice, soft_wrap=True)
+
+
+def wait_for_output(client: Client, name: str, notices: WaitNotices | None = None) -> Job:
+    """Wait as `Client.wait_output` does, and print why if that takes long."""
+    notices, pause, slow_from = notices or WaitNotices(), 0.02, time.monotonic() + _SLOW_OUTPUT_SECONDS
+    while (job := client.get_job(name)).output is not None and not (job.finished and job.output.end_time):
+        notices.show(job)
+        if job.finished and job.output.error is None and time.monotonic() > slow_from:
+            slow_from = float("inf")
+            stderr().print(f"waiting: {name} has finished, and the scheduler is still writing its output")
+        time.sleep(pause := min(1.5 * pause, _POLL_SECONDS))
+    return job
 
 
 class JobMonitor:

@@ -126,6 +126,9 @@ def submit(
     prune: Annotated[
         bool, typer.Option("--prune", help="With --output-format delta, remove the rows of items that are gone.")
     ] = False,
+    prune_all: Annotated[
+        bool, typer.Option("--prune-all", help="Like --prune, for a --manifest that lists the whole table.")
+    ] = False,
     annotate: Annotated[
         bool | None,
         typer.Option(
@@ -207,6 +210,9 @@ def submit(
     from zoofleet._cli.results.parquet_copy import can_write_parquet, warn_if_outdated, write_parquet
     from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
 
+    if prune_all and not manifest:
+        raise typer.BadParameter("--prune-all needs --manifest")
+    prune |= prune_all
     is_table = output_format is _OutputFormat.DELTA
     if (is_table or prune) and not (is_table and output_uri):
         raise typer.BadParameter("a Delta table, and --prune, need both --output-format delta and --output-uri")
@@ -215,7 +221,9 @@ def submit(
     job_options: dict[str, Any] = {
         "tenant": tenant,
         "priority": priority,
-        "output": Output(to_uri(output_uri), OutputFormat[output_format.name], prune=prune) if output_uri else None,
+        "output": Output(to_uri(output_uri), OutputFormat[output_format.name], prune=prune, prune_all=prune_all)
+        if output_uri
+        else None,
         "deadline": deadline_at(deadline) if deadline else None,
         "max_error_share": max_error_share,
         "max_item_retries": retries,

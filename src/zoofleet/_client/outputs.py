@@ -9,14 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, overload
 from urllib.parse import unquote_to_bytes
 
-from zoofleet._formats.delta_log import Opener
+from zoofleet._formats.delta_copy import Lister, Opener
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 
 if TYPE_CHECKING:
     import pandas as pd
     import pyarrow as pa
-
-    from zoofleet._formats.output_tables import Lister
 
 
 @overload
@@ -70,7 +68,19 @@ def read_output(
             table = OutputReader(*files(folder), columns).file(name)
     except (NotFoundError, InvalidArgumentError, FailedPreconditionError, PermissionDeniedError) as error:
         raise type(error)(f"cannot read the output {os.fspath(uri)!r}: {error}") from None
-    return table.to_pandas() if as_pandas else table
+    return _to_pandas(table) if as_pandas else table
+
+
+def _to_pandas(table: pa.Table) -> pd.DataFrame:
+    """Convert a table. Integer columns with nulls get a nullable type, because floats would round large IDs."""
+    import pandas as pd
+    import pyarrow as pa
+
+    frame = table.to_pandas(integer_object_nulls=True)
+    for name, values in zip(table.column_names, table.columns, strict=True):
+        if pa.types.is_integer(values.type) and values.null_count:
+            frame[name] = pd.array(frame[name], "Int64")
+    return frame
 
 
 def _on_disk(location: str) -> tuple[Opener, Lister]:

@@ -107,7 +107,9 @@ def read_done(paths: Sequence[Path | AnnotatedOutput], tasks: Sequence[vision_pb
 
 
 def _entries_in(path: Path | AnnotatedOutput) -> Iterator[Entry]:
-    return path.entries() if isinstance(path, AnnotatedOutput) else read_output(str(path), _open, repr(str(path)))
+    if isinstance(path, AnnotatedOutput):
+        return path.entries()
+    return read_output(str(path), _open, repr(str(path)), lister=lambda pattern: glob.glob(pattern, root_dir=path))  # noqa: PTH207
 
 
 def _open(path: str) -> BinaryIO:

@@ -19,6 +19,7 @@ from zoofleet._formats.identity import (
     may_be_location,
     model_name_of,
     row_of,
+    without_columns,
 )
 from zoofleet._formats.whole_videos import whole_results
 from zoofleet._media.discovery import FileKind
@@ -27,7 +28,7 @@ from zoofleet.v1 import vision_pb2
 
 _DONE: Final = FileKind.DONE
 _DONE_BY_NAME: Final = FileKind.DONE_BY_NAME
-DONE_REASONS: Final = (_DONE, _DONE_BY_NAME)
+DONE_REASONS: Final = (_DONE, _DONE_BY_NAME, FileKind.DONE_NEW_COLUMNS)
 
 _SHIFT: Final = 48
 _BUCKETS: Final = 1 << (64 - _SHIFT)
@@ -56,14 +57,23 @@ class DoneItems:
         outputs: the results of each output.
         is_update: whether the job's results are merged into one of them. A row that has moved in its shard then runs
             again, because the row number in its `item` would be wrong.
+        adds_columns: None unless the job's output is a table, whose rows get other pass-through values without a rerun.
+            Otherwise, whether the job has a column that is new to the table. If not, a changed value reruns an item
+            that has no version, because it may be the only sign of a change.
 
     Raises:
         ZoofleetError: what reading the outputs raises.
     """
 
     def __init__(
-        self, tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]], *, is_update: bool = False
+        self,
+        tasks: Sequence[vision_pb2.Task],
+        outputs: Iterable[Iterable[Entry]],
+        *,
+        is_update: bool = False,
+        adds_columns: bool | None = None,
     ) -> None:
+        self._adds_columns = adds_columns
         self._is_update = is_update
         # Releases up to 0.3 recorded custom weights only by their digest.
         self._tasks = [(task_digest(task), model_name_of(task), task.model, _is_early(task)) for task in tasks]
@@ -95,6 +105,11 @@ class DoneItems:
                 continue
             if not item_id and self._fresh.has(("", model, name, version, digest, "")):
                 continue
+            content, is_table = without_columns(version), self._adds_columns is not None
+            may_differ = is_table and (content or self._adds_columns or not version)
+            if may_differ and self._fresh.has((key, model, name, content, digest, row)):
+                reason = FileKind.DONE_NEW_COLUMNS if has_columns(version) else reason
+                continue
             # A record without a source counts only if no other record tells more, and if it lacks no columns.
             if not (is_early and self._by_name.values) or has_columns(version) or self._sourced.has((key, model)):
                 return None
@@ -118,6 +133,9 @@ class DoneItems:
                 # The record does not say whether the user chose the id.
                 alias = "" if name.isdecimal() else item_key(name, source, by_source=True)
                 aliases.append(hash((alias, model, source, version, digest, row)))
+                aliased.append(len(fresh))
+            if self._adds_columns is not None and not error and has_columns(version):
+                aliases.append(hash((key, model, source, without_columns(version), digest, row)))
                 aliased.append(len(fresh))
             identities.append(hash((key, model)))
             names.append(hash((name, model)))

@@ -8,6 +8,7 @@ from contextlib import suppress
 from itertools import count
 from typing import BinaryIO, Final
 
+from zoofleet._formats.delta_copy import Lister
 from zoofleet._formats.delta_log import has_table, read_entries
 from zoofleet._formats.guard import UNLIMITED, Guard
 from zoofleet._formats.identity import Entry
@@ -38,7 +39,9 @@ Opener = Callable[[str], BinaryIO]
 """Opens a path or URI. It raises NotFoundError if there is no such file, and otherwise only errors of Zoofleet."""
 
 
-def read_output(location: str, opener: Opener, shown: str, guard: Guard = UNLIMITED) -> Iterator[Entry]:
+def read_output(
+    location: str, opener: Opener, shown: str, guard: Guard = UNLIMITED, lister: Lister = lambda _: ()
+) -> Iterator[Entry]:
     """Yield the results of an output.
 
     Args:
@@ -46,6 +49,7 @@ def read_output(location: str, opener: Opener, shown: str, guard: Guard = UNLIMI
         opener: opens its files.
         shown: the location as messages show it.
         guard: limits the memory.
+        lister: lists the files under `location`, to find the checkpoints of a table.
 
     Raises:
         NotFoundError: there is no output, or one of its parts is missing.
@@ -59,8 +63,8 @@ def read_output(location: str, opener: Opener, shown: str, guard: Guard = UNLIMI
         return opener(f"{folder}/{name}")
 
     try:
-        if not location.endswith(".jsonl") and has_table(in_folder):
-            yield from read_entries(in_folder, guard)
+        if not location.endswith(".jsonl") and has_table(in_folder, lister):
+            yield from read_entries(in_folder, lister, guard)
             return
         lines = _find(opener, folder if location.endswith(".jsonl") else f"{folder}/{RESULTS_FILE}")
         if lines is not None:

@@ -18,13 +18,16 @@ class Guard:
 
         Args:
             file: the open file.
-            schema: the `pyarrow.Schema` of the columns to read; None for all columns.
+            schema: the `pyarrow.Schema` of the columns to read, which are null if the file lacks them; None for all.
             rows: the maximum rows per batch.
         """
+        import pyarrow as pa
         from pyarrow import parquet
 
         reader = parquet.ParquetFile(file, pre_buffer=False, buffer_size=1024 * 1024)
         for batch in reader.iter_batches(rows, columns=None if schema is None else schema.names, use_threads=False):
+            for absent in (each for each in schema or () if each.name not in batch.schema.names):
+                batch = batch.append_column(absent, pa.nulls(batch.num_rows, absent.type))
             yield batch if schema is None else batch.select(schema.names).cast(schema)
 
     @contextmanager

@@ -139,6 +139,11 @@ def covers_content(version: str) -> bool:
     return bool(version) and not version.startswith(_COLUMNS_MARK)
 
 
+def without_columns(version: str) -> str:
+    """Return the part of a version that covers the item's content."""
+    return version.partition(_COLUMNS_MARK)[0]
+
+
 def has_columns(version: str) -> bool:
     """Return whether a version is that of an item with pass-through values."""
     return _COLUMNS_MARK in version

@@ -6,7 +6,7 @@ import json
 import re
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from itertools import islice
@@ -16,13 +16,11 @@ import pyarrow as pa
 from pyarrow import parquet as pq
 
 from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import Opener, has_table, read_snapshot
+from zoofleet._formats.delta_copy import Lister, Opener
+from zoofleet._formats.delta_log import has_table, read_snapshot
 from zoofleet._formats.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, listed_parts
 from zoofleet._formats.parquet import schema_of
 from zoofleet.errors import InvalidArgumentError, NotFoundError, ZoofleetError
-
-Lister = Callable[[str], Iterable[str]]
-"""Returns the sorted paths of the output's files that match a glob."""
 
 _BATCH: Final = 256
 _CAMERA_FILE: Final = re.compile(r"(?:.*/)?\d{6}-\w+-\d{12}\.(?:jsonl|parquet)")
@@ -54,7 +52,7 @@ class OutputReader:
 
     def folder(self) -> pa.Table:
         """Return the results in the folder, whatever wrote them."""
-        if has_table(self._open):
+        if has_table(self._open, self._list):
             return self._delta()
         tables = [table for folder in ("", f"{VIDEOS_FOLDER}/") for table in self._job(folder)]
         is_job = bool(tables)
@@ -111,10 +109,9 @@ class OutputReader:
         return not line or re.match(rb'\{"frame": ?\d+, ?"pts":', line) is not None
 
     def _delta(self) -> pa.Table:
-        with read_snapshot(self._open) as snapshot:
+        with read_snapshot(self._open, self._list) as snapshot:
             names = self._checked(snapshot.schema.names)
-            batches = [batch for file in snapshot.files for batch in snapshot.batches(file, self._columns)]
-            return pa.Table.from_batches(batches, pa.schema(map(snapshot.schema.field, names)))
+            return pa.Table.from_batches(snapshot.scan(self._columns), pa.schema(map(snapshot.schema.field, names)))
 
     def _job(self, folder: str) -> list[pa.Table]:
         parts: Sequence[tuple[str, int | None]]

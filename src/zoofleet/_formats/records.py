@@ -26,7 +26,7 @@ RESERVED_KEYS: Final = frozenset(
     "embedding image_size boxes masks areas keypoints keypoint_scores keypoint_names crop_model crop_labels "
     "crop_categories crop_scores crop_embeddings track_ids events lines zones pixels label_map mean_speed flow video "
     "frame pts ticks key_frame results files annotated annotation_error manifest image_id "
-    "reused _key _job _manifest".split()
+    "reused _key _job _job_time _manifest".split()
 )
 """The keys that Zoofleet gives the records of jobs, in any format."""
 

@@ -59,6 +59,7 @@ class FileKind(StrEnum):
     UNREADABLE = "unreadable"
     DONE = "done"
     DONE_BY_NAME = "done_by_name"
+    DONE_NEW_COLUMNS = "done_new_columns"
 
 
 _NOUNS: Final[Mapping[str, str]] = {
@@ -77,6 +78,7 @@ _NOUNS: Final[Mapping[str, str]] = {
     FileKind.UNREADABLE: "unreadable path{s}",
     FileKind.DONE: "item{s} already done",
     FileKind.DONE_BY_NAME: "item{s} already done, matched by name only: changes cannot be detected",
+    FileKind.DONE_NEW_COLUMNS: "item{s} already done, with new pass-through values",
 }
 
 _OTHER_SUFFIXES: Final = {

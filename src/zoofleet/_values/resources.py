@@ -114,6 +114,7 @@ class Output:
         amends: for a job of requeued dead letters, the job in whose output the results replace their errors.
         prune: for `DELTA`, remove the rows of items that are gone from the manifest or `prune_scope`, once the job has
             succeeded. Set by the caller, as is `prune_scope`.
+        prune_all: with `prune`, the manifest lists the whole table, so rows from other inputs are removed too.
         prune_scope: URIs of folders, ending with `/`, or patterns, of which the job names every item. Required to prune
             with uploaded items.
     """
@@ -129,6 +130,7 @@ class Output:
     amends: str = ""
     prune: bool = field(default=False, kw_only=True)
     prune_scope: Sequence[str] = field(default=(), kw_only=True)
+    prune_all: bool = field(default=False, kw_only=True)
 
     @classmethod
     def from_proto(cls, proto: jobs_pb2.Output) -> Output:
@@ -149,6 +151,7 @@ class Output:
             amends=proto.amends,
             prune=proto.prune,
             prune_scope=tuple(proto.prune_scope),
+            prune_all=proto.prune_all,
         )
 
     def to_proto(self) -> jobs_pb2.Output:
@@ -158,6 +161,7 @@ class Output:
             format=jobs_pb2.Output.Format.ValueType(self.format.value),
             prune=self.prune,
             prune_scope=self.prune_scope,
+            prune_all=self.prune_all,
         )
 
 

@@ -428,6 +428,7 @@ class Output(message.Message):
     PRUNED_COUNT_FIELD_NUMBER: builtins.int
     AMENDS_FIELD_NUMBER: builtins.int
     PRUNE_WARNING_FIELD_NUMBER: builtins.int
+    PRUNE_ALL_FIELD_NUMBER: builtins.int
     uri: builtins.str
     """The folder, under one of the scheduler's allowed prefixes: `file:///data/out`, `s3://bucket/out`."""
     format: Output.Format.ValueType
@@ -446,6 +447,8 @@ class Output(message.Message):
     """Output only. For a job of requeued dead letters, the job in whose output the results replace their errors."""
     prune_warning: builtins.str
     """Output only. Why `prune` removed nothing although the job succeeded; empty otherwise."""
+    prune_all: builtins.bool
+    """With `prune` and a manifest: the manifest lists the whole table, so rows from other inputs are removed too."""
     @builtins.property
     def end_time(self) -> timestamp_pb2.Timestamp:
         """Output only. When writing finished or was abandoned; unset before."""
@@ -474,10 +477,11 @@ class Output(message.Message):
         pruned_count: builtins.int = ...,
         amends: builtins.str = ...,
         prune_warning: builtins.str = ...,
+        prune_all: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["end_time", b"end_time", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["amends", b"amends", "end_time", b"end_time", "error", b"error", "format", b"format", "part_count", b"part_count", "prune", b"prune", "prune_scope", b"prune_scope", "prune_warning", b"prune_warning", "pruned_count", b"pruned_count", "uri", b"uri", "written_count", b"written_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["amends", b"amends", "end_time", b"end_time", "error", b"error", "format", b"format", "part_count", b"part_count", "prune", b"prune", "prune_all", b"prune_all", "prune_scope", b"prune_scope", "prune_warning", b"prune_warning", "pruned_count", b"pruned_count", "uri", b"uri", "written_count", b"written_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,6 @@ from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, Ta
 from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import read_entries
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._wire.levels import LEVEL
 from zoofleet.scheduler.outputs.checks import check_output
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import Folder
@@ -143,7 +142,7 @@ async def test_a_cancelled_job_keeps_every_row_and_a_second_job_is_refused_meanw
     async with AsyncClient(cluster.address) as client:
         job = await client.create_job([photos / "1.jpg"], [Task(MODEL)], output=output, pool="absent")
         # A released scheduler looks for outputs only below this score.
-        assert await cluster.store.call("HGET", keys.job(job.name[5:]), "level") == b"%d" % LEVEL
+        assert await cluster.store.call("HGET", keys.job(job.name[5:]), "level") == b"5"
         assert float(await cluster.store.call("ZSCORE", f"{keys.ROOT}:outputs", job.name[5:])) > 1.5e14
         error = await refusal(cluster, table_at(table))
         assert isinstance(error, errors.AlreadyExistsError) and job.name in str(error)
@@ -194,9 +193,6 @@ async def test_other_data_is_refused_before_any_work(cluster, started, tmp_path)
     schema = empty_table(tmp_path / "appended").schema
     write_deltalake(tmp_path / "appended", pa.Table.from_pylist([{"item": "x"}], schema), mode="append")
     assert "another writer" in str(await refusal(cluster, table_at(tmp_path / "appended")))
-    empty_table(tmp_path / "wider")
-    write_deltalake(tmp_path / "wider", pa.table({"x": [1]}), mode="append", schema_mode="merge")
-    assert "column 'x'" in str(await refusal(cluster, table_at(tmp_path / "wider")))
     empty_table(tmp_path / "newer")
     DeltaTable(tmp_path / "newer").alter.set_table_properties(
         {"zoofleet.formatVersion": "2"}, raise_if_not_exists=False
@@ -262,7 +258,9 @@ def test_videos_of_one_name_in_two_folders_keep_their_own_freshness(tmp_path):
     ]
     file = table.write_file([pa.RecordBatch.from_pylist(rows, table.schema)], "part")
     table.commit("a", lambda _, change: change.added.append(file))
-    assert [(entry.source, entry.digest) for entry in read_entries(table.folder.open)] == [each[1:] for each in videos]
+    assert [(entry.source, entry.digest) for entry in read_entries(table.folder.open, table.folder.list)] == [
+        each[1:] for each in videos
+    ]
 
 
 def test_a_commit_is_redone_after_another_writers_and_never_applied_twice(tmp_path):

@@ -72,7 +72,7 @@ def test_a_dictionary_is_expanded_a_few_rows_at_a_time(table, tmp_path, limited)
     replace_column(tmp_path, "source", repeated("a" * MIB, 200))
 
     def sizes():
-        with read_snapshot(table.folder.open, WITHIN_BUDGET) as snapshot:
+        with read_snapshot(table.folder.open, table.folder.list, WITHIN_BUDGET) as snapshot:
             return [(batch.num_rows, batch.nbytes) for batch in snapshot.batches(snapshot.files[0])]
 
     rows, sizes = zip(*limited(sizes), strict=True)

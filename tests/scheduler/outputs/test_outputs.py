@@ -27,7 +27,7 @@ from zoofleet import AsyncClient, Task, errors
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.status import from_status
-from zoofleet.scheduler.queue.output_state import Progress
+from zoofleet.scheduler.queue.output_state import Ending, Progress
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2
 
@@ -262,7 +262,7 @@ async def test_a_writer_that_was_only_slow_moves_nothing_on(cluster: Cluster, tm
     assert slow.job_id == quick.job_id and slow.token < quick.token
     assert not await progress.renew(slow)
     assert not await progress.finish_part(slow, "1", 1, {})
-    await progress.end(slow)
+    await progress.end(slow, Ending())
     assert not await progress.fail(slow, errors.UnavailableError("slow"))
     assert await progress.parts(slow.job_id) == []
     record = (await cluster.queue.get(slow.job_id)).output

@@ -131,7 +131,8 @@ local function check_errors(job, latest)
   -- Items that an earlier run has finished count as successes, since its failed items all run again.
   local tasks, done, skipped = unpack(redis.call('HMGET', name, 'tasks', 'done_count', 'skipped'))
   skipped = skipped and cjson.decode(skipped) or {}
-  results = results + tasks * ((done or 0) + (skipped.done or 0) + (skipped.done_by_name or 0))
+  done = (done or 0) + (skipped.done or 0) + (skipped.done_by_name or 0) + (skipped.done_new_columns or 0)
+  results = results + tasks * done
   if is_over() then
     end_early(job, FAILED, status_of(ABORTED, string.format(
       '%s of %s results are errors, which is more than max_error_share = %s allows; the latest: %s',

@@ -4,6 +4,8 @@
 -- ARGV[2]  token
 -- ARGV[3]  number of rows that were pruned
 -- ARGV[4]  why none were, or ''
+-- ARGV[5]  warnings, one per line
+-- ARGV[6], ARGV[7]  optional: the numbers of parts and results that it has
 --
 -- Returns 1, or 0 where another replica has taken over, which then does the same.
 
@@ -14,6 +16,12 @@ end
 redis.call('HDEL', key('job', ARGV[1]), 'output:error', 'output:since')
 if ARGV[3] ~= '0' or ARGV[4] ~= '' then
   redis.call('HSET', key('job', ARGV[1]), 'output:pruned', ARGV[3], 'output:warning', ARGV[4])
+end
+if (ARGV[5] or '') ~= '' then
+  redis.call('HSET', key('job', ARGV[1]), 'output:notes', ARGV[5])
+end
+if ARGV[6] then
+  redis.call('HSET', key('job', ARGV[1]), 'output:parts', ARGV[6], 'output:written', ARGV[7])
 end
 end_output(ARGV[1])
 return 1

@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING
 from zoofleet._catalog import ModelName
 from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
 from zoofleet._cli.counts import Totals
-from zoofleet._cli.reports import JobMonitor, WaitNotices, print_details, print_failures, print_output, result_noun
+from zoofleet._cli.reports import (
+    JobMonitor,
+    WaitNotices,
+    print_details,
+    print_failures,
+    print_output,
+    result_noun,
+    wait_for_output,
+)
 from zoofleet._cli.results.output import located, name_in_record
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
 from zoofleet._formats.records import frame_record
@@ -140,6 +148,7 @@ def collect_videos(
 def _start(client: Client, job: Job, file: FolderResults) -> str:
     """Tell the file that a job's results follow. Return the name of the job's manifest; empty if it has none."""
     file.set_complete(is_complete=False)
+    file.expect_job(job.name, round(job.create_time.timestamp() * 1000) if job.create_time else 0)
     if file.merges and any(ModelName.parse(str(task.model)).is_custom for task in job.tasks):
         named = {each.model: each.pinned_model for each in client.list_weights(tenant=job.tenant)}
         file.expect_weights(named)
@@ -200,7 +209,7 @@ def await_output(client: Client, job: Job, unsent: Failures, seconds: float = 0.
             if seconds:  # segments are about equally long
                 done, total = round(seconds * done / max(total, 1)), round(seconds)
             bar.show(done, total=total, errors=state.error_count)
-    job = client.wait_output(job.name)
+    job = wait_for_output(client, job.name, notices)
     print_failures(unsent)
     stdout().print(
         f"{escape(job.name)} {job_state(job)}: {counted(job.committed_count, noun)}, "

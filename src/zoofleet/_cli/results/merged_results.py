@@ -21,6 +21,7 @@ from zoofleet._cli.results.merging import Run, merge
 from zoofleet._cli.results.result_file import ResultFile, naming
 from zoofleet._formats.earlier_outputs import RESULTS_FILE
 from zoofleet._formats.json_lines import entries_of, json_line
+from zoofleet._formats.precedence import kept_notice
 from zoofleet._formats.records import harmless_name
 from zoofleet._media.discovery import RESULT_FOLDERS
 
@@ -50,6 +51,7 @@ class FolderResults(ResultFile):
         self._folder = folder
         self.merges = merges
         self._run = Run(0)
+        self._job = ""
         self._journal: BinaryIO | None = None
         self._names: FileNames | None = None
         self._preferred = FileNames()
@@ -64,6 +66,11 @@ class FolderResults(ResultFile):
         """Whether the file has content that the first record will replace."""
         return super().has_earlier and not self.merges
 
+    @property
+    def warning(self) -> str:
+        """After `close`, how many results the merge has dropped; empty for none."""
+        return kept_notice(self._run.kept_count, self._job) if self._run.kept_count else ""
+
     def begin(self) -> None:
         """Start the journal, and replace the earlier results unless they are merged."""
         if self._has_begun:
@@ -75,11 +82,15 @@ class FolderResults(ResultFile):
         self._run.offset = self._complete_last_line()
         self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
         self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})
-        self._log({"weights": self._run.weights})
+        self._log({"weights": self._run.weights, "time": self._run.time})
 
     def expect_weights(self, weights: Mapping[str, str]) -> None:
         """Set `Run.weights`, before the first record."""
         self._run.weights = weights
+
+    def expect_job(self, name: str, created: int) -> None:
+        """Name the job whose results follow, and set `Run.time`."""
+        self._job, self._run.time = name, created
 
     def set_complete(self, *, is_complete: bool, manifest: str = "") -> None:
         """Set `Run.is_complete` and `Run.manifest`."""
@@ -169,7 +180,7 @@ class FolderResults(ResultFile):
             self._apply(logged["renames"], logged["stale"])
         elif "offset" in logged and logged["check"] == self._check(logged["offset"]):
             self._complete_last_line()
-            self._commit(Run(logged["offset"], files, logged.get("weights", {})))
+            self._commit(Run(logged["offset"], files, logged.get("weights", {}), time=logged.get("time", 0)))
         path.unlink()
 
     def _commit(self, run: Run) -> None:

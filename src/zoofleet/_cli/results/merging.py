@@ -12,11 +12,14 @@ from typing import BinaryIO, Final
 
 from zoofleet._formats.identity import Entry, Replacements
 from zoofleet._formats.json_lines import entries_of, json_line
+from zoofleet._formats.precedence import is_conclusive, is_newer, keeps_stored
+from zoofleet._formats.records import RESERVED_KEYS
 from zoofleet._formats.whole_videos import WholeVideo, WholeVideos
 from zoofleet._media.discovery import RESULT_FOLDERS
 
 _FILE: Final = re.compile(rf'"((?:{"|".join(RESULT_FOLDERS)})/[^"/]+)"'.encode())
 _FILE_KEYS: Final = ("annotated", "label_map", "flow")
+_JOB_TIME: Final = re.compile(rb'"_job_time": ?(\d{1,20})')
 
 
 @dataclass(slots=True)
@@ -29,6 +32,8 @@ class Run:
         weights: the digest form of each name of the tenant's custom weights; empty unless it ran some.
         is_complete: whether its last job was collected to the end.
         manifest: the manifest of that job, if it is complete.
+        time: when that job was created, in milliseconds. The merge adds it to its records as `_job_time`.
+        kept_count: set by the merge: the stored results that stayed although the run has others.
     """
 
     offset: int
@@ -36,37 +41,53 @@ class Run:
     weights: Mapping[str, str] = field(default_factory=dict)
     is_complete: bool = False
     manifest: str = ""
+    time: int = 0
+    kept_count: int = 0
 
 
 def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], list[str]]:
     """Copy the current results, and return the files to rename and those to delete once `target` is in place.
 
-    An item that never ran, or a video that was interrupted, replaces nothing, and stays only if nothing is stored.
+    `precedence` decides between two results. An item that never ran, or a video that was interrupted, replaces nothing,
+    and stays only if nothing is stored. Keys that other tools have added move to the new record.
     """
     new = _Section(file, run.offset, None)
-    finished, unfinished = Replacements(), []
+    finished, unfinished = {True: Replacements(), False: Replacements()}, []  # by whether they are conclusive
     for entry, is_finished in new.results(is_complete=run.is_complete):
         if is_finished:
-            finished.add(entry)
+            finished[is_conclusive(entry.error, entry.version, ended_early=not run.is_complete)].add(entry)
         else:
             unfinished.append(entry)
+    kept, others = Replacements(), {}
     wanted, known = {(entry.name, entry.model) for entry in unfinished}, Replacements()
     sources = {entry.source for entry in unfinished}
 
     names_of = cache(lambda model: _names_of(model, run.weights))
 
-    def is_replaced(entry: Entry) -> bool:
-        if finished.replaces(entry):
-            return True
-        return bool(run.weights) and any(
-            finished.replaces(entry._replace(model=name)) for name in names_of(entry.model)
-        )
+    def is_replaced(entry: Entry, line: bytes) -> bool:
+        aliases = (entry._replace(model=name) for name in (names_of(entry.model) if run.weights else ()))
+        for stored in (entry, *aliases):
+            for conclusive in (each for each, results in finished.items() if results.replaces(stored)):
+                time = _JOB_TIME.search(line)
+                if not keeps_stored(
+                    conclusive=conclusive,
+                    stored_conclusive=is_conclusive(entry.error, entry.version),
+                    stored_is_newer=bool(time and run.time and is_newer(int(time[1]), run.time)),
+                ):
+                    return True
+                kept.add(stored)
+                run.kept_count += 1
+                return False
+        return False
 
     used: set[str] = set()
     stale = set(run.files)
     for line, entries in _Section(file, 0, run.offset).lines():
-        gone = [is_replaced(entry) for entry in entries]
+        gone = [is_replaced(entry, line) for entry in entries]
         if True in gone:
+            record = _record(line)
+            if added := {key: record[key] for key in record if key not in RESERVED_KEYS and record[key] is not None}:
+                others[entries[gone.index(True)].identity, record.get("frame")] = added
             if all(gone):
                 stale.update(_own_files(line))
                 continue
@@ -85,6 +106,16 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
     for line, entries in new.lines():
         if dropped and entries and dropped.issuperset(entries):
             continue
+        if run.kept_count and True in (gone := [kept.replaces(entry) for entry in entries]):
+            if all(gone):
+                continue
+            line = _without(line, gone)
+        if others and entries:
+            record = _record(line)
+            if added := others.get((entries[0].identity, record.get("frame")), {}):
+                line = json_line({**record, **{key: added[key] for key in added if key not in record}}).encode()
+        if run.time and entries and line.endswith(b"}\n"):
+            line = b'%s,"_job_time":%d}\n' % (line[:-2], run.time)
         for name in _files(line):
             preferred = run.files.get(name, name)
             if preferred not in used and preferred not in run.files and name in run.files:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from zoofleet._cli.console import stderr
 from zoofleet._cli.results.merged_results import FolderResults
 from zoofleet._cli.results.result_file import naming
 from zoofleet._formats.identity import needs_by_source
@@ -132,6 +133,8 @@ class ResultWriter:
         """Write the remaining records, and close `results.jsonl`."""
         with self.file, self._drawing:
             self.flush()
+        if self.file.warning:
+            stderr().print(f"[yellow]warning:[/] {self.file.warning}", soft_wrap=True)
 
 
 def located(result: Result, item_id: str, paths: Sequence[str], sources: LocalSources) -> Result:

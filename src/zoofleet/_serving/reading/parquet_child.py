@@ -225,6 +225,8 @@ def _cast(batch: Any, form: Any) -> Any:
     import pyarrow as pa
 
     schema = pa.schema(map(_plain, batch.schema)) if isinstance(form, str) else form
+    for absent in (each for each in schema if each.name not in batch.schema.names):
+        batch = batch.append_column(absent, pa.nulls(batch.num_rows, absent.type))
     batch = batch.select(schema.names)
     return batch if batch.schema.equals(schema) else batch.cast(schema)
 

@@ -1,0 +1,142 @@
+"""Values that reach a table's rows without a result: those of other writers, and new pass-through values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+from pyarrow import compute as pc
+
+from zoofleet._formats.base import Layout
+from zoofleet._formats.delta_log import JOB, KEY, DataFile, Snapshot
+from zoofleet._formats.guard import Charge
+from zoofleet._formats.identity import item_key, model_name_of, without_columns
+from zoofleet._formats.records import column_keys
+from zoofleet._values.columns import values_of
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.scheduler.outputs.delta.rows import Mask, keys_in, mask_of, name_keys, of_models, with_column
+from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
+from zoofleet.scheduler.outputs.names import ITEM_DIGITS, HashSet, hashed
+from zoofleet.v1 import vision_pb2
+
+_ROW_BYTES: Final = 256
+_REFILL_BYTES: Final = 64 * 1024 * 1024
+"""Memory per row beyond its values, and for all rows of one `Refill`."""
+
+
+class Carried:
+    """Moves the values of the columns that a job does not write from replaced rows to their successors.
+
+    Args:
+        table: the job's table.
+        snapshot: the version that is changed.
+        keys: the keys of the new rows.
+        names: the keys that they would have if their ids alone identified them.
+        charge: accounts for the values.
+
+    Attributes:
+        look: takes the removed rows; None if the table has no such columns.
+    """
+
+    def __init__(self, table: Table, snapshot: Snapshot, keys: HashSet, names: HashSet, charge: Charge) -> None:
+        self._table, self._snapshot, self._keys, self._names, self._charge = table, snapshot, keys, names, charge
+        self._columns = [name for name in snapshot.schema.names if name not in table.schema.names]
+        self._batches: list[Any] = []
+        self._places: dict[tuple[bytes, int | None], int] = {}
+        self._count = 0
+        self.look = self._look if self._columns else None
+
+    def _look(self, rows: Any) -> None:
+        rows = rows.filter(np.any([mask_of(rows[name].is_valid()) for name in self._columns], axis=0))
+        keys = np.where(self._keys.has(keys_in(rows)), keys_in(rows), name_keys(rows))
+        has_successor = self._keys.has(keys) | self._names.has(keys)
+        rows = rows.filter(has_successor)
+        for key in zip(keys[has_successor].tolist(), rows["frame"].to_pylist(), strict=True):
+            self._places[key], self._count = self._count, self._count + 1
+        self._batches.append(rows.select(self._columns))
+        self._charge(2 * self._batches[-1].nbytes + _ROW_BYTES * rows.num_rows)
+
+    def into(self, files: Sequence[DataFile], change: Change) -> list[DataFile]:
+        """Return the job's data files, or copies of them with these values and the table's types."""
+        schema = self._snapshot.schema
+        if not self._places and all(schema.field(each.name).type == each.type for each in self._own()):
+            return list(files)
+        values = pa.Table.from_batches(self._batches).combine_chunks() if self._places else None
+
+        def batches() -> Iterator[Any]:
+            for rows in (batch for file in files for batch in self._snapshot.batches(file)):
+                if values is not None:
+                    found = zip(
+                        keys_in(rows).tolist(), name_keys(rows).tolist(), rows["frame"].to_pylist(), strict=True
+                    )
+                    get = self._places.get
+                    places = pa.array([get((key, frame), get((name, frame))) for key, name, frame in found], pa.int64())
+                    for column in self._columns:
+                        rows = with_column(rows, column, values[column].take(places).combine_chunks())
+                yield rows
+
+        change.obsolete += [file.name for file in files]
+        return self._table.write_copy(batches(), change)
+
+    def _own(self) -> Iterator[pa.Field]:
+        return (each for each in self._table.schema if each.name in self._snapshot.schema.names)
+
+
+class Refill:
+    """The pass-through values of some items, for those of their rows that are current but for these values."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._places: dict[str, int] = {}
+        self._versions: list[str] = []
+        self._values: list[dict[str, Any]] = []
+        self._bytes = 0
+
+    def add(self, item_id: str, source: vision_pb2.Source) -> bool:
+        """Add an item, and return whether there is room for more."""
+        self._places[hashed(item_key(item_id, source.name or item_id, by_source=source.by_source))] = len(self._values)
+        self._versions.append(source.version)
+        self._values.append(values_of(source))
+        self._bytes += source.ByteSize() + _ROW_BYTES * (1 + len(source.columns))
+        return self._bytes < _REFILL_BYTES
+
+    def plan(self, table: Table, snapshot: Snapshot, change: Change, newer_jobs: Any) -> None:
+        """Plan the commit. Rows of `newer_jobs`, an Arrow array of names, stay as they are."""
+
+        def places_of(rows: Any) -> list[int | None]:
+            own = of_models(rows, map(model_name_of, self._layout.tasks))
+            own &= ~mask_of(pc.is_in(rows[JOB], newer_jobs))
+            columns = (rows[name].to_pylist() for name in (KEY, "source_version", "video", "source"))
+            return [self._place(*row) if is_own else None for is_own, *row in zip(own, *columns, strict=True)]
+
+        def select(rows: Any) -> Mask:
+            return np.array([place is not None for place in places_of(rows)], np.bool_)
+
+        for file in snapshot.files:
+            if selected(snapshot, file, select).any():
+                batches = (self._filled(rows, places_of(rows)) for rows in snapshot.batches(file))
+                change.added += table.write_copy(batches, change)
+                change.removed.append(file)
+
+    def _place(self, key: str, version: str | None, video: str | None, source: str | None) -> int | None:
+        if (place := self._places.get(key[:ITEM_DIGITS])) is None or (video and not source):
+            return place  # only a video's last frame has a version
+        old, new = version or "", self._versions[place]
+        return place if old != new and without_columns(old) == without_columns(new) else None
+
+    def _filled(self, rows: Any, places: Sequence[int | None]) -> Any:
+        is_set = pa.array([place is not None for place in places])
+        versions = pa.array([None if place is None else self._versions[place] for place in places], pa.string())
+        versions = pc.if_else(pc.and_(is_set, rows["source"].is_valid()), versions, rows["source_version"])
+        rows = with_column(rows, "source_version", versions)
+        columns = self._layout.columns
+        for key, column in zip(column_keys(tuple(each.name for each in columns)), columns, strict=True):
+            values = [None if at is None else column.arrow_value(self._values[at].get(column.name)) for at in places]
+            try:
+                array = pa.array(values, column.arrow_type()).cast(rows[key].type)
+            except pa.ArrowInvalid as error:
+                raise InvalidArgumentError(f"its column {key!r} cannot hold a value: {error}") from None
+            rows = with_column(rows, key, pc.if_else(is_set, array, rows[key]))
+        return rows

@@ -1,0 +1,99 @@
+"""Keeps the results of a folder that was further ahead than Redis, as after a restore from a backup.
+
+The job writes its parts again, and sets the earlier ones aside. Before the manifest is written, their successes that
+the job could not repeat become further parts, and replace its errors. Each step can be repeated.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from zoofleet._formats.identity import ENTRY_KEYS, Entry, model_name_of
+from zoofleet._formats.json_lines import entries_of
+from zoofleet._formats.precedence import is_conclusive
+from zoofleet._formats.registry import FORMATS
+from zoofleet._serving.reading.guard import WITHIN_BUDGET
+from zoofleet.errors import PermissionDeniedError
+from zoofleet.scheduler.outputs.amend import without_errors
+from zoofleet.scheduler.outputs.folder import SET_ASIDE, Folder
+from zoofleet.scheduler.outputs.parts import File, Part
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.v1 import jobs_pb2
+
+
+def set_aside_parts(folder: Folder) -> list[str]:
+    """Return the files that `Folder.set_aside` has written."""
+    with suppress(PermissionDeniedError):  # a bucket may allow writing but not listing
+        return list(folder.list(f"{SET_ASIDE}*"))
+    return []
+
+
+def can_salvage(spec: jobs_pb2.Job) -> bool:
+    """Return whether each result of a job is one row that its item and model identify."""
+    is_rows = spec.output.format != jobs_pb2.Output.FORMAT_COCO and not spec.tasks[0].HasField("video")
+    return is_rows and len(set(map(model_name_of, spec.tasks))) == len(spec.tasks)
+
+
+def salvage(
+    folder: Folder, job: JobRecord, names: Sequence[str], parts: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Take results from the files `names`, and return the manifest's new entries of the parts. This blocks."""
+    part_names, ended_early = FORMATS[job.spec.output.format].part_names, job.state != jobs_pb2.Job.STATE_SUCCEEDED
+    settled: set[int] = set()
+    taken: set[int] = set()
+
+    def note(entry: Entry) -> bool:
+        if is_conclusive(entry.error, entry.version, ended_early=ended_early):
+            settled.add(hash(entry[:2]))
+        return False
+
+    def take(entry: Entry) -> bool:
+        is_wanted = not entry.error and hash(entry[:2]) not in settled and hash(entry[:2]) not in taken
+        if is_wanted:
+            taken.add(hash(entry[:2]))
+        return is_wanted
+
+    for entry in parts:
+        _selected(folder, entry["name"], note)
+    further: list[dict[str, Any]] = []
+    for name in names:
+        before, data = len(taken), _selected(folder, name, take)
+        if len(taken) > before:
+            file = File(part_names(len(parts) + len(further))[0], data)
+            folder.write(file.name, file.data)
+            further.append(Part((file,), len(taken) - before, 0).entry)
+    kept = [
+        without_errors(folder, part_names(place), entry, lambda record: hash(Entry.of(record)[:2]) in taken)
+        if entry["error_count"]
+        else entry
+        for place, entry in enumerate(parts)
+    ]
+    return kept + further
+
+
+def _entries(line: bytes) -> list[Entry]:
+    with suppress(ValueError):
+        return entries_of(line)
+    return []
+
+
+def _selected(folder: Folder, name: str, wanted: Callable[[Entry], bool]) -> bytes:
+    """Return a part with only some of its results."""
+    file = io.BytesIO(folder.read(name))
+    if not name.endswith(".parquet"):
+        return b"".join(line for line in file if any(map(wanted, _entries(line))))
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    batches, buffer = [], io.BytesIO()
+    with WITHIN_BUDGET.memory("a part") as charge:
+        for batch in WITHIN_BUDGET.batches(file, rows=1024):
+            rows = batch.select([key for key in ENTRY_KEYS if key in batch.schema.names]).to_pylist()
+            batches.append(batch.filter(pa.array([wanted(Entry.of(row)) for row in rows], pa.bool_())))
+            charge(batches[-1].nbytes)
+        if batches:
+            parquet.write_table(pa.Table.from_batches(batches), buffer)
+    return buffer.getvalue()

@@ -1,0 +1,128 @@
+"""Tables whose columns, properties and files other writers change, and lists that share a table."""
+
+import json
+
+import pyarrow as pa
+import pytest
+from deltalake import DeltaTable, Field
+from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.scheduler.tables import run, table_at, write_files
+
+from zoofleet import AsyncClient, Item, JobState, Manifest, Task, errors, read_output
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def night(cluster, tmp_path):
+    """Run a list into the table `t`."""
+    await cluster.start(output_prefixes=(tmp_path.as_uri(),), uri_prefixes=(tmp_path.as_uri(),))
+    await cluster.start_worker("a")
+    write_files(tmp_path, {f"{number}.png": "x" for number in range(4)})
+
+    async def night(name, text, *columns, model=MODEL, **options):
+        (tmp_path / name).write_text(text)
+        manifest = Manifest((tmp_path / name).as_uri(), columns=columns)
+        return await run(cluster, manifest, table_at(tmp_path / "t", **options), Task(model))
+
+    return night
+
+
+def values(folder, *columns):
+    """The values of each row by item, on which `deltalake` and `read_output` must agree."""
+    ours = read_output(folder / "t", columns=["item", *columns]).to_pylist()
+    theirs = pa.table(DeltaTable(folder / "t").scan(["item", *columns])).to_pylist()
+    assert sorted(ours, key=str) == sorted(theirs, key=str)
+    return sorted((tuple(row.values()) for row in ours), key=str)
+
+
+@pytest.mark.parametrize("folder", ["", "https://example.org/"])
+async def test_a_new_column_is_added_without_running_the_model(night, cluster, tmp_path, folder):
+    text = f"uri,sku,shop\n{folder}0.png,000,north\n{folder}1.png,001,south\n"
+    await night("list.csv", text, "sku")
+    job = await night("list.csv", text, "sku", "shop")
+    expected = [(f"{folder}0.png", "000", "north"), (f"{folder}1.png", "001", "south")]
+    assert job.skipped == {"done_new_columns": 2} and values(tmp_path, "sku", "shop") == expected
+    version = DeltaTable(tmp_path / "t").version()
+    await night("list.csv", text, "sku", "shop")
+    await night("list.csv", text)
+    assert DeltaTable(tmp_path / "t").version() == version and len(cluster.executions()) == 2
+
+    job = await night("list.csv", text.replace("south", "east"), "sku", "shop")
+    assert job.item_count == bool(folder), "the value may be the only sign that a URL has changed"
+    assert values(tmp_path, "shop")[1] == (f"{folder}1.png", "east")
+    await night("list.csv", text, model=OTHER_MODEL)
+    assert [sku for _, sku in values(tmp_path, "sku")] == ["000", None, "001", None]
+
+
+async def test_a_column_of_integers_widens_and_other_types_are_refused_before_any_work(night, cluster, tmp_path):
+    def prices(*numbers):
+        return "".join(json.dumps({"uri": f"{place}.png", "price": each}) + "\n" for place, each in enumerate(numbers))
+
+    await night("whole.jsonl", prices(1, 2), "price")
+    await night("fractions.jsonl", prices(1, 2, 3.5), "price")
+    await night("whole.jsonl", prices(1, 2, 3, 4), "price")
+    assert values(tmp_path, "price") == [(f"{place}.png", place + 1.0) for place in range(4)]
+    with pytest.raises(errors.AlreadyExistsError, match=r"'price' has the type double.*--column price:TYPE"):
+        await night("words.jsonl", prices("free"), "price")
+    assert len(cluster.executions()) == 4
+
+
+async def test_columns_of_other_writers_keep_their_values_in_replaced_rows(night, tmp_path):
+    text = "uri,sku,shop\n0.png,a,north\n1.png,b,south\n"
+    await night("list.csv", text, "sku")
+    added = [Field("reviewed", "boolean"), Field("shop", "string"), Field("seen", "timestamp_ntz")]
+    DeltaTable(tmp_path / "t").alter.add_columns(added)
+    assert values(tmp_path, "reviewed") == [("0.png", None), ("1.png", None)]
+    DeltaTable(tmp_path / "t").update({"reviewed": "true"}, predicate="item = '0.png'")
+    write_files(tmp_path, {"0.png": "changed"})
+    job = await night("list.csv", text, "shop")
+    assert job.item_count == 1
+    assert values(tmp_path, "sku", "shop", "reviewed") == [("0.png", "a", "north", True), ("1.png", "b", "south", None)]
+
+
+async def test_a_feature_that_cannot_be_written_is_named_before_any_work(night, cluster, tmp_path):
+    await night("list.txt", "0.png\n")
+    for number, name in enumerate(("delta.appendOnly", "delta.enableChangeDataFeed", "named"), 1):
+        alter = DeltaTable(tmp_path / "t").alter
+        is_property = name.startswith("delta.")
+        alter.set_table_properties({name: "true"}) if is_property else alter.add_constraint({name: "item != ''"})
+        with pytest.raises(errors.FailedPreconditionError, match=f"{name}.*(property to false|drop the constraint)"):
+            await night("list.txt", f"{number}.png\n")
+        assert len(values(tmp_path)) == len(cluster.executions()) == number
+        alter.set_table_properties({name: "false"}) if is_property else alter.drop_constraint(name)
+        await night("list.txt", f"{number}.png\n")
+    assert len(values(tmp_path)) == 4
+
+
+async def test_a_feature_that_is_enabled_during_a_run_ends_it_at_once(night, cluster, tmp_path):
+    await night("list.txt", "0.png\n")
+    async with AsyncClient(cluster.address) as client:
+        items = [Item(b"one", "a"), Item(b"sleep 3600", "b")]
+        job = await client.create_job(items, [Task(MODEL)], output=table_at(tmp_path / "t"), pool="absent")
+        DeltaTable(tmp_path / "t").alter.set_table_properties({"delta.enableChangeDataFeed": "true"})
+        await client.cancel_job(job.name)
+        job = await client.wait_output(job.name, timeout=60)
+    assert job.state is JobState.CANCELLED and "delta.enableChangeDataFeed" in str(job.output.error)
+
+
+async def test_a_row_is_pruned_once_no_list_names_it(night, tmp_path):
+    async def left(name, numbers, **options):
+        job = await night(name, "".join(f"{number}.png\n" for number in numbers), prune=True, **options)
+        return "".join(item[0] for (item,) in values(tmp_path)), job.warnings
+
+    await left("monday.txt", "012")
+    found, (warning,) = await left("tuesday.txt", "123")
+    assert found == "0123" and "did not prune 1 " in warning and "--prune-all" in warning
+    assert (await left("monday.txt", "0"))[0] == "0123", "Tuesday's list still names them"
+    assert (await left("tuesday.txt", "23"))[0] == "023"
+    assert await left("wednesday.txt", "3", prune_all=True) == ("3", ())
+
+
+async def test_a_list_whose_linked_folder_is_gone_prunes_nothing(night, tmp_path):
+    write_files(tmp_path, {"disk/0.png": "x"})
+    (tmp_path / "photos").symlink_to(tmp_path / "disk")
+    await night("list.txt", "photos/0.png\n", prune=True)
+    (tmp_path / "photos").unlink()
+    job = await night("list.txt", "photos/0.png\n", prune=True)
+    assert job.output.pruned_count == 0

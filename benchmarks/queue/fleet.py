@@ -36,19 +36,21 @@ from pyarrow import parquet
 from zoofleet import Classify, Client, Job, Manifest, Output, OutputFormat
 from zoofleet._local import child
 from zoofleet._local.redis_server import find_redis_server
+from zoofleet.scheduler import SchedulerConfig
 
 _IMAGE_BYTES = 110_000
 """The mean size of an ImageNet photo."""
 
 _SHARD_IMAGES = 1000
+_TIMES = ("heartbeat_interval", "heartbeat_timeout", "lease", "sweep_interval", "chunk_seconds", "redis_timeout")
 _WORKER = "import json, sys; from benchmarks.harness.noop_model import worker; worker(json.loads(sys.argv[1]))"
 
 
 class Rig:
     """Redis and schedulers in a temporary folder, which `stack` removes."""
 
-    def __init__(self, stack: ExitStack, schedulers: int, *options: str) -> None:
-        self._stack = stack
+    def __init__(self, stack: ExitStack, schedulers: int, slowdown: float = 1, *options: str) -> None:
+        self._stack, self.slowdown = stack, slowdown
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zoofleet-fleet-")))
         self._outputs = itertools.count()
         port, prefix = free_port(), f"{self.folder.as_uri()}/"
@@ -59,6 +61,8 @@ class Rig:
         options += ("--redis-url", f"redis://127.0.0.1:{port}", "--uri-prefix", prefix, "--output-prefix", prefix)
         options += ("--blob-uri", str(self.folder / "blobs"))
         (self.folder / "blobs").mkdir()
+        for name in _TIMES:
+            options += (f"--{name.replace('_', '-')}", str(slowdown * getattr(SchedulerConfig(), name)))
         self.schedulers = [
             self.start("scheduler", sys.executable, "-m", "zoofleet", "scheduler", "--address", address, *options)
             for address in self.addresses
@@ -74,7 +78,7 @@ class Rig:
         return process
 
     def start_simulated(self, count: int, item_seconds: float) -> None:
-        arguments = json.dumps([self.addresses, count, item_seconds])
+        arguments = json.dumps([self.addresses, count, item_seconds * self.slowdown, self.slowdown])
         self._wait_for(
             count, self.start("workers", sys.executable, "-m", f"{__package__}.simulated_workers", arguments)
         )
@@ -88,7 +92,7 @@ class Rig:
         while process.poll() is None:
             with suppress(redis.ConnectionError):
                 if self.redis.scard("{zoofleet}:workers") == count:
-                    time.sleep(6)  # until all are connected
+                    time.sleep(4 + 2 * self.slowdown)  # until all are connected
                     return
             time.sleep(0.5)
         raise SystemExit((self.folder / "workers.log").read_text())
@@ -172,12 +176,12 @@ def idle(options: argparse.Namespace) -> None:
     print("| Workers | Schedulers | Schedulers, % of a core | Redis, % |\n|--:|--:|--:|--:|")
     for workers, schedulers in itertools.product(options.workers, options.schedulers):
         with ExitStack() as stack:
-            rig = Rig(stack, schedulers)
+            rig = Rig(stack, schedulers, options.slowdown)
             rig.start_simulated(workers, 0.001)
             with rig.measured() as used:
                 time.sleep(20)  # one period of gRPC's keepalive
             assert len(list(rig.client.list_workers())) == workers, "workers have timed out"
-            shares = (f"{100 * used[name] / used['wall']:.1f}" for name in ("schedulers", "redis"))
+            shares = (f"{100 * used[name] * options.slowdown / used['wall']:.1f}" for name in ("schedulers", "redis"))
             print(f"| {workers} | {schedulers} | {' | '.join(shares)} |", flush=True)
 
 
@@ -221,6 +225,7 @@ def main() -> None:
     command.add_argument("--images", type=int, default=30_000, help="a multiple of 1,000")
     command.add_argument("--only", default="", metavar="REGEX", help="the ways to run, such as 'List, Parquet$'")
     command.set_defaults(run=ways)
+    parser.add_argument("--slowdown", type=float, default=1, help="seconds of wall time per simulated second")
     options = parser.parse_args()
     print(Machine.here())
     options.run(options)

@@ -14,7 +14,7 @@ from zoofleet._serving.handlers import SERVER_OPTIONS
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.levels import LEVEL
 from zoofleet.v1 import fleet_pb2
-from zoofleet.worker.registration import Registration
+from zoofleet.worker import registration
 
 MODEL = "resnet18@random"
 
@@ -50,11 +50,12 @@ class SimulatedWorker:
             feature_level=LEVEL,
         )
         channel = grpc.aio.insecure_channel(scheduler, (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)))
-        await Registration(scheduler, channel, worker, self.status, lambda: None).run()
+        await registration.Registration(scheduler, channel, worker, self.status, lambda: None).run()
 
 
-async def run(schedulers: Sequence[str], count: int, item_seconds: float) -> None:
+async def run(schedulers: Sequence[str], count: int, item_seconds: float, slowdown: float) -> None:
     """Run workers until cancelled. They are divided among the schedulers, as a load balancer would."""
+    vars(registration)["_CALL_SECONDS"] *= slowdown
     async with asyncio.TaskGroup() as group:
         for number in range(count):
             group.create_task(SimulatedWorker(number, item_seconds).run(schedulers[number % len(schedulers)]))

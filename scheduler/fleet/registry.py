@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -40,6 +41,9 @@ _MAX_UNSERVED: Final = 32
 
 _SMALL_FLEET: Final = 16
 """Workers up to which every scheduler supplies all of them, so that each can hand a short job over at once."""
+
+_BATCH_SECONDS: Final = 0.1
+"""How long the routine heartbeats of a large fleet wait for others, to reach Redis in one call."""
 
 _HEARTBEAT_FIELDS: Final = (b"instance", b"status", b"beat", b"host", b"drain")
 """The fields that `heartbeats.lua` returns."""
@@ -159,6 +163,8 @@ class Fleet:
         """Redis's time at the last sweep, in milliseconds."""
         self._heard: dict[str, float] = {}
         """When each worker last called this scheduler, by `time.monotonic`."""
+        self._batch: list[tuple[object, ...]] = []
+        self._writing: asyncio.Task[Any]
         self._credentials = own_credentials(config)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._changed: set[str] = set()
@@ -247,18 +253,24 @@ class Fleet:
         is_routine = known is not None and (known.loaded.keys(), known.draining) == (loaded, status.draining)
         if known is not None:
             self._heard[worker_id] = time.monotonic()
-        drain: int = await self._store.run(
-            "beat",
-            worker_id,
-            instance or worker_id,
-            status.SerializeToString(),
-            self._timeout_ms,
-            int(is_reachable),
-            int(is_routine and len(self._workers) > _SMALL_FLEET),
-        )
+        is_routine = is_routine and len(self._workers) > _SMALL_FLEET
+        row = worker_id, instance or worker_id, status.SerializeToString(), self._timeout_ms, int(is_reachable)
+        if is_routine:
+            if not self._batch:
+                self._writing = asyncio.create_task(self._write_batch())
+            place = len(self._batch)
+            self._batch.append((*row, 1))
+            drain = (await asyncio.shield(self._writing))[place]
+        else:
+            (drain,) = await self._store.run("beat", *row, 0)
         if drain < 0:
             raise _not_found(worker_id)
         return bool(drain)
+
+    async def _write_batch(self) -> Any:
+        await asyncio.sleep(min(_BATCH_SECONDS, self._config.heartbeat_interval / 10))
+        rows, self._batch = self._batch, []
+        return await self._store.run("beat", *chain.from_iterable(rows))
 
     async def unregister(self, worker_id: str, instance: str) -> None:
         """Take a worker out of the registry, unless another process is registered under its name."""

@@ -1,27 +1,34 @@
--- Notes a worker's heartbeat.
+-- Notes heartbeats of workers.
 --
--- ARGV[1]  worker
--- ARGV[2]  instance id of its process
--- ARGV[3]  serialized WorkerStatus
--- ARGV[4]  milliseconds of silence after which it is given up
--- ARGV[5]  optional: 1 if this scheduler can reach the worker, and so supplies it
--- ARGV[6]  optional: 1 if other schedulers need not read it before their next sweep
+-- ARGV[1.. in sixes]  worker; instance id of its process; serialized WorkerStatus; milliseconds of silence after which it
+--                     expires; 1 if this scheduler can reach the worker, and so supplies it; 1 if other schedulers need not
+--                     read the heartbeat before their next sweep
 --
--- Returns 1 where an operator wants it to drain, else 0; -1 where this process is not registered.
+-- Returns for each: 1 if an operator wants it to drain, else 0; -1 if this process is not registered.
 
 run_when_full()
-local name = key('worker', ARGV[1])
-if redis.call('HGET', name, 'instance') ~= ARGV[2] then
-  return -1
+local now, answers = whole(now_ms()), {}
+
+local function beat(worker, instance, status, timeout, is_host, is_routine)
+  local name = key('worker', worker)
+  local registered, suspect, drain = unpack(redis.call('HMGET', name, 'instance', 'suspect', 'drain'))
+  if registered ~= instance then
+    return -1
+  end
+  redis.call('HSET', name, 'status', status, 'beat', now, 'host', is_host == '1' and now .. ' ' .. LEVEL or '')
+  if suspect then
+    redis.call('HDEL', name, 'suspect')
+    tell('work')
+  end
+  redis.call('PEXPIRE', name, timeout)
+  forgive(instance)
+  if is_routine ~= '1' then
+    tell('worker ' .. worker)
+  end
+  return drain and 1 or 0
 end
-local now = now_ms()
-redis.call('HSET', name, 'status', ARGV[3], 'beat', now, 'host', ARGV[5] == '1' and whole(now) .. ' ' .. LEVEL or '')
-if redis.call('HDEL', name, 'suspect') == 1 then
-  tell('work')
+
+for place = 1, #ARGV, 6 do
+  answers[#answers + 1] = beat(unpack(ARGV, place, place + 5))
 end
-redis.call('PEXPIRE', name, ARGV[4])
-forgive(ARGV[2])
-if ARGV[6] ~= '1' then
-  tell('worker ' .. ARGV[1])
-end
-return redis.call('HEXISTS', name, 'drain')
+return answers

@@ -1,4 +1,4 @@
-"""Upgrades a fleet of the latest release: its scheduler and worker run alone, then beside this tree's, then stop."""
+"""Upgrades a fleet of the latest release: its scheduler and worker run alone, then beside this tree's, then die."""
 
 import json
 import subprocess
@@ -14,6 +14,7 @@ import redis
 import torch
 from PIL import Image
 from tests.compatibility.releases import build_kernels
+from tests.compatibility.unfinished_jobs import UnfinishedJobs
 from tests.support import onnx_graphs
 from tests.support.drawn_cameras import MjpegCamera, pictures
 from tests.system.rolling.run import PATIENCE, Programs, Server
@@ -75,7 +76,7 @@ class _Fleet:
         self.redis = stack.enter_context(redis.Redis.from_url(url))
         shared = ["--redis-url", url, *files]
         shared += ["--blob-uri", str(folder / "blobs"), "--output-prefix", f"{folder.as_uri()}/outputs/"]
-        shared += ["--manifest-window", str(_WINDOW), "--lease", str(_LEASE)]
+        shared += ["--manifest-window", str(_WINDOW), "--lease", str(_LEASE), "--output-part-bytes", "4096"]
         self.schedulers = {age: Server(f"scheduler-{age}", *shared) for age in self.programs}
         options = [option for each in self.schedulers.values() for option in ("--scheduler", each.address)]
         options += [*files, "--uri-prefix", f"http://{self.camera.host}/", "--device", "cpu", "--threads", "1"]
@@ -114,16 +115,22 @@ def check(folder, tree):
         assert len(first["results"]) == first["written"] == 2 * _PHOTOS, first
         _until(lambda: fleet.old.get_stream("door").output.file_count, "the camera writes a file")
         records, files = list(fleet.old.read_records("door")), fleet.files()
+        onnx_model = _add_onnx_model(fleet)
+        unfinished = UnfinishedJobs(folder, fleet.old)
+        unfinished.begin(fleet.old)
 
         _check_old_servers_leave_new_work(fleet)
-        _check_onnx_model(fleet)
+        _check_onnx_model(fleet, onnx_model)
         for client, scheduler in (("old", "new"), ("new", "old"), ("new", "new"), ("old", "old")):
             _check_same(fleet.use(client, scheduler, "run", f"{client}-{scheduler}"), first)
         for client in (fleet.old, fleet.new):
             _runs(client, "door")
 
+        unfinished.start(fleet.old, fleet.new)
         for server in (fleet.workers["old"], fleet.schedulers["old"]):
-            server.stop()
+            server.kill()
+        unfinished.resume(fleet.new)
+        unfinished.check(fleet.new)
         _check_same(fleet.use("new", "new", "run", "last"), first)
         again = fleet.use("new", "new", "run", "again", "first")
         assert (again["results"], again["skipped"]) == ({}, _PHOTOS), f"the release's output was not read: {again}"
@@ -176,32 +183,26 @@ def _check_old_servers_leave_new_work(fleet):
     new.remove_stream("sky")
 
 
-def _check_onnx_model(fleet):
-    """Old servers must leave an ONNX model alone, and still feed the worker that reports what it costs."""
-    old, new, photos = fleet.old, fleet.new, sorted(fleet.folder.glob("photos/*"))
+def _add_onnx_model(fleet):
+    """Have the release store an ONNX model, and return its name with the scores that the release gives a photo."""
     (path := fleet.folder / "colors.onnx").write_bytes(onnx_graphs.classifier())
     recipe = {"onnx": OnnxRecipe("logits"), "preprocessing": onnx_graphs.SQUASH}
-    with pytest.raises(UnimplementedError, match="too old"):
-        old.add_weights("onnx_classifier@colors", path, **recipe)
-    model = new.add_weights("onnx_classifier@colors", path, **recipe).model
-    job = new.create_job(photos * 4, [Classify(model), Classify(_MODEL)])
-    assert [result.error for result in new.read_results(job.name)] == [None] * 8 * _PHOTOS
-    new.add_stream("colors", fleet.url, Classify(model), max_delay=10)
-    _runs(new, "colors", "workers/new")
-    waiting = new.create_job(photos * 50, [Classify(model)])
-    new.pause_job(waiting.name)
+    model = fleet.old.add_weights("onnx_classifier@colors", path, **recipe).model
+    return model, fleet.old.classify(fleet.folder / "photos/0.png", model=model).scores.tolist()
 
+
+def _check_onnx_model(fleet, stored):
+    """This tree's worker must run the release's ONNX model, and the release's scheduler alone must feed that worker."""
+    old, (model, scores) = fleet.old, stored
     fleet.schedulers["new"].stop()
     fleet.workers["old"].stop()
-    job = old.create_job(photos, [Classify(_MODEL)])
-    assert [result.error for result in old.read_results(job.name)] == [None] * _PHOTOS
+    job = old.create_job([fleet.folder / "photos/0.png"], [Classify(model)])
+    assert [result.outcome.scores.tolist() for result in old.read_results(job.name)] == [
+        pytest.approx(scores, abs=1e-4)
+    ]
     _runs(old, "door", "workers/new")
     fleet.workers["old"].start(fleet.programs["old"])
     fleet.schedulers["new"].start(fleet.programs["new"])
-    new.resume_job(waiting.name)
-    assert [result.error for result in new.read_results(waiting.name)] == [None] * 50 * _PHOTOS
-    _runs(new, "colors", "workers/new")
-    new.remove_stream("colors")
 
 
 def _create_leveled_manifest_job(fleet):

@@ -98,6 +98,12 @@ class Server:
             if code := self._process.wait(PATIENCE):
                 raise SystemExit(f"{self._name} ended with {code}")
 
+    def kill(self) -> None:
+        """End it with SIGKILL."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait(PATIENCE)
+
 
 def worker_of(name: str, *schedulers: Server) -> Server:
     known = [option for scheduler in schedulers for option in ("--scheduler", scheduler.address)]

@@ -16,12 +16,13 @@ from pathlib import Path
 
 import grpc
 import pytest
+import yaml
 from PIL import Image
 from tests.support.kubernetes.client import REGISTRY, TIMEOUT, Namespace, eventually, is_ready
 from tests.support.kubernetes.node import IPV6_ONLY
 from tests.support.kubernetes.renderings import DEPLOY, Document, find, helm, kustomize, rendering
 
-from zoofleet import Classify, Client, Credentials, Item, Job
+from zoofleet import Classify, Client, Credentials, Item, Job, Manifest, Output, OutputFormat
 from zoofleet.errors import UnauthenticatedError
 from zoofleet.v1 import external_scaler_pb2 as scaler_pb2
 from zoofleet.v1.external_scaler_pb2_grpc import ExternalScalerStub
@@ -40,7 +41,30 @@ worker:
 redis:
   resources: {requests: *little}
 """
-VALUES = SMALL + f"keda: {{enabled: true}}\npools: {{{IPV6_ONLY}: {{}}}}"
+DATA = [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]
+_VALUES = yaml.safe_load(SMALL) | {"keda": {"enabled": True}, "pools": {IPV6_ONLY: {}}}
+_VALUES["scheduler"] |= {
+    "settings": {"ZOOFLEET_SCHEDULER_URI_PREFIXES": "file:///data/", "ZOOFLEET_OUTPUT_PREFIXES": "file:///data/out/"},
+    "volumes": DATA,
+    "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+}
+_VALUES["worker"] |= {
+    "settings": {"ZOOFLEET_URI_PREFIXES": "file:///data/"},
+    "volumes": DATA,
+    "volumeMounts": [{"name": "data", "mountPath": "/data", "readOnly": True}],
+}
+VALUES = yaml.safe_dump(_VALUES)
+WRITE_SHARDS = """
+import io, tarfile
+from PIL import Image
+for shard in range(12):
+    with tarfile.open(f"/data/{shard}.tar", "w") as archive:
+        for number in range(100):
+            Image.radial_gradient("L").rotate(number).save(image := io.BytesIO(), "JPEG")
+            member = tarfile.TarInfo(f"{number}.jpg")
+            member.size = image.tell()
+            archive.addfile(member, io.BytesIO(image.getvalue()))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +77,8 @@ def installed() -> Iterator[Namespace]:
 @pytest.fixture(scope="module")
 def release(installed: Namespace) -> Namespace:
     """Two schedulers, the embedded Redis, and two pools of one worker."""
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    installed.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": claim})
     installed.release("install", VALUES)
     installed.kubectl("annotate", "scaledobjects", "--all", "autoscaling.keda.sh/paused=true")  # if KEDA is there
     for deployment in DEPLOYMENTS.values():
@@ -212,6 +238,37 @@ def test_scaling_from_one_to_three_to_zero_to_one(release: Namespace, client: Cl
     count = sum(len(finish(client, job)) for job in jobs)
     assert max(history) == 3 and history[-2:] == [0, 1]
     print(f"replicas {history}; {count} items with one result each")
+
+
+def test_a_job_of_shards_scales_from_zero_and_runs_on_several_workers(release: Namespace, client: Client, wanted):
+    python = ("exec", "deployment/zoofleet-scheduler", "--", "python3", "-c")
+    release.kubectl(*python, WRITE_SHARDS)
+    finish(client, submit(client, 50, pool="default"))
+    eventually(lambda: any(each.item_count for each in client.list_workers()), "the cost of an item is known")
+    wanted("default")
+    release.scale(DEPLOYMENTS["default"], 0)
+    eventually(lambda: not release.pods(WORKERS), "the pool is empty")
+    output = Output("file:///data/out/shards", OutputFormat.PARQUET)
+    job = client.create_job(Manifest("file:///data/*.tar"), [Classify(MODEL)], output=output, pool="default")
+    eventually(lambda: wanted("default")[0] == 3, "KEDA is asked for three workers")
+    client.pause_job(job.name)  # or the first pod to start might finish it
+    release.scale(DEPLOYMENTS["default"], 3)
+    release.settle()
+    client.resume_job(job.name)
+    job = client.wait_output(job.name, timeout=TIMEOUT)
+    assert (job.committed_count, job.error_count, job.output.error) == (1200, 0, None)
+    items = release.kubectl(
+        *python, "import zoofleet; print(*zoofleet.read_output('/data/out/shards')['item'])"
+    ).split()
+    assert sorted(items) == sorted(f"file:///data/{n // 100}.tar/{n % 100}.jpg" for n in range(1200))
+
+    def counts() -> list[int]:
+        return [each.item_count for each in client.list_workers() if each.pool == "default"]
+
+    eventually(lambda: sum(counts()) >= 1200, "the workers have reported their counts")
+    assert sum(map(bool, counts())) == 3
+    print(f"1,200 rows, one per item; the workers ran {counts()}")
+    release.scale(DEPLOYMENTS["default"], 1)
 
 
 def test_an_upgrade_under_load(release: Namespace, tmp_path: Path) -> None:

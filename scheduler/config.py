@@ -299,7 +299,7 @@ class SchedulerConfig(LimitSettings):
     )
     max_job_items: int = setting(1_000_000, "Maximum items per job.", unit="items", minimum=1, panel=_LIMITS)
     max_manifest_items: int = setting(
-        10_000_000, "Maximum items per manifest job.", unit="items", minimum=1, panel=_LIMITS
+        1_000_000_000, "Maximum items per manifest job.", unit="items", minimum=1, panel=_LIMITS
     )
     manifest_window: int = setting(
         8192,

@@ -240,7 +240,7 @@ class Worker:
         """Add all services to the server. What is new belongs into `_SERVICES` too."""
         models = ModelsService(self.name, self._residency, self._beat)
         inference = WorkerInference(self._config, self._pipeline, self._residency, self._vision, models, self._draining)
-        self._server.add_generic_rpc_handlers((self._vision.handler(),))
+        self._server.add_generic_rpc_handlers((self._vision.handler(), self._vision.ranges_handler()))
         models_pb2_grpc.add_WeightsConverterServicer_to_server(self._weights, self._server)
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)

@@ -317,10 +317,10 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
         scope = f"results {job_id}"
         job = await self._queue.get(job_id)
         position = cursor.removeprefix(_MISSING_PREFIX)
-        if not (position.isascii() and position.isdecimal() and len(position) < 16 and int(position) <= job.results):
+        if not (position.isascii() and position.isdecimal() and len(position) < 16 and int(position) <= job.places):
             raise InvalidArgumentError(f"cursor position {cursor[:80]!r} is not valid for this job")
         after: int | None = int(position)
-        while after is not None and after < job.results:
+        while after is not None and after < job.places:
             results, after = await self._queue.read_missing(job, after)
             for response in _responses(results, scope, _MISSING_PREFIX, in_batches=in_batches):
                 yield response

@@ -16,6 +16,7 @@ from typing import Final
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.idle_links import IdleLinks
+from zoofleet.scheduler.dispatch.range_run import RangeContext
 from zoofleet.scheduler.dispatch.worker_link import WorkerLink
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.queue.queue import Queue
@@ -50,6 +51,7 @@ class Dispatcher:
         self._config = config
         self._links: dict[str, WorkerLink] = {}
         self._idle = IdleLinks()
+        self._ranges = RangeContext.of(queue, fleet, config)
         self._closing: dict[WorkerLink, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -113,7 +115,9 @@ class Dispatcher:
                 self._close(worker_id)
             if worker is not None and self._fleet.supplies(worker):
                 channel = self._fleet.connect(worker, ("grpc.use_local_subchannel_pool", 1))
-                self._links[worker_id] = WorkerLink(worker, channel, self._queue, self._config, self._fleet, self._idle)
+                self._links[worker_id] = WorkerLink(
+                    worker, channel, self._queue, self._config, self._fleet, self._idle, self._ranges
+                )
 
     def _close(self, worker_id: str) -> None:
         link = self._links.pop(worker_id)

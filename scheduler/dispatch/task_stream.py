@@ -15,21 +15,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
-from google.rpc import status_pb2
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
+from zoofleet._serving.retries import is_throttled, retry_after
+from zoofleet._serving.staged import label_result, short_status
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
 from zoofleet._wire.parts import Joiner, cut
 from zoofleet._wire.sources import task_digest
-from zoofleet._wire.splice import find_field, number_field, passing_bytes, splice, string_field
+from zoofleet._wire.splice import number_field, passing_bytes, splice, string_field
 from zoofleet._wire.status import DETAILS_KEY, error_result, from_rpc_error
 from zoofleet._wire.tracing import trace_of
 from zoofleet._wire.traffic import BULK_METADATA, EACH_ITEM, name_metadata, tenant_metadata
 from zoofleet.errors import InternalError, ItemTooLargeError, UnavailableError, ZoofleetError
-from zoofleet.scheduler.queue.job_policy import is_throttled, retry_after, weight_of
+from zoofleet.scheduler.queue.job_policy import weight_of
 from zoofleet.scheduler.queue.records import Lease, LeasedItem, ReadyResult
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
 
@@ -40,9 +41,6 @@ _log: Final = logging.getLogger(__name__)
 
 _MAX_RESULT_BYTES: Final = 256 * 1024 * 1024
 """Most bytes of one result of a job. It becomes one value in Redis, which takes 512 MiB at most."""
-
-_ERROR_CHARACTERS: Final = 1000
-"""Most characters of an item's error that the error of its job repeats."""
 
 _LATEST: Final = 4
 """Results of a chunk whose items are held on to, for somebody to look at."""
@@ -122,13 +120,7 @@ class Chunk:
         """Note an item's result, and give it the item's own id and source."""
         del self.waiting[item.index]
         self.waiting_bytes -= item.size
-        result.item_id, result.model_name = item.item_id, self.model_name
-        source = find_field(item.data, vision_pb2.Item.SOURCE_FIELD_NUMBER)
-        if source is not None:
-            result.source.SetInParent()
-            result.source.MergeFromString(source)
-        if source is not None or result.HasField("segment"):
-            result.task_digest = self.digest
+        label_result(result, item.item_id, item.data, self.model_name, self.digest)
         failed = result.HasField("error")
         if failed and result.error.code == InternalError.code:
             _log.error(
@@ -141,19 +133,13 @@ class Chunk:
             item.index,
             failed,
             result.SerializeToString(),
-            _short(result.error) if failed else b"",
+            short_status(result.error) if failed else b"",
             retry_after(result) if failed else None,
             failed and is_throttled(result),
         )
         self.ready.append(outcome)
         self.latest.append((item, outcome))
         self.ready_bytes += len(outcome.data)
-
-
-def _short(error: status_pb2.Status) -> bytes:
-    """Return an error without its details, and with no more of its message than a job's error takes up."""
-    short: bytes = status_pb2.Status(code=error.code, message=error.message[:_ERROR_CHARACTERS]).SerializeToString()
-    return short
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +153,14 @@ class StreamEnd:
 
     error: ZoofleetError | None
     crashed: bool = False
+
+    @classmethod
+    def of(cls, error: grpc.aio.AioRpcError) -> StreamEnd:
+        """Return the end of a call that has failed."""
+        if any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
+            return cls(from_rpc_error(error))
+        # gRPC says this, or whatever listens there now, but not a worker
+        return cls(UnavailableError(f"{error.code().name}: {error.details()}"), error.code() in _TRANSPORT_CODES)
 
 
 class TaskStream:
@@ -309,14 +303,7 @@ class TaskStream:
                     self._settle(wire_id, result)
             end = StreamEnd(None)
         except grpc.aio.AioRpcError as raised:
-            error = self._ending.restore(raised)
-            if self._fault is not None:
-                end = StreamEnd(self._fault)
-            elif any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
-                end = StreamEnd(from_rpc_error(error))
-            else:  # gRPC says this, or whatever listens there now, but not a worker
-                lost = UnavailableError(f"{error.code().name}: {error.details()}")
-                end = StreamEnd(lost, crashed=error.code() in _TRANSPORT_CODES)
+            end = StreamEnd.of(self._ending.restore(raised)) if self._fault is None else StreamEnd(self._fault)
         except asyncio.CancelledError:
             if self._fault is None:  # else it was the writer that ended the call
                 raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import math
 import time
@@ -34,6 +35,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.blob_fetch import fetch_blobs
 from zoofleet.scheduler.dispatch.idle_links import IdleLinks
 from zoofleet.scheduler.dispatch.model_backoff import ModelBackoff
+from zoofleet.scheduler.dispatch.range_run import RangeContext, RangeRun
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd, TaskStream
 from zoofleet.scheduler.fleet.chunk_sizing import Pace
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
@@ -72,6 +74,7 @@ class WorkerLink:
         config: the scheduler's limits and times.
         fleet: the live workers.
         idle: where the link waits while the queue is empty.
+        ranges: what its ranges need.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class WorkerLink:
         config: SchedulerConfig,
         fleet: Fleet,
         idle: IdleLinks,
+        ranges: RangeContext,
     ) -> None:
         self.worker = worker
         self._queue = queue
@@ -94,6 +98,10 @@ class WorkerLink:
         self._backoff = ModelBackoff(worker, queue, config.refusal_backoff, fleet)
         self._wake = asyncio.Event()
         self._idle = idle
+        self._ranges = ranges
+        self._range = self._started_range = 0
+        """The tokens of the range that is starting items, and of the last one that has started all of them."""
+        self._declined: dict[str, float] = {}
         self._is_probe = False
         """Whether the other idle links of its kind rely on its next claim."""
         self.is_supplied = True
@@ -123,7 +131,7 @@ class WorkerLink:
     @property
     def kind(self) -> Hashable:
         """All that decides which work the worker can run, except its backoffs."""
-        return self.worker.builders, self.worker.pool, self.worker.level
+        return self.worker.builders, self.worker.pool, self.worker.level, bool(self._range)
 
     def _pace_of(self, worker: WorkerRecord) -> Pace:
         config = self._config
@@ -185,6 +193,9 @@ class WorkerLink:
         chunk = self._chunks.pop(token, None)
         if chunk is not None:
             end_span(chunk.span, error)
+            if chunk.lease.is_range:
+                self._range_started(token)
+                self._wake.set()
         return chunk
 
     def drop_job(self, job_id: str) -> None:
@@ -239,7 +250,7 @@ class WorkerLink:
             fetching.cancel()
             await asyncio.wait({fetching})
             if fetching.cancelled() and token in self._chunks:
-                self._hand_back(self._chunks[token], Cause.INNOCENT)
+                self._hand_back(self._chunks[token], cause if self._chunks[token].sent else Cause.INNOCENT)
         for stream in list(self._streams.values()):
             chunks = list(stream.chunks.values())
             await stream.cancel()
@@ -274,7 +285,7 @@ class WorkerLink:
             if is_probe:
                 self._idle.probe(self.kind)
             return
-        empty = asyncio.Event()
+        empty, kind = asyncio.Event(), self.kind
         lease = await self._queue.claim(
             self.worker.worker_id,
             room,
@@ -287,21 +298,26 @@ class WorkerLink:
             crowded=self._pace.crowded,
             pool=self.worker.pool,
             level=self.worker.level,
+            has_range=bool(self._range),
+            started_range=self._started_range,
             on_empty=empty.set,
         )
         if lease is None and not empty.is_set():
             self._idle.decline(self)
             if is_probe:
-                self._idle.probe(self.kind)
+                self._idle.probe(kind)
             return
-        if lease is not None and lease.attempts:
+        is_stale = kind != self.kind  # its range has started all items meanwhile
+        if lease is not None and lease.is_range:
+            self._range = lease.token
+        if is_stale or (lease is not None and lease.attempts):
             self._wake.set()  # it may be the one worker that is reserved for the quarantine
         else:
             self._idle.add(self)
         if lease is not None:
             self._send(lease)
             if lease.more:
-                self._idle.probe(self.kind, 2)
+                self._idle.probe(kind, 2)
 
     @property
     def _is_open(self) -> bool:
@@ -327,7 +343,7 @@ class WorkerLink:
             return 0
         waiting: Counter[str] = Counter()
         for chunk in chunks:
-            waiting[chunk.model] += chunk.weight * len(chunk.waiting)
+            waiting[chunk.model] += 0 if chunk.lease.is_range else chunk.weight * len(chunk.waiting)
         running = [chunk for chunk in chunks if chunk.waiting]
         wants_segment = len(running) == 1 and running[0].is_video and self._pace.outruns_decoder(running[0].model)
         if not wants_segment and self._pace.is_busy(waiting, self.worker.window):
@@ -343,8 +359,8 @@ class WorkerLink:
         self._chunks[lease.token] = chunk
         if self._closed:  # the link was closed while Redis answered
             self._hand_back(chunk, Cause.INNOCENT)
-        elif any(item.blob for item in lease.items):
-            fetching = asyncio.create_task(self._fetch(chunk))
+        elif lease.is_range or any(item.blob for item in lease.items):
+            fetching = asyncio.create_task(self._run_range(chunk) if lease.is_range else self._fetch(chunk))
             self._fetching[lease.token] = fetching
             fetching.add_done_callback(lambda _: self._fetching.pop(lease.token))
         else:
@@ -374,6 +390,29 @@ class WorkerLink:
         else:  # all are lost
             self._spawn(self._commit(chunk), chunk)
 
+    async def _run_range(self, chunk: Chunk) -> None:
+        token = chunk.lease.token
+        on_started = functools.partial(self._range_started, token)
+        try:
+            end = await RangeRun(self._ranges, self.worker, self._channel, chunk, self._declined, on_started).run()
+        except LeaseLostError as error:
+            _log.info("discarding a late step of jobs/%s: %s", chunk.lease.job_id, error)
+            end = None
+        except Exception:  # noqa: BLE001 - it would come back for ever
+            self._spawn(self._queue.fail(chunk.lease.job_id, fault(f"running a range of {chunk.model}")), chunk)
+            end = None
+        if end is None:
+            self._take_out(token)
+            if chunk.sent and self._backoff.succeeded(chunk.model):
+                self._spawn(self._backoff.report_success(chunk.model), chunk)
+        else:
+            self._on_failure([chunk], end)
+
+    def _range_started(self, token: int) -> None:
+        if self._range == token:
+            self._range, self._started_range = 0, token
+            self.wake()
+
     def _send_chunk(self, chunk: Chunk) -> None:
         lease = chunk.lease
         try:
@@ -400,9 +439,11 @@ class WorkerLink:
         for key, open_stream in list(self._streams.items()):
             if open_stream is stream:
                 del self._streams[key]
-        if not stream.chunks:
-            return
-        chunks, model = list(stream.chunks.values()), stream.task.model
+        if stream.chunks:
+            self._on_failure(list(stream.chunks.values()), end)
+
+    def _on_failure(self, chunks: Sequence[Chunk], end: StreamEnd) -> None:
+        model = chunks[0].model
         _log.warning("%s closed a stream of %s: %s", self.worker.name, model, end.error or "early")
         failed = not self.worker.draining and (end.crashed or isinstance(end.error, InternalError))
         # Items that have failed again and again are a likelier cause than the worker.
@@ -498,6 +539,8 @@ class WorkerLink:
 
     def _detach(self, chunk: Chunk) -> None:
         """Send no more of a chunk, and have the worker drop what it has of it."""
+        if chunk.lease.is_range and (running := self._fetching.get(chunk.lease.token)) is not None:
+            running.cancel()
         stream = self._streams.get(chunk.lease.stream)
         if stream is not None and chunk.lease.token in stream.chunks:
             unanswered = stream.forget(chunk)

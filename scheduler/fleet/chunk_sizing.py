@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Final
 
@@ -104,6 +104,12 @@ def expected_item_seconds(
     speed = statistics.median(ratios) if ratios else _SECONDS_PER_GFLOP
     scaled = {model: seconds * speed / _THREAD_SECONDS_PER_GFLOP for model, seconds in (added or {}).items()}
     return {**scaled, **measured, **{builder: gflops * speed for builder, gflops in _gflops().items()}}
+
+
+def expected_rate(item_seconds: Mapping[str, float], models: Iterable[str]) -> float:
+    """Return the items per second of a worker with these measurements that runs all the models on each item."""
+    known = expected_item_seconds(item_seconds)
+    return 1 / max(sum(known.get(model) or known.get(model.partition("@")[0], 1.0) for model in models), 1e-6)
 
 
 @cache

@@ -35,7 +35,8 @@ _MAX_SHARDS: Final = 100_000
 """Shards that are surveyed at once. They are work enough for any fleet."""
 
 _SAMPLE_BYTES: Final = 32 * 1024 * 1024
-"""Bytes of a tar shard from which the number of its members is extrapolated."""
+_SAMPLE_MEMBERS: Final = 4096
+"""The start of a tar shard from which the number of its members is extrapolated."""
 
 _RETRY_SECONDS: Final = 30.0
 
@@ -99,6 +100,22 @@ class Estimate:
                 self._density.add(self._place + 1, sizes[0])
             self._share.add(len(run) - 1, end - start)
             self._shard, self._place, self._cursor = shard, end, run[-1][1].cursor
+
+    def of_shard(self, uri: str) -> tuple[float, float] | None:
+        """Return the items of a shard and those of the later ones; None while that is unknown."""
+        sizes, density = self._sizes.get(hash(uri)), self._density.value * self._share.value
+        return (sizes[0] * density, sizes[1] * density) if sizes else None
+
+    def move_to(self, cursor: str) -> None:
+        """Note the cursor of an item without having read the items before it."""
+        self._cursor, self._shard = cursor, _place_of(0, "", cursor)[0]
+
+    async def wait(self, seconds: float) -> None:
+        """Start the survey, and wait up to so many seconds for its end. A second is enough once it has a figure."""
+        self.start()
+        while self._task is not None and (seconds := seconds - 1) >= 0:
+            if (await asyncio.wait([self._task], timeout=1))[0] or self.unread is not None:
+                return
 
     def start(self) -> None:
         """Start the survey unless it has started, or start it again if the reader has passed all of its shards."""
@@ -191,7 +208,7 @@ class Estimate:
         fraction = 1.0
         for member in read_tar(file, 0, self._config.max_item_bytes, Choices(self._spec)):
             entries, items = member.position + 1, items + (not isinstance(member.content, FileKind))
-            if file.tell() >= _SAMPLE_BYTES:
+            if file.tell() >= _SAMPLE_BYTES or entries >= _SAMPLE_MEMBERS:
                 fraction = file.tell() / size
                 break
         if not self._share.is_known:

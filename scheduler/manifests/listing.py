@@ -56,6 +56,7 @@ class Listing:
 
     Attributes:
         total: `Job.skipped` as JSON, once `items` has reached the end.
+        names_shards: whether the manifest asks for shards, rather than for whatever a folder has.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Listing:
         self._has_braces = is_brace_pattern(self._uri)
         self._root, pattern = split_pattern(self._uri.replace("{", "*") if self._has_braces else self._uri)
         self._names_lists = is_list(self._uri)
-        self._names_shards = is_shard(self._uri) or not is_listing(self._uri)
+        self.names_shards = is_shard(self._uri) or not is_listing(self._uri)
         self._is_named = selects_type(pattern)
         self._is_local = self._uri.startswith("file:")
         self._wanted = self._choices.wanted
@@ -97,7 +98,7 @@ class Listing:
         Raises:
             ZoofleetError: what `Storage.list` raises, also after some items.
         """
-        if self._names_shards or self._names_lists:
+        if self.names_shards or self._names_lists:
             yield from self._contents(start)
             return
         counts: Counter[str] = Counter(json.loads(skipped) if after and skipped else {})
@@ -122,8 +123,17 @@ class Listing:
         """Yield the items from the one on that has this index, cursor and counts."""
         if cursor == _LISTS_CURSOR:
             return self._lists(index)
-        is_file = not is_listing(self._uri) and not self._has_braces
-        return self.members(cursor, skipped, is_listed=is_file and json.loads(cursor)["shard"] != self._uri)
+        return self.members(cursor, skipped, is_listed=self.is_list_of_shards(json.loads(cursor)["shard"]))
+
+    def is_list_of_shards(self, shard: str) -> bool:
+        """Return whether a manifest that has this shard is a file that lists it."""
+        return not is_listing(self._uri) and not self._has_braces and shard != self._uri
+
+    def shards(self, counts: Counter[str], first: str, *, is_listed: bool) -> Iterator[str]:
+        """Yield the shards from `first` on, or all if that is empty, and count the manifest's other files."""
+        if is_listed:
+            return dropwhile(lambda uri: first and uri != first, self._listed_shards())
+        return self._parts(counts, is_shard, first)
 
     def files(self, cursor: str) -> Iterator[str]:
         """Yield the shards from a cursor's on, all parts of a list, or without a cursor the files that are items."""
@@ -132,9 +142,7 @@ class Listing:
         if cursor == _LISTS_CURSOR:
             return self._parts(Counter(), is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri))
         first = json.loads(cursor)["shard"]
-        if not is_listing(self._uri) and not self._has_braces and first != self._uri:
-            return dropwhile(lambda uri: uri != first, self._listed_shards())
-        return self._parts(Counter(), is_shard, first)
+        return self.shards(Counter(), first, is_listed=self.is_list_of_shards(first))
 
     def members(self, cursor: str = "", skipped: str = "", *, is_listed: bool = False) -> Iterator[ManifestItem]:
         """Yield the items of the shards, starting with the one that has this cursor and these counts, if given.
@@ -154,12 +162,8 @@ class Listing:
             )
         counts: Counter[str] = Counter(json.loads(skipped or _NOTHING))
         shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor)
-        if is_listed:
-            uris: Iterator[str] = dropwhile(lambda uri: cursor and uri != shards.first, self._listed_shards())
-        else:
-            uris = self._parts(counts, is_shard, shards.first)
-        for uri in uris:
-            yield from shards.items(uri, is_named=self._names_shards)
+        for uri in self.shards(counts, shards.first, is_listed=is_listed):
+            yield from shards.items(uri, is_named=self.names_shards)
         self.total = json.dumps(counts)
 
     def _contents(self, start: int) -> Iterator[ManifestItem]:
@@ -167,7 +171,7 @@ class Listing:
         is_file = not is_listing(self._uri) and not self._has_braces
         if not is_file and (self._names_lists or self._has_only_lists()):
             yield from self._lists(start)
-        elif self._takes_members or self._names_shards:
+        elif self._takes_members or self.names_shards:
             yield from self.members()
 
     def _has_only_lists(self) -> bool:
@@ -190,7 +194,7 @@ class Listing:
         counts: Counter[str] = Counter()
         is_part = is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri)
         for entry in read_parts(self._storage, self._parts(counts, is_part), self._root, start, self._choices):
-            yield ManifestItem(entry.item_id, entry.item, _NOTHING, _LISTS_CURSOR, entry.uris, entry.columns)
+            yield ManifestItem(entry.item_id, entry.content, _NOTHING, _LISTS_CURSOR, entry.uris, entry.columns)
         self.total = json.dumps(counts)
 
     def _parts(self, counts: Counter[str], is_part: Callable[[str], bool], first: str = "") -> Iterator[str]:

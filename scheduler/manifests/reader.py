@@ -184,7 +184,7 @@ class ManifestReader:
                 skipped = self.page[-1].skipped if self.page else self._skipped
                 cursor = self.page[-1].cursor if self.page else self.cursor
                 start = self.first + len(self.page) + done_count(json.loads(skipped or "{}"))
-                self._items = self._selection.select(self._typed(self._after(start, *last, skipped, cursor)), skipped)
+                self._items = self._select(self._after(start, *last, skipped, cursor), skipped)
             if not self.page:
                 self._account.budget.release(self._account)
             room = PAGE_BYTES - sum(len(item.data) for item in self.page)
@@ -246,12 +246,16 @@ class ManifestReader:
             yield held.pop(0)
         yield from entries
 
+    def _select(self, entries: Iterator[ManifestItem], skipped: str) -> Iterator[ManifestItem]:
+        return self._selection.select(self._typed(entries), skipped)
+
+    def _stage(self, entry: ManifestItem) -> StagedItem:
+        item = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
+        return replace(item, skipped=entry.skipped, cursor=entry.cursor) if entry.skipped else item
+
     def _next(self, items: Iterator[ManifestItem]) -> StagedItem | None:
         try:
-            if (entry := next(items, None)) is None:
-                return None
-            item = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
-            return replace(item, skipped=entry.skipped, cursor=entry.cursor) if entry.skipped else item
+            return None if (entry := next(items, None)) is None else self._stage(entry)
         except ZoofleetError as error:
             if self.uri in str(error):
                 raise

@@ -166,6 +166,12 @@ class SchedulerMetrics:
             "Bytes of shard members that this scheduler queued.",
             counts.shard_bytes,
         )
+        yield counter(
+            "zoofleet_scheduler_ranges_total",
+            "Leased ranges by outcome: worker (ran there), requeued, or scheduler (read here and queued as items).",
+            {"worker": 0, "requeued": 0, "scheduler": 0} | counts.ranges,
+            "outcome",
+        )
         yield gauge(
             "zoofleet_scheduler_reader_memory_bytes",
             "Memory for readers of manifests, shards and earlier outputs, by state: used or free.",

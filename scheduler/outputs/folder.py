@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from zoofleet._formats.delta_log import has_table
 from zoofleet._formats.registry import FORMATS
+from zoofleet._serving.parts import TABLE_FILES as TABLE_FILES
 from zoofleet._serving.reading.budget import JSON_COPIES, require
 from zoofleet._serving.storage.folder_files import FolderFiles
 from zoofleet._wire.names import job_name
@@ -31,8 +32,6 @@ _VERSION: Final = re.compile(rb'"format_version":\s*(\d+)')
 _PROBE: Final = "_probe"
 _OWNER_BYTES: Final = 4096
 
-TABLE_FILES: Final = "_zoofleet"
-"""The subfolder of a table for files other than its data. Delta's `VACUUM` spares names that begin with `_`."""
 
 SET_ASIDE: Final = "_set_aside-"
 """Begins the names of parts that Redis has forgotten, until `salvage` has taken their results."""
@@ -86,15 +85,15 @@ class Folder(FolderFiles):
         except (NotFoundError, ValueError, TypeError):
             return None
 
-    def set_aside(self, output_format: int, number: int, data: bytes | None = None) -> None:
-        """Copy a part that is about to be replaced, unless `data` is its content.
+    def set_aside(self, output_format: int, number: int, sha256: str = "") -> None:
+        """Copy a part that is about to be replaced, unless `sha256` is the hash of its content.
 
         It exists if Redis was restored from a backup, and may have results that the job cannot repeat.
         """
         main, *others = FORMATS[output_format].part_names(number)
         with suppress(NotFoundError):
-            if (found := self.read(main, 1)) != data:
-                prefix = f"{SET_ASIDE}{hashlib.sha256(found).hexdigest()[:16]}-"
+            if (digest := hashlib.sha256(found := self.read(main, 1)).hexdigest()) != sha256:
+                prefix = f"{SET_ASIDE}{digest[:16]}-"
                 self.write(prefix + main, found)
                 for name in others:
                     self.write(prefix + name, self.read(name, 1))

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from zoofleet.scheduler.queue.job_reader import reach_end
+from zoofleet.scheduler.queue.job_reader import IN_OUTPUT, reach_end
 from zoofleet.scheduler.queue.output_state import PartRule
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
@@ -79,16 +79,17 @@ async def _follow(queue: Queue, job: JobRecord, cursor: str) -> AsyncGenerator[t
     if not cursor.startswith(_MISSING_PREFIX):
         position, at_end = int(cursor), False
         while not at_end:
-            _, page = await queue.read_results(job.job_id, position)
+            _, page = await queue.read_log(job.job_id, position)
             for result in page:
                 position = result.position
-                yield result.data, str(position)
+                if not result.data.startswith(IN_OUTPUT):  # otherwise a worker has encoded those results
+                    yield result.data, str(position)
             at_end = reach_end(page)
         if job.state not in (jobs_pb2.Job.STATE_CANCELLED, jobs_pb2.Job.STATE_FAILED):
             return
         cursor = f"{_MISSING_PREFIX}0"
     after: int | None = int(cursor.removeprefix(_MISSING_PREFIX))
-    while after is not None and after < job.results:
+    while after is not None and after < job.places:
         page, after = await queue.read_missing(job, after)
         for result in page:
             yield result.data, f"{_MISSING_PREFIX}{result.position}"

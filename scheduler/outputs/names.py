@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from zoofleet._formats.identity import covers_content, item_key
+from zoofleet._formats.identity import ITEM_DIGITS, covers_content, hashed, item_key
 from zoofleet.scheduler.outputs.folder import TABLE_FILES
 from zoofleet.v1 import vision_pb2
 
-ITEM_DIGITS: Final = 24
-
 UNREADABLE_MARK: Final = "\0"
 """Precedes the id of a missing file in an inventory. If a link in its path is gone too, its source has another name."""
-
-
-def hashed(name: str) -> str:
-    """Return a hash of an item's key or source. Tables store it, so it must never change."""
-    return hashlib.sha256(name.encode()).hexdigest()[:ITEM_DIGITS]
 
 
 def inventory_name(job_id: str) -> str:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from zoofleet._formats.records import frame_rows, harmless_name
+from zoofleet._serving.parts import BREATH
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults
@@ -24,10 +25,6 @@ from zoofleet.scheduler.queue.output_state import OutputRecord
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import vision_pb2
-
-BREATH: Final = 0.0001
-"""Seconds after each result in which the event loop gets the interpreter. Otherwise it waits 5 ms for it each time."""
-
 
 _KEPT: Final = 64
 """Jobs whose objects a replica has in mind between two parts."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -39,11 +38,13 @@ from zoofleet.scheduler.outputs.folder import MANIFEST, SET_ASIDE, Folder
 from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.scheduler.outputs.parts import encode_manifest, encode_part
+from zoofleet.scheduler.outputs.publishing import BATCH_PARTS, publish_files, publish_parts, stage_results
 from zoofleet.scheduler.outputs.salvage import can_salvage, salvage, set_aside_parts
 from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.output_state import Claim, Ending, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.staging import Staging
 from zoofleet.scheduler.reading.turns import budget_of, read_within_budget
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -118,7 +119,11 @@ class OutputWriter:
         if output is None or output.end:
             return
         try:
-            if not await self._adopt(claim, job, output):
+            if await self._adopt(claim, job, output):
+                return
+            if output.published < output.parts:
+                await self._publish(claim, job, output)
+            else:
                 await self._write(claim, job, output)
         except _SinkError as failure:
             is_permanent = isinstance(failure.error, _PERMANENT)
@@ -134,6 +139,7 @@ class OutputWriter:
             return False
         if not job.finished:
             await self._queue.cancel(job.job_id)
+        await self._clean(job)
         is_behind = not job.finished or output.written < job.results
         await self._progress.end(claim, replace(ending, notes=[_ADOPTED] if is_behind else []))
         self._videos.forget(job)
@@ -166,7 +172,10 @@ class OutputWriter:
         self, claim: Claim, job: JobRecord, output: OutputRecord, part: Slice, frames: FramesInOrder | None
     ) -> None:
         entry: Mapping[str, Any] = {}
-        if job.spec.output.format == DELTA:
+        if job.ranges is not None:
+            stage = f"{job.job_id}-{claim.token.decode()}-0"
+            entry = await self._in_thread(job, lambda: stage_results(self._staging(job), job, stage, part))
+        elif job.spec.output.format == DELTA:
             earlier = (await self._progress.parts(job.job_id))[: output.parts]
             entry = await self._in_thread(
                 job, lambda: self._table(job).write_part(earlier, output.written, part, frames)
@@ -178,15 +187,36 @@ class OutputWriter:
             image_ids = ImageIds((await self._progress.parts(job.job_id))[: output.parts] if is_coco else ())
             entry = await self._in_thread(job, lambda: self._write_part(job, output, part, frames, image_ids))
         # A job that fits into one part stays readable.
-        drops = output.drops and part.is_stored and bool(output.parts or not part.last)
+        is_first = job.committed <= output.rule.results if job.ranges else not output.parts
+        drops = output.drops and part.is_stored and not (is_first and part.last)
         dropped = sum(map(len, part.results)) if drops else 0
         is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped)
         if frames is not None and is_done:
             self._videos.keep(job, output.parts + 1, frames)
 
+    async def _publish(self, claim: Claim, job: JobRecord, output: OutputRecord) -> None:
+        """Give the next staged parts of a job of ranges their names."""
+        first, is_table = output.published, job.spec.output.format == DELTA
+        entries = await self._progress.parts(job.job_id, 0 if is_table else first, first + BATCH_PARTS)
+        if is_table:
+            work = partial(publish_files, self._staging(job), self._table(job), job, entries[:first], entries[first:])
+        else:
+            work = partial(publish_parts, self._staging(job), self._folder(job), job, first, entries)
+        results = sum(entry["result_count"] for entry in entries[first if is_table else 0 :])
+        await self._progress.publish(claim, results, await self._in_thread(job, work))
+
+    async def _clean(self, job: JobRecord) -> None:
+        """Delete the staged parts that were never committed. No reader sees them, so a failure is only logged."""
+        try:
+            if job.ranges is not None:
+                await self._in_thread(job, self._staging(job).clean)
+        except _SinkError as failure:
+            _log.warning("cannot delete the uncommitted parts of %s: %s", job_name(job.job_id), failure)
+
     async def _finish(self, claim: Claim, job: JobRecord) -> None:
         entries = await self._progress.parts(job.job_id)
         ending = Ending()
+        await self._clean(job)
         if job.spec.output.format == DELTA:
             await self._refill(job)
             inventory, warning = await self._inventory(job)
@@ -203,7 +233,7 @@ class OutputWriter:
 
     async def _refill(self, job: JobRecord) -> None:
         """Write the pass-through values of the items that a job skipped although they had new ones."""
-        is_needed = json.loads(job.skipped or "{}").get(FileKind.DONE_NEW_COLUMNS)
+        is_needed = job.skipped_counts.get(FileKind.DONE_NEW_COLUMNS)
         if not is_needed or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
             return
         from zoofleet.scheduler.outputs.delta.columns import Refill
@@ -241,8 +271,8 @@ class OutputWriter:
                 return None, "the scheduler did not receive the source of every item"
             return None, f"the list of items is incomplete: {error}"
         # The items of a video job are segments, which the manifest does not count.
-        items_run = 0 if job.spec.tasks[0].HasField("video") else job.items
-        expected = max(items_run + done_count(json.loads(job.skipped or "{}")), 1)
+        items_run = 0 if job.spec.tasks[0].HasField("video") else job.item_count
+        expected = max(items_run + done_count(job.skipped_counts), 1)
         if inventory.count < expected:
             return None, f"the manifest shrank from {expected} to {inventory.count} items while the job ran"
         return inventory, ""
@@ -255,6 +285,9 @@ class OutputWriter:
 
     def _folder(self, job: JobRecord) -> Folder:
         return Folder(self._storage.of(job.spec.tenant), job.spec.output.uri)
+
+    def _staging(self, job: JobRecord) -> Staging:
+        return Staging(self._storage.of(job.spec.tenant), job)
 
     def _inputs(self, job: JobRecord) -> Storage:
         return Storage(self._config.uri_prefixes).of(job.spec.tenant)
@@ -281,7 +314,7 @@ class OutputWriter:
             last=part.last,
             layout=replace(Layout.of_job(job.spec), image_ids=image_ids),
         )
-        folder.set_aside(job.spec.output.format, output.parts, made.files[0].data)
+        folder.set_aside(job.spec.output.format, output.parts, made.entry["sha256"])
         for file in reversed(made.files):  # the part itself comes last, so that it is never there without the others
             folder.write(file.name, file.data)
         return made.entry | image_ids.entry

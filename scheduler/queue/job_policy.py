@@ -1,15 +1,12 @@
-"""What ends a job early, or lets its items run again: its deadline, its error budget, and its items' retries."""
+"""The terms of a job: its deadline, its error budget, its items' retries, and their weight."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from google.rpc import code_pb2
-
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import SEGMENT_FRAMES
-from zoofleet._wire.status import from_status
-from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError, ThrottledError
+from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import MAX_ITEM_RETRIES
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
@@ -44,24 +41,3 @@ def set_terms(spec: jobs_pb2.Job, given: jobs_pb2.Job) -> None:
 def weight_of(task: vision_pb2.Task) -> int:
     """Return for how many plain items one of a task's items is taken: a segment has many frames, an image tiles."""
     return SEGMENT_FRAMES if task.HasField("video") else _TILED_WEIGHT if task.detect.tile_size else 1
-
-
-def is_throttled(result: vision_pb2.Result) -> bool:
-    """Return whether an item's server has asked for a wait, which does not count as a retry."""
-    return result.error.code == code_pb2.UNAVAILABLE and isinstance(from_status(result.error), ThrottledError)
-
-
-def retry_after(result: vision_pb2.Result) -> float | None:
-    """Return the seconds after which an item may run again whose error may pass; None where the result stands.
-
-    UNAVAILABLE says so of itself: a file's server that does not answer, a worker that shuts down. RESOURCE_EXHAUSTED
-    does with a time to try again, as where a worker has no memory just now. All else comes again: bytes that are no
-    picture, a file that is not there, a fault of ours. Deaths of workers are attempts, which are counted elsewhere.
-    """
-    if result.error.code == code_pb2.UNAVAILABLE:
-        error = from_status(result.error)
-        return error.retry_after if isinstance(error, ThrottledError) else 0.0
-    if result.error.code == code_pb2.RESOURCE_EXHAUSTED:
-        error = from_status(result.error)
-        return error.retry_after if isinstance(error, ResourceExhaustedError) else None
-    return None

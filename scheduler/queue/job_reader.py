@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from google.rpc import status_pb2
-
+from zoofleet._serving.manifests.ranges import unpack_results
+from zoofleet._serving.staged import status_result
 from zoofleet._wire.names import job_name
-from zoofleet._wire.splice import find_field
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import CancelledError, DataLossError, FailedPreconditionError, JobNotFoundError, NotFoundError
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.records import JobRecord, StoredResult
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
-from zoofleet.v1 import vision_pb2
+
+IN_OUTPUT: Final = b"\0"
+IN_BLOBS: Final = b"\0b"
+INLINE: Final = b"\0i"
+"""How the log refers to the results of a part that a worker has encoded: they are not kept, or a segment's name or
+`RangeStep.results` follows. No serialized result begins with a 0."""
+
+_WITHIN: Final = 1 << 48
+_STEP_PLACES: Final = 1 << 15
+"""A reader that has had N but not all results of the reference at P is at `_WITHIN + P * _STEP_PLACES + N`."""
 
 _READ_RESULTS: Final = 500
 """Most results that are read in one step."""
@@ -91,6 +100,34 @@ class JobReader:
             JobNotFoundError: there is no such job, or it has expired.
             FailedPreconditionError: the next result is only in the job's output.
         """
+        entry, had = divmod(after - _WITHIN, _STEP_PLACES) if after >= _WITHIN else (after + 1, 0)
+        results: list[StoredResult] = []
+        while True:
+            job, entries = await self.read_log(job_id, entry - 1)
+            if job.ranges is None:
+                return job, entries
+            for stored in entries:
+                results += (await self._resolved(job, stored))[had:]
+                entry, had = stored.position + 1, 0
+                if not reach_end(results):
+                    return job, results
+            if reach_end(entries):
+                return job, results
+
+    async def _resolved(self, job: JobRecord, stored: StoredResult) -> list[StoredResult]:
+        """Return the results that an entry of the log stands for."""
+        kind, data = stored.data[:2], stored.data[2:]
+        if kind == IN_OUTPUT:
+            raise _only_in_output(job, "some")
+        if kind not in (IN_BLOBS, INLINE):
+            return [stored]
+        packed = data if kind == INLINE else (await self._get_segment(job, data.decode()))[0].data
+        *others, last = unpack_results(packed)
+        first = _WITHIN + stored.position * _STEP_PLACES + 1
+        return [*map(StoredResult, itertools.count(first), others), StoredResult(stored.position, last)]
+
+    async def read_log(self, job_id: str, after: int) -> tuple[JobRecord, list[StoredResult]]:
+        """Do as `read_results`, but return one reference for the results of each part that a worker has encoded."""
         if not after and (ended := self._ended.pop(job_id, None)) is not None:
             fields, data = ended
             return JobRecord.parse(job_id, to_hash(fields)), list(map(StoredResult, range(1, len(data) + 1), data))
@@ -100,10 +137,7 @@ class JobReader:
             if not isinstance(held, bytes):
                 return job, results + held
             if job.output is not None and after < job.output.dropped:
-                raise FailedPreconditionError(
-                    f"the first {job.output.dropped} results of {job_name(job_id)} are only in its output, "
-                    f"{job.spec.output.uri}: embeddings that fill more than one part are not kept once written"
-                )
+                raise _only_in_output(job, "some" if job.ranges else f"the first {job.output.dropped}")
             results += [result for result in await self._get_segment(job, held.decode()) if result.position > after]
             if not reach_end(results):
                 return job, results
@@ -158,7 +192,7 @@ class JobReader:
         tasks = [task.model for task in job.spec.tasks]
         base = job.base or 0
         first = max(after, base * len(tasks))  # bits, not positions: one less
-        last = min((first // _PAGE + 1) * _PAGE, job.results)
+        last = min((first // _PAGE + 1) * _PAGE, job.places)
         names = keys.ids(job.job_id) if job.base is None else keys.window(job.job_id)
         bits, ids = await self._store.call_many(
             [
@@ -176,10 +210,12 @@ class JobReader:
                 continue
             index, task = divmod(bit, len(tasks))
             name = ids[index - first // len(tasks)].decode()
+            if job.ranges is not None and not name:  # a range, whose items count as unread
+                continue
             result = error_result(name, tasks[task], error)
             result.model_name = job.spec.tasks[task].model_name
             missing.append(StoredResult(bit + 1, result.SerializeToString()))
-        return missing, None if last == job.results else last
+        return missing, None if last == job.places else last
 
 
 def reach_end(results: Sequence[StoredResult]) -> bool:
@@ -193,21 +229,17 @@ def to_hash(fields: Sequence[bytes]) -> dict[bytes, bytes]:
     return dict(zip(fields[::2], fields[1::2], strict=True))
 
 
+def _only_in_output(job: JobRecord, which: str) -> FailedPreconditionError:
+    return FailedPreconditionError(
+        f"{which} results of {job_name(job.job_id)} are only in its output, {job.spec.output.uri}: embeddings that "
+        "fill more than one part, and results that exceed a quota, are not kept once written"
+    )
+
+
 def job_not_found(job_id: str) -> JobNotFoundError:
     """Return the error for a job that is not there, or not for the caller."""
     return JobNotFoundError(f"no job is named '{job_name(job_id)}', or it has expired", job_name(job_id))
 
 
 def _status_result(job: JobRecord, status: bytes, task: int, item_id: bytes) -> bytes:
-    result = vision_pb2.Result(
-        item_id=item_id.decode(),
-        model=job.spec.tasks[task].model,
-        model_name=job.spec.tasks[task].model_name,
-        precision=job.spec.tasks[task].precision,
-        error=status_pb2.Status.FromString(status),
-    )
-    if (source := find_field(status, vision_pb2.Item.SOURCE_FIELD_NUMBER)) is not None:  # see `StagedItem.status`
-        result.source.SetInParent()
-        result.source.MergeFromString(source)
-        result.error.DiscardUnknownFields()
-    return result.SerializeToString()
+    return status_result(job.spec.tasks[task], item_id.decode(), status).SerializeToString()

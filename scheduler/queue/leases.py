@@ -22,6 +22,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
 from zoofleet.scheduler.queue.quotas import too_many_bytes
+from zoofleet.scheduler.queue.range_state import RANGE_SECONDS
 from zoofleet.scheduler.queue.recent_results import Newest
 from zoofleet.scheduler.queue.records import (
     Cause,
@@ -74,6 +75,8 @@ class Leases(JobControl):
         crowded: str = "",
         pool: str = DEFAULT_POOL,
         level: int = BASIC,
+        has_range: bool = False,
+        started_range: int = 0,
         on_empty: Callable[[], None] = lambda: None,
     ) -> Lease | None:
         """Lease the next chunk to a worker, and return the lease, or None where the worker gets none.
@@ -90,6 +93,8 @@ class Leases(JobControl):
             crowded: the builders that do not fit into the worker's free memory, as `Pace.crowded` says it.
             pool: the worker's pool.
             level: the worker's feature level, as in `WorkerRecord.level`.
+            has_range: whether the worker runs a range of this scheduler, so that it gets no other one.
+            started_range: the token of its last range that has started all of its items.
             on_empty: called if nothing waits for any worker with these builders, pool and level.
         """
         config = self._config
@@ -112,6 +117,9 @@ class Leases(JobControl):
             crowded=crowded,
             worker_pool=pool,
             worker_level=level,
+            has_range=int(has_range),
+            started_range=started_range,
+            range_us=round(RANGE_SECONDS * 1e6),
         )
         if not chunk:
             self.counts.claims["empty"] += 1

@@ -96,6 +96,8 @@ class OutputRecord:
         written: the number of results in them.
         end: when writing ended, in milliseconds since the epoch; 0 before.
         error: why the last attempt failed; None where it did not.
+        published: the parts that have their names. Only a job of ranges has others, which are staged.
+        staged: the results in those others.
         drops: whether results leave Redis once their part is written.
         dropped: the position of the last result that is only in the output; 0 for none.
         pruned: the number of rows that were pruned.
@@ -109,6 +111,8 @@ class OutputRecord:
     written: int
     end: int
     error: status_pb2.Status | None
+    published: int = 0
+    staged: int = 0
     drops: bool = False
     dropped: int = 0
     pruned: int = 0
@@ -128,6 +132,8 @@ class OutputRecord:
             written=int(fields.get(b"output:written", 0)),
             end=int(fields.get(b"output:end", 0)),
             error=status_pb2.Status.FromString(error) if error else None,
+            published=int(fields.get(b"output:published" if b"output:staged" in fields else b"output:parts", 0)),
+            staged=int(fields.get(b"output:staged", 0)),
             drops=b"output:room" in fields,
             dropped=int(fields.get(b"output:dropped", 0)),
             pruned=int(fields.get(b"output:pruned", 0)),
@@ -137,8 +143,8 @@ class OutputRecord:
 
     def add_to(self, output: jobs_pb2.Output) -> None:
         """Fill the fields in that only the server sets."""
-        output.part_count = self.parts
-        output.written_count = self.written
+        output.part_count = self.published
+        output.written_count = self.written - self.staged
         output.pruned_count, output.prune_warning = self.pruned, self.prune_warning
         if self.end:
             output.end_time.FromMilliseconds(self.end)
@@ -233,6 +239,10 @@ class Progress:
         fields = (ending.pruned, ending.prune_warning, "\n".join(ending.notes), *ending.totals)
         await self._store.run("output_end", claim.job_id, claim.token, *fields)
 
-    async def parts(self, job_id: str) -> list[dict[str, Any]]:
-        """Return what the manifest says of each part that is written."""
-        return [json.loads(entry) for entry in await self._store.call("LRANGE", keys.parts(job_id), 0, -1)]
+    async def publish(self, claim: Claim, results: int, entries: Sequence[Mapping[str, Any]]) -> None:
+        """Replace the entries of the next staged parts, which now have their names, and end the claim."""
+        await self._store.run("output_publish", claim.job_id, claim.token, results, *map(json.dumps, entries))
+
+    async def parts(self, job_id: str, start: int = 0, stop: int = 0) -> list[dict[str, Any]]:
+        """Return what the manifest says of each part that is written, from `start` on and before `stop` if given."""
+        return [json.loads(entry) for entry in await self._store.call("LRANGE", keys.parts(job_id), start, stop - 1)]

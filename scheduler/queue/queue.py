@@ -10,12 +10,13 @@ import logging
 from typing import Final
 
 from zoofleet.scheduler.queue.leases import Leases
+from zoofleet.scheduler.queue.ranges import Ranges
 from zoofleet.scheduler.queue.submission import Submission
 
 _log: Final = logging.getLogger(__name__)
 
 
-class Queue(Submission, Leases):
+class Queue(Submission, Leases, Ranges):
     """The jobs in Redis, also to read.
 
     Every method raises UnavailableError where Redis does not answer, ResourceExhaustedError where it is out of memory,

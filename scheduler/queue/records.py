@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -13,10 +14,16 @@ from google.rpc import code_pb2, status_pb2
 from zoofleet._serving.staged import StagedItem as StagedItem
 from zoofleet._wire.names import job_name
 from zoofleet.scheduler.queue.output_state import OutputRecord
+from zoofleet.scheduler.queue.range_state import RangeState
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 FINISHED = frozenset({jobs_pb2.Job.STATE_SUCCEEDED, jobs_pb2.Job.STATE_FAILED, jobs_pb2.Job.STATE_CANCELLED})
 """States that a job never leaves."""
+
+RANGE_MARK = b"\1"
+"""Precedes a serialized `Range` where Redis has an item. No serialized item begins with it."""
+
+_MODES = {None: jobs_pb2.Job.MODE_UNSPECIFIED, b"items": jobs_pb2.Job.MODE_ITEMS}
 
 _UNKNOWN = status_pb2.Status(code=code_pb2.UNKNOWN).SerializeToString()
 
@@ -57,8 +64,8 @@ class JobRecord:
         job_id: the id in its name, 32 hex digits.
         spec: what the client asked for, with tasks resolved.
         state: a value of the enum `Job.State`.
-        items: the number of items.
-        results: the number of results that it has once it has finished: items times tasks.
+        items: the number of items that were queued, and of ranges.
+        results: the number of results that it has once it has finished: `item_count` times tasks.
         committed: the number of results that are in.
         errors: the number of those that are errors.
         create: the time at which it was published.
@@ -78,6 +85,11 @@ class JobRecord:
         skipped: `Job.skipped` up to its last item, as JSON; never empty if its items are from a filtered folder.
         cursor: the `StagedItem.cursor` of that item.
         warnings: the notes on unused parts of its manifest.
+        mode: a value of the enum `Job.Mode`.
+        mode_reason: why it has that mode.
+        ranges: how far its ranges are; None if it has none.
+        unread: the estimated items that `item_count` still lacks.
+        item_bytes: the size of its items and ranges in Redis.
     """
 
     job_id: str
@@ -104,6 +116,11 @@ class JobRecord:
     skipped: str = ""
     cursor: str = ""
     warnings: tuple[str, ...] = ()
+    mode: jobs_pb2.Job.Mode.ValueType = jobs_pb2.Job.MODE_UNSPECIFIED
+    mode_reason: str = ""
+    ranges: RangeState | None = None
+    unread: int = 0
+    item_bytes: int = 0
 
     @classmethod
     def parse(cls, job_id: str, fields: Mapping[bytes, bytes]) -> JobRecord:
@@ -141,6 +158,11 @@ class JobRecord:
             skipped=fields.get(b"skipped", b"").decode(),
             cursor=fields.get(b"cursor", b"").decode(),
             warnings=tuple(findings.get("warnings", ())),
+            mode=_MODES.get(fields.get(b"mode"), jobs_pb2.Job.MODE_RANGES),
+            mode_reason=fields.get(b"mode:reason", b"").decode(),
+            ranges=RangeState.parse(fields),
+            unread=number(b"unread") if b"expanding" in fields else 0,
+            item_bytes=number(b"bytes"),
         )
 
     @classmethod
@@ -174,6 +196,23 @@ class JobRecord:
         return self.state in FINISHED
 
     @property
+    def item_count(self) -> int:
+        """The items that it has so far. Those in unfinished ranges do not count yet."""
+        return self.results // len(self.spec.tasks) if self.ranges else self.items
+
+    @property
+    def places(self) -> int:
+        """The number of bits in its bitmap of finished results."""
+        return self.items * len(self.spec.tasks) if self.ranges else self.results
+
+    @property
+    def skipped_counts(self) -> Counter[str]:
+        """What its manifest's readers have left out, by reason."""
+        counts: Counter[str] = Counter(json.loads(self.skipped or "{}"))
+        counts.update(self.ranges.skipped if self.ranges else ())
+        return counts
+
+    @property
     def unfinished_tasks(self) -> list[vision_pb2.Task]:
         """The tasks that lack results; none once the job has finished."""
         if self.finished:
@@ -185,7 +224,7 @@ class JobRecord:
         job = jobs_pb2.Job(
             name=job_name(self.job_id),
             state=self.state,
-            item_count=self.items,
+            item_count=self.item_count,
             result_count=self.results,
             committed_count=self.committed,
             error_count=self.errors,
@@ -194,9 +233,15 @@ class JobRecord:
             paused=self.paused,
             damaged_shards=json.loads(self.cursor)["damaged"] if self.cursor else None,
             warnings=self.warnings,
+            mode=self.mode,
+            mode_reason=self.mode_reason,
+            estimated_item_count=self.unread and self.item_count + self.unread,
         )
+        if self.ranges is not None:
+            job.warnings[:] = dict.fromkeys((*self.warnings, *self.ranges.warnings))
+            job.damaged_shards[:] = self.ranges.damaged
         job.MergeFrom(self.spec)
-        for reason, count in json.loads(self.skipped or "{}").items():  # the spec has those that the client left out
+        for reason, count in self.skipped_counts.items():  # the spec has those that the client left out
             job.skipped[reason] += count
         if self.output is not None:
             self.output.add_to(job.output)
@@ -297,6 +342,11 @@ class Lease:
         )
 
     @property
+    def is_range(self) -> bool:
+        """Whether its one item is a range."""
+        return self.items[0].data[:1] == RANGE_MARK
+
+    @property
     def stream(self) -> tuple[bytes, bool]:
         """Which of a worker's streams it travels over: there is one for each task, and one more for what goes ahead."""
         return self.task, self.is_ahead
@@ -390,7 +440,7 @@ class StoredResult:
     """A result that was committed.
 
     Attributes:
-        position: where a reader stands that has had it, from 1; a later result has a higher one.
+        position: where a reader stands that has had it, from 1.
         data: the serialized `Result`.
     """
 

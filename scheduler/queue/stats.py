@@ -47,6 +47,7 @@ class Counts:
         shards: shards that have given items.
         shard_members: their members, by whether they were `queued` or an `error`.
         shard_bytes: the bytes of the queued members.
+        ranges: leased ranges, by whether a `worker` ran them, they were `requeued`, or the `scheduler` read them.
         http_requests: requests to the HTTP API, by status.
     """
 
@@ -64,6 +65,7 @@ class Counts:
     shards: int = 0
     shard_members: Counter[str] = field(default_factory=Counter)
     shard_bytes: int = 0
+    ranges: Counter[str] = field(default_factory=Counter)
     http_requests: Counter[str] = field(default_factory=Counter)
     _tenants: Names = field(default_factory=lambda: Names(MAX_TENANTS))
 

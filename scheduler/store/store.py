@@ -27,7 +27,7 @@ _REDIRECTS: Final = 5
 _RESET: Final = re.compile("reset by peer|closed by server|Broken pipe|Connection lost")
 
 _REPLICATED: Final = frozenset(
-    {"publish", "commit", "read", "cancel", "delete", "pause", "resume", "update", "drop_letters"}
+    {"publish", "commit", "step", "read", "cancel", "delete", "pause", "resume", "update", "drop_letters"}
     | {"put_stream", "pause_stream", "delete_stream", "read_log", "name_weights", "drain"}
 )
 """Scripts that are answered only once enough replicas have what they wrote, or what they read."""

@@ -18,6 +18,7 @@ from zoofleet._formats.base import Layout
 from zoofleet._formats.records import attachment_of, stream_rows
 from zoofleet._formats.registry import FORMATS
 from zoofleet._serving.faults import fault
+from zoofleet._serving.parts import BREATH, in_parallel
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._wire.backoff import backoff
@@ -25,8 +26,7 @@ from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import Folder
-from zoofleet.scheduler.outputs.parts import File, in_parallel
-from zoofleet.scheduler.outputs.videos import BREATH
+from zoofleet.scheduler.outputs.parts import File
 from zoofleet.scheduler.outputs.writer import PARALLEL
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.streams.log import Entry, Position

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from zoofleet._values.resources import (
         DeadLetter,
         Job,
+        JobMode,
         JobState,
         LoadedModel,
         Model,
@@ -88,6 +89,7 @@ __all__ = [
     "Item",
     "ItemSource",
     "Job",
+    "JobMode",
     "JobState",
     "Line",
     "LineCount",
@@ -147,6 +149,7 @@ _HOMES: Final = {
     "_values.resources": (
         "DeadLetter",
         "Job",
+        "JobMode",
         "JobState",
         "LoadedModel",
         "Model",

@@ -21,11 +21,13 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.parts import cut
 from zoofleet._wire.traffic import EACH_ITEM, is_bulk, name_of, tenant_of
 from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError, UnavailableError, ZoofleetError
-from zoofleet.v1 import vision_pb2
+from zoofleet.v1 import ranges_pb2, vision_pb2
 from zoofleet.worker.api.analyze_video import VideoCall
 from zoofleet.worker.api.cut_video import VideoCutting
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.item_stream import LARGE_FILE_ITEMS, ItemStream
+from zoofleet.worker.api.item_runner import LARGE_FILE_ITEMS, ItemRunner
+from zoofleet.worker.api.item_stream import ItemStream
+from zoofleet.worker.api.range_call import RangeCall
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -53,10 +55,10 @@ class VisionService:
         self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
         # Threads of their own, one for each item there may be: slow servers must not keep models from being loaded.
         self._readers = ThreadPoolExecutor(window, "read")
-        self._large_files = asyncio.Semaphore(LARGE_FILE_ITEMS)
         self._pipeline = pipeline
         self._residency = residency
-        self._segments = Segments(config, pipeline, residency)
+        large_files, segments = asyncio.Semaphore(LARGE_FILE_ITEMS), Segments(config, pipeline, residency)
+        self._new_runner = functools.partial(ItemRunner, config, self._readers, large_files, pipeline, segments)
         self._cutting = VideoCutting(config, self._storage, self._readers)
         self._draining = draining
         self._streams: set[asyncio.Task[Any]] = set()
@@ -103,6 +105,21 @@ class VisionService:
         )
         return grpc.method_handlers_generic_handler("zoofleet.v1.Vision", methods)
 
+    def ranges_handler(self) -> grpc.GenericRpcHandler:
+        """Return the `Ranges` service, whose calls count as streams."""
+        method = grpc.unary_stream_rpc_method_handler(
+            self._run_range, ranges_pb2.RunRangeRequest.FromString, ranges_pb2.RunRangeResponse.SerializeToString
+        )
+        return grpc.method_handlers_generic_handler("zoofleet.v1.Ranges", {"RunRange": method})
+
+    async def _run_range(self, request: ranges_pb2.RunRangeRequest, context: _Context) -> None:
+        async with aborting(context):
+            with self.admitted():
+                storage = self._storage.of(request.job.tenant)
+                new_runner = functools.partial(self._new_runner, lambda _: storage)
+                call = RangeCall(self._config, storage, self._pipeline, self._residency, new_runner, request, context)
+                await call.run(self._draining)
+
     async def _serve(self, kind: TaskKind, requests: AsyncIterator[Any], context: _Context) -> None:
         """Serve one of the methods that take a stream of items; they differ in their kind of task alone."""
         async with aborting(context):
@@ -115,17 +132,9 @@ class VisionService:
                     raise InvalidArgumentError(f"{task.model} is served by {task.kind.method}, not by {kind.method}")
                 # What keeps the model from loading concerns the whole stream.
                 await unless_draining(self._draining, self._residency.load(task.model))
-                stream = ItemStream(
-                    self._config,
-                    functools.partial(self._storage_of, _tenant(context)),
-                    self._readers,
-                    self._large_files,
-                    self._pipeline,
-                    self._segments,
-                    task,
-                    context,
-                    takes_batches=first.accepts_batches,
-                )
+                storage_of = functools.partial(self._storage_of, _tenant(context))
+                new_runner = functools.partial(self._new_runner, storage_of, task)
+                stream = ItemStream(self._config, new_runner, task, context, takes_batches=first.accepts_batches)
                 name = name_of(context.invocation_metadata())
                 if name:
                     self._named[name] = stream

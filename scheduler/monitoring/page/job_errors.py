@@ -7,6 +7,7 @@ from typing import Final
 
 from zoofleet._catalog import shown_name
 from zoofleet._wire.status import from_status
+from zoofleet.errors import FailedPreconditionError
 from zoofleet.scheduler.queue.job_reader import JobReader, job_not_found, reach_end
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import vision_pb2
@@ -45,7 +46,10 @@ async def read_errors(jobs: JobReader, tenant: str, job_id: str, after: int) -> 
     rows: list[tuple[str, str, str, str]] = []
     after = max(after, job.output.dropped if job.output else 0)
     for _ in range(_READS):
-        job, results = await jobs.read_results(job_id, after)
+        try:
+            job, results = await jobs.read_results(job_id, after)
+        except FailedPreconditionError:
+            return ErrorPage(job, rows, None)
         for stored in results:
             if row := _row(stored.data):
                 if len(rows) == _ROWS:

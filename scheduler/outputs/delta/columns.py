@@ -12,13 +12,13 @@ from pyarrow import compute as pc
 from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import JOB, KEY, DataFile, Snapshot
 from zoofleet._formats.guard import Charge
-from zoofleet._formats.identity import item_key, model_name_of, without_columns
+from zoofleet._formats.identity import ITEM_DIGITS, hashed, item_key, model_name_of, without_columns
 from zoofleet._formats.records import column_keys
 from zoofleet._values.columns import values_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.outputs.delta.rows import Mask, keys_in, mask_of, name_keys, of_models, with_column
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
-from zoofleet.scheduler.outputs.names import ITEM_DIGITS, HashSet, hashed
+from zoofleet.scheduler.outputs.names import HashSet
 from zoofleet.v1 import vision_pb2
 
 _ROW_BYTES: Final = 256

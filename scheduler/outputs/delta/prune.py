@@ -10,14 +10,15 @@ import numpy as np
 from pyarrow import compute as pc
 
 from zoofleet._formats.delta_log import JOB, MANIFEST, Snapshot
-from zoofleet._formats.identity import model_name_of
+from zoofleet._formats.identity import ITEM_DIGITS, hashed, model_name_of
+from zoofleet._serving.data_files import KEY_COLUMNS
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import filters, split_pattern
 from zoofleet._wire.sources import folder_uri, uri_name
 from zoofleet.errors import NotFoundError, ZoofleetError
-from zoofleet.scheduler.outputs.delta.rows import KEY_COLUMNS, item_parts, keys_in, mask_of, of_models
+from zoofleet.scheduler.outputs.delta.rows import item_parts, keys_in, mask_of, of_models
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
-from zoofleet.scheduler.outputs.names import ITEM_DIGITS, UNREADABLE_MARK, HashSet, Inventory, hashed
+from zoofleet.scheduler.outputs.names import UNREADABLE_MARK, HashSet, Inventory
 from zoofleet.v1 import jobs_pb2
 
 _UNNAMED: Final = np.dtype([("item", f"S{ITEM_DIGITS}"), ("is_gone", np.bool_)])

@@ -1,47 +1,26 @@
-"""The columns that a table adds to the records of results, and sets of their keys."""
+"""Operations on the keys of a table's rows."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute as pc
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import JOB, KEY, MANIFEST, check_keys
-from zoofleet._formats.parquet import schema_of
-from zoofleet.scheduler.outputs.names import ITEM_DIGITS, hashed
+from zoofleet._formats.delta_log import KEY, check_keys
+from zoofleet._formats.identity import ITEM_DIGITS, hashed
+from zoofleet._serving.data_files import MODEL_DIGITS, model_part
 
 Mask = NDArray[np.bool_]
-
-KEY_COLUMNS: Final = ("item", "video", "frame", "source", "source_version", "error", KEY, JOB, MANIFEST)
-"""What decides whether a row stays."""
-
-_MODEL_DIGITS: Final = 8
-
-
-def table_schema(layout: Layout) -> pa.Schema:
-    """Return the columns of a Parquet output, followed by the table's own."""
-    return pa.schema([*schema_of(layout), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
-
-
-def key_of(item_key: str, model: str) -> str:
-    """Return the `_key` of a result's identity: a hash of the item's key, then one of the model's name."""
-    return hashed(item_key) + model_part(model)
-
-
-def model_part(model: str) -> str:
-    """Return what the keys of a model's rows end with."""
-    return hashed(model)[:_MODEL_DIGITS]
 
 
 def keys_in(rows: Any) -> NDArray[np.bytes_]:
     """Return the keys of a record batch, shape (N,), or raise AlreadyExistsError if another writer has added rows."""
     check_keys(rows)
-    width = ITEM_DIGITS + _MODEL_DIGITS
+    width = ITEM_DIGITS + MODEL_DIGITS
     keys = rows[KEY].cast(pa.binary(width))
     return np.frombuffer(keys.buffers()[1] or b"", f"S{width}", len(keys), keys.offset * width)
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import time
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import astuple
 from typing import Any
@@ -16,9 +14,9 @@ from pyarrow import compute as pc
 from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import JOB, KEY, MANIFEST, DataFile, Snapshot
 from zoofleet._formats.identity import ENTRY_KEYS, Entry, model_name_of
-from zoofleet._formats.parquet import batches_of
 from zoofleet._formats.precedence import conclusive_rows, keeps_stored, kept_notice
-from zoofleet._formats.records import attachment_of
+from zoofleet._serving.data_files import KEY_COLUMNS, key_of, model_part, table_batches
+from zoofleet._serving.parts import in_parallel, with_files
 from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
@@ -29,24 +27,20 @@ from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
 from zoofleet.scheduler.outputs.delta.history import END, collect_attachments, ended_jobs, newer_jobs
 from zoofleet.scheduler.outputs.delta.prune import Pruner
 from zoofleet.scheduler.outputs.delta.rows import (
-    KEY_COLUMNS,
     Mask,
     item_parts,
-    key_of,
     keys_in,
     mask_of,
-    model_part,
     name_keys,
     of_models,
     where,
     with_column,
 )
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
-from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
+from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import HashSet, Inventory
-from zoofleet.scheduler.outputs.parts import File, in_parallel, read_records
-from zoofleet.scheduler.outputs.videos import BREATH
+from zoofleet.scheduler.outputs.parts import read_records
 from zoofleet.scheduler.queue.output_state import Ending
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
@@ -165,28 +159,10 @@ class TableSink:
     def _batches(
         self, results: Sequence[bytes], first: int, frames: FramesInOrder | None, *, last: bool
     ) -> Iterator[Any]:
-        keys: list[str] = []
-
-        def records(write_later: Callable[[File], None]) -> Iterator[dict[str, Any]]:
-            for place, result, record, name in read_records(results, frames, last=last, arrays=True):
-                entry = Entry.of(record)
-                # Not every frame knows its video's source; `_whole_videos` sets the true keys.
-                keys.append(key_of(entry.name, entry.model) if frames else key_of(*entry.identity))
-                if (attachment := attachment_of(result.outcome)) is not None:
-                    column, path, content = attachment
-                    unique = f"{self._job.job_id}-{first + place:08d}-{zlib.crc32(content):08x}-{name}"
-                    record[column] = f"{TABLE_FILES}/{path.replace('NAME', unique)}"
-                    write_later(File(record[column], content))
-                yield record
-                time.sleep(BREATH)
-
+        rows = read_records(results, frames, last=last, arrays=True)
         with in_parallel(lambda file: self.table.folder.write(file.name, file.data)) as write_later:
-            for batch in batches_of(records(write_later), self._layout):
-                size = batch.num_rows
-                own = (keys[:size], [job_name(self._job.job_id)] * size, [self._manifest or None] * size)
-                del keys[:size]
-                columns = [*batch.columns, *(pa.array(each, pa.string()) for each in own)]
-                yield pa.RecordBatch.from_arrays(columns, schema=self.table.schema)
+            records = with_files(rows, lambda at: f"{self._job.job_id}-{first + at:08d}", write_later, of_table=True)
+            yield from table_batches(records, self._layout, job_name(self._job.job_id), self._manifest)
 
     def _merge(
         self,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import io
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
@@ -12,7 +11,6 @@ from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
-from pyarrow import parquet
 
 from zoofleet._formats.base import Layout
 from zoofleet._formats.delta_log import (
@@ -28,9 +26,10 @@ from zoofleet._formats.delta_log import (
 )
 from zoofleet._formats.identity import ENTRY_KEYS
 from zoofleet._formats.records import column_keys
+from zoofleet._serving.data_files import KEY_COLUMNS, encode_data_file, table_schema
 from zoofleet._serving.reading.guard import WITHIN_BUDGET
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
-from zoofleet.scheduler.outputs.delta.rows import KEY_COLUMNS, Mask, table_schema
+from zoofleet.scheduler.outputs.delta.rows import Mask
 from zoofleet.scheduler.outputs.folder import Folder
 
 _FILE_BYTES: Final = 32 * 1024 * 1024
@@ -141,16 +140,8 @@ class Table:
 
     def write_file(self, batches: Iterable[Any], prefix: str) -> DataFile:
         """Write record batches as a data file, whose name is a prefix and a hash of its content."""
-        batches = list(batches)
-        rows = pa.Table.from_batches(batches, None if batches else self.schema)
-        # Keys come last, next to the footer, so that reading ahead in a bucket does not fetch the whole file.
-        last = dict.fromkeys((*ENTRY_KEYS, *KEY_COLUMNS))
-        rows = rows.select([*(name for name in rows.column_names if name not in last), *last])
-        texts = [each.name for each in rows.schema if each.type == pa.string()]
-        buffer = io.BytesIO()
-        parquet.write_table(rows, buffer, use_dictionary=texts)
-        data = buffer.getvalue()
-        file = DataFile(f"{prefix}-{hashlib.sha256(data).hexdigest()[:16]}.parquet", len(data), rows.num_rows)
+        data, rows = encode_data_file(batches, self.schema)
+        file = DataFile(f"{prefix}-{hashlib.sha256(data).hexdigest()[:16]}.parquet", len(data), rows)
         self.folder.write(file.name, data)
         return file
 

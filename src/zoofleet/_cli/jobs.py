@@ -10,11 +10,11 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, job_state, job_table, progress, stdout, warn
+from zoofleet._cli.console import Bar, counted, escape, job_state, job_table, progress, stdout, warn
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
 from zoofleet._cli.options import Address, JobName, deadline_at
-from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
+from zoofleet._cli.reports import WaitNotices, expected_results, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
@@ -41,6 +41,8 @@ def show(name: JobName, as_json: AsJson = False, address: Address = DEFAULT_ADDR
         print_json(job)
         return
     stdout().print(job_table([job], every_column=True))
+    if job.mode is not None:
+        stdout().print(escape(f"runs as {job.mode.name.lower()}: {job.mode_reason}"), soft_wrap=True)
     print_details(job)
     if notice := wait_notice(job):
         stdout().print(notice, soft_wrap=True)
@@ -59,7 +61,7 @@ def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
         with interruptible(name), progress() as bars:
             bar = Bar(bars, "Results", None, "results", start=job.committed_count)
             for job in client.watch_job(name):
-                bar.show(job.committed_count, total=job.result_count, errors=job.error_count)
+                bar.show(job.committed_count, total=expected_results(job), errors=job.error_count)
                 notices.show(job)
     done, errors = counted(job.committed_count, "result"), counted(job.error_count, "error")
     stdout().print(f"{job.name} {job_state(job)}: {done}, {errors}")

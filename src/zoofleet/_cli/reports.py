@@ -128,6 +128,11 @@ def result_noun(job: Job) -> str:
     return "segment" if job.of_videos else "result"
 
 
+def expected_results(job: Job) -> int:
+    """Return the number of a job's results, or an estimate while its manifest is being read."""
+    return max(job.result_count, job.estimated_item_count * len(job.tasks))
+
+
 def print_details(job: Job) -> None:
     """Print why a job ended early, which shards are damaged, and which files it skipped, if any."""
     from zoofleet._media.discovery import describe

@@ -86,6 +86,10 @@ class DoneItems:
         for hashes in (self._fresh, self._by_name, self._sourced):
             hashes.sort()
 
+    def __bool__(self) -> bool:
+        """Whether any item may be done."""
+        return bool(self._fresh.values or self._by_name.values)
+
     def reason(self, item_id: str, name: str, version: str, *, by_source: bool = False) -> FileKind | None:
         """Return why an item is skipped, or None if any task has yet to run on it.
 

@@ -22,6 +22,8 @@ ENTRY_KEYS: Final = (
 )
 """The keys of a record that `Entry.of` reads."""
 
+ITEM_DIGITS: Final = 24
+
 _NEVER_RAN: Final = frozenset({"CancelledError", "AbortedError", "DeadlineExceededError"})
 _COLUMNS_MARK: Final = "+columns-"
 _SECOND_URI: Final = re.compile(r" (?=[a-z][a-z0-9+]*://)")
@@ -104,6 +106,11 @@ def item_key(item_id: str, source: str, *, by_source: bool = False) -> str:
     if _is_absolute(item_id) or unquote(first).endswith("/" + re.sub(r"^(\.\.?/)+", "", item_id)):
         return first
     return f"{first} {item_id}"  # a path through a link, or an id such as `sku-1/front.jpg`
+
+
+def hashed(name: str) -> str:
+    """Return a hash of an item's key or source. Tables store it, so it must never change."""
+    return hashlib.sha256(name.encode()).hexdigest()[:ITEM_DIGITS]
 
 
 def row_of(item_id: str) -> str:

@@ -1,14 +1,20 @@
-"""Items in the form in which the queue and ranges store them."""
+"""Items in the form in which the queue and ranges store them, and what their results take from them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
+
+from google.rpc import status_pb2
 
 from zoofleet._wire.limits import item_too_large
-from zoofleet._wire.splice import bytes_field
+from zoofleet._wire.splice import bytes_field, find_field
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
+
+_ERROR_CHARACTERS: Final = 1000
+"""Maximum characters of an item's error that the error of its job repeats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,3 +84,36 @@ def _source_field(item_id: str, source: vision_pb2.Source) -> bytes:
     if source.name == item_id:  # stored with every result
         source.ClearField("name")
     return bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, source.SerializeToString())
+
+
+def label_result(result: vision_pb2.Result, item_id: str, data: bytes, model_name: str, digest: str) -> None:
+    """Give a worker's result the id and source of its item, whose `StagedItem.data` this is, and its task's names."""
+    result.item_id, result.model_name = item_id, model_name
+    source = find_field(data, vision_pb2.Item.SOURCE_FIELD_NUMBER)
+    if source is not None:
+        result.source.SetInParent()
+        result.source.MergeFromString(source)
+    if source is not None or result.HasField("segment"):
+        result.task_digest = digest
+
+
+def status_result(task: vision_pb2.Task, item_id: str, status: bytes) -> vision_pb2.Result:
+    """Return the result that a `StagedItem.status` stands for."""
+    result = vision_pb2.Result(
+        item_id=item_id,
+        model=task.model,
+        model_name=task.model_name,
+        precision=task.precision,
+        error=status_pb2.Status.FromString(status),
+    )
+    if (source := find_field(status, vision_pb2.Item.SOURCE_FIELD_NUMBER)) is not None:
+        result.source.SetInParent()
+        result.source.MergeFromString(source)
+        result.error.DiscardUnknownFields()
+    return result
+
+
+def short_status(error: status_pb2.Status) -> bytes:
+    """Return an error without its details, and with no more of its message than a job's error takes up."""
+    short: bytes = status_pb2.Status(code=error.code, message=error.message[:_ERROR_CHARACTERS]).SerializeToString()
+    return short

@@ -54,6 +54,15 @@ class JobState(Enum):
     """`cancel_job` ended the job."""
 
 
+class JobMode(Enum):
+    """How the items of a job with a manifest and an output reach the workers."""
+
+    ITEMS = jobs_pb2.Job.MODE_ITEMS
+    """The scheduler sends each item and encodes each result."""
+    RANGES = jobs_pb2.Job.MODE_RANGES
+    """Workers read ranges of the manifest and encode the output's parts."""
+
+
 class WorkerState(Enum):
     """The states of a worker."""
 
@@ -203,6 +212,9 @@ class Job:
         is_second_run: whether it was created with `skip_done`, so that its results add to earlier ones.
         columns: its pass-through columns, which have their types before the first result.
         warnings: up to 10 notes on parts of the manifest that were not used, such as a second column of images.
+        mode: how its items reach the workers. None until the scheduler has chosen, and without a manifest or output.
+        mode_reason: why it has that mode.
+        estimated_item_count: while `expanding`, an estimate of the final `item_count`; 0 if there is none.
     """
 
     name: str
@@ -235,6 +247,9 @@ class Job:
     is_second_run: bool = False
     columns: tuple[Column, ...] = ()
     warnings: tuple[str, ...] = ()
+    mode: JobMode | None = None
+    mode_reason: str = ""
+    estimated_item_count: int = 0
 
     @property
     def finished(self) -> bool:
@@ -283,6 +298,9 @@ class Job:
             damaged_shards=tuple(proto.damaged_shards),
             columns=tuple(map(Column.from_proto, proto.columns)),
             warnings=tuple(proto.warnings),
+            mode=next((mode for mode in JobMode if mode.value == proto.mode), None),
+            mode_reason=proto.mode_reason,
+            estimated_item_count=proto.estimated_item_count,
         )
 
 

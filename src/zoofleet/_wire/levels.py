@@ -32,6 +32,9 @@ BASIC: Final = 2
 EXTENDED: Final = 3
 """The level of `serves_extended_tasks`, and the last whose servers ignore unknown fields and `feature_level`."""
 
+RANGES: Final = 5
+"""The level from which workers serve `Ranges`."""
+
 LEVEL: Final[int] = _RELEASED["newest"] + 1
 """The level of this version."""
 

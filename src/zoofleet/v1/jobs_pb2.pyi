@@ -65,6 +65,29 @@ class Job(message.Message):
     STATE_CANCELLED: Job.State.ValueType  # 5
     """Ended by `CancelJob`."""
 
+    class _Mode:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ModeEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[Job._Mode.ValueType], builtins.type):
+        DESCRIPTOR: descriptor.EnumDescriptor
+        MODE_UNSPECIFIED: Job._Mode.ValueType  # 0
+        """Not chosen yet, or the job has no manifest or no output."""
+        MODE_ITEMS: Job._Mode.ValueType  # 1
+        """The scheduler sends each item and encodes each result."""
+        MODE_RANGES: Job._Mode.ValueType  # 2
+        """Workers read ranges of the manifest and encode the output's parts. An item counts once its range has run it."""
+
+    class Mode(_Mode, metaclass=_ModeEnumTypeWrapper):
+        """How the items of a job reach the workers."""
+
+    MODE_UNSPECIFIED: Job.Mode.ValueType  # 0
+    """Not chosen yet, or the job has no manifest or no output."""
+    MODE_ITEMS: Job.Mode.ValueType  # 1
+    """The scheduler sends each item and encodes each result."""
+    MODE_RANGES: Job.Mode.ValueType  # 2
+    """Workers read ranges of the manifest and encode the output's parts. An item counts once its range has run it."""
+
     @typing.final
     class SkippedEntry(message.Message):
         DESCRIPTOR: descriptor.Descriptor
@@ -118,6 +141,9 @@ class Job(message.Message):
     MEMBER_SUFFIX_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    MODE_FIELD_NUMBER: builtins.int
+    MODE_REASON_FIELD_NUMBER: builtins.int
+    ESTIMATED_ITEM_COUNT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """Output only. `jobs/{job}`."""
     tenant: builtins.str
@@ -158,6 +184,12 @@ class Job(message.Message):
     """The minimum feature level of the schedulers that read the job's manifest and write its output. Usually unset,
     because the other fields determine it.
     """
+    mode: Job.Mode.ValueType
+    """Output only. The scheduler chooses it for a manifest job with an output, before the first item."""
+    mode_reason: builtins.str
+    """Output only. Why the job has this mode."""
+    estimated_item_count: builtins.int
+    """Output only. While `expanding`, an estimate of the final `item_count`; 0 if there is none."""
     @builtins.property
     def tasks(self) -> containers.RepeatedCompositeFieldContainer[vision_pb2.Task]:
         """1 to 8 tasks, each run on every item."""
@@ -271,10 +303,13 @@ class Job(message.Message):
         member_suffix: builtins.str = ...,
         warnings: abc.Iterable[builtins.str] | None = ...,
         feature_level: builtins.int = ...,
+        mode: Job.Mode.ValueType = ...,
+        mode_reason: builtins.str = ...,
+        estimated_item_count: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "create_time", b"create_time", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "expire_time", b"expire_time", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "output", b"output", "start_time", b"start_time", "ttl", b"ttl", "wait_reason", b"wait_reason"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "expanding", b"expanding", "expire_time", b"expire_time", "feature_level", b"feature_level", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share", "_max_item_retries", b"_max_item_retries", "columns", b"columns", "committed_count", b"committed_count", "create_time", b"create_time", "damaged_shards", b"damaged_shards", "deadline", b"deadline", "end_time", b"end_time", "error", b"error", "error_count", b"error_count", "estimated_item_count", b"estimated_item_count", "expanding", b"expanding", "expire_time", b"expire_time", "feature_level", b"feature_level", "image_column", b"image_column", "item_count", b"item_count", "manifest_uri", b"manifest_uri", "max_error_share", b"max_error_share", "max_item_retries", b"max_item_retries", "member_suffix", b"member_suffix", "mode", b"mode", "mode_reason", b"mode_reason", "name", b"name", "output", b"output", "paused", b"paused", "pool", b"pool", "priority", b"priority", "result_count", b"result_count", "result_folders", b"result_folders", "skip_done", b"skip_done", "skipped", b"skipped", "start_time", b"start_time", "state", b"state", "tasks", b"tasks", "tenant", b"tenant", "ttl", b"ttl", "wait_reason", b"wait_reason", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_error_share: _TypeAlias = typing.Literal["max_error_share"]  # noqa: Y015
     _WhichOneofArgType__max_error_share: _TypeAlias = typing.Literal["_max_error_share", b"_max_error_share"]  # noqa: Y015

@@ -20,8 +20,8 @@ from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Item, Task, read_output
 from zoofleet._formats.base import Layout
+from zoofleet._serving.data_files import key_of
 from zoofleet._serving.storage.storage import Storage
-from zoofleet.scheduler.outputs.delta.rows import key_of
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import Folder
 

@@ -65,9 +65,9 @@ local function covered(job)
     end
   end
   for _, token in ipairs(redis.call('SMEMBERS', name .. ':leases')) do
-    local task, worker = unpack(redis.call('HMGET', key('lease', token), 'task', 'worker'))
-    if task then
-      found[task] = (found[task] or 0) + (redis.call('HGET', key('held', worker), token) or 0)
+    local task, worker, count = unpack(redis.call('HMGET', key('lease', token), 'task', 'worker', 'count'))
+    if task then -- a range is held as many items
+      found[task] = (found[task] or 0) + math.min(redis.call('HGET', key('held', worker), token) or 0, count)
     else
       redis.call('SREM', name .. ':leases', token)
       dropped = dropped + 1

@@ -61,8 +61,10 @@ local function drop_lease(job, token)
     local items = tonumber(redis.call('HGET', held, token) or 0)
     redis.call('HDEL', held, token)
     count_returned(tenant, items)
-    if redis.call('GET', key('alone', worker)) == token then
-      redis.call('DEL', key('alone', worker))
+    for _, mark in ipairs({key('alone', worker), key('ranging', worker)}) do
+      if redis.call('GET', mark) == token then
+        redis.call('DEL', mark)
+      end
     end
   end
   redis.call('DEL', key('lease', token))

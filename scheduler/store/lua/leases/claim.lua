@@ -18,8 +18,11 @@
 -- @crowded         builders for whose weights the worker has no free memory, each after a comma
 -- @worker_pool
 -- @worker_level    highest feature level that both the worker and this scheduler understand
+-- @has_range       1 if this scheduler runs a range on the worker, else 0
+-- @started_range   token of its last range that has started all of its items
+-- @range_us        device time that a range is charged until it ends
 --
--- Returns 0 if nothing waits for any worker with these builders, pool and level; nothing if only this worker gets no work;
+-- Returns 0 if nothing waits for any worker with these builders, pool, level and `has_range`; nothing if only this worker gets no work;
 -- else {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
 -- job's trace or '', the job's pool or '', about how many items of the task follow}. Nil stands for a large item, which
@@ -29,6 +32,8 @@
 -- device time that the items take. Within a tenant priority is strict, then first come, first served, except that of the
 -- same priority a model that is loaded goes first, before any one entry at most MAX_SKIPS times; MAX_CROWDED_SKIPS times
 -- where the other would push models out of memory.
+--
+-- A worker runs one range at a time. Meanwhile it gets only the items whose turn comes before that of the next range.
 --
 -- Items that must run alone do so on one worker of the fleet at a time. That worker is reserved by its own claims: it gets
 -- nothing else until it holds nothing, and then one such item after another.
@@ -55,8 +60,8 @@ local builders, loaded, refused = ',' .. builder_names .. ',', set_of(loaded_mod
 local function runs(queued)
   local pool, model = split_pool(queued)
   local name, level = string.match(pool, '^([^+]*)%+?(%d*)')
-  return (name == '' or name == worker_pool) and (tonumber(level) or 0) <= tonumber(worker_level) and not refused[model]
-    and string.find(builders, ',' .. string.match(model, '^[^@]*') .. ',', 1, true)
+  return (name == '' or name == worker_pool) and (tonumber(level) or 0) % RANGE_LEVEL <= tonumber(worker_level)
+    and not refused[model] and string.find(builders, ',' .. string.match(model, '^[^@]*') .. ',', 1, true)
 end
 
 local function is_loaded(queued)
@@ -110,11 +115,14 @@ end
 
 -- Returns the indices of an entry's items to lease, the items, the ids of those that carry theirs, and the index after
 -- them. Items whose data are lost end as errors.
-local function cut(job, tasks, task, first, count, most)
+local function cut(job, tasks, task, first, count, most, has_ranges)
   local name = key('job', job)
   local found, after = pending(job, tasks, task, first, count, most)
   local indices, items, ids, bytes = {}, {}, {}, 0
   for _, index in ipairs(found) do
+    if has_ranges and #indices > 0 and (is_range(job, index) or is_range(job, indices[1])) then
+      return indices, items, ids, index
+    end
     local size = redis.call('HSTRLEN', name .. ':items', index)
     local item = size <= LARGE_ITEM and redis.call('HGET', name .. ':items', index)
     if item or size > 0 then
@@ -129,7 +137,10 @@ local function cut(job, tasks, task, first, count, most)
       end
       indices[#indices + 1], items[#items + 1], ids[#ids + 1] = index, item, id
     else
-      local stored = record_status(job, tasks, task, index, data_lost)
+      if has_ranges and is_range(job, index) then -- it stood for unknown items
+        end_early(job, FAILED, data_lost)
+      end
+      local stored = is_active(job) and record_status(job, tasks, task, index, data_lost)
       if stored then
         count_results(job, task, 1, 1, stored, data_lost)
       end
@@ -141,13 +152,18 @@ local function cut(job, tasks, task, first, count, most)
   return indices, items, ids, after
 end
 
--- Cuts a chunk off the front of an entry and leases it. Returns the chunk, and for how many plain items each of its items
--- is taken; nil where nothing of the entry is left to run.
+local function runs_range()
+  local token = redis.call('GET', key('ranging', worker))
+  return has_range == '1' or (token and token ~= started_range and redis.call('EXISTS', key('lease', token)) == 1)
+end
+
+-- Cuts a chunk off the front of an entry and leases it. Returns the chunk and its microseconds of device time; nil where
+-- nothing of the entry is left to run; false if its next item is a range that the worker cannot take now.
 local function lease(lane, model, entry, score)
   local job, task, first, count = unpack(split(entry, ':'))
   local name = key('job', job)
-  local tasks, state, tenant, task_bytes, weight, trace, known, expanding = unpack(
-    redis.call('HMGET', name, 'tasks', 'state', 'tenant', 'task:' .. task, 'weight', 'trace', 'items', 'expanding'))
+  local tasks, state, tenant, task_bytes, weight, trace, known, expanding, has_ranges = unpack(redis.call('HMGET', name,
+    'tasks', 'state', 'tenant', 'task:' .. task, 'weight', 'trace', 'items', 'expanding', 'ranges:open'))
   if not tasks then
     dequeue(lane, model, entry)
     return nil
@@ -155,9 +171,13 @@ local function lease(lane, model, entry, score)
   weight = tonumber(weight or 1)
   local last = first + count
   local indices, items, ids, after =
-    cut(job, tonumber(tasks), task, tonumber(first), tonumber(count), chunk_of(model, weight))
+    cut(job, tonumber(tasks), task, tonumber(first), tonumber(count), chunk_of(model, weight), has_ranges)
   if not is_active(job) then
     return nil -- its last items were lost, and the entry went with the job
+  end
+  local of_range = has_ranges and #indices > 0 and is_range(job, indices[1])
+  if of_range and runs_range() then
+    return false
   end
   if after < last then
     enqueue(lane, job, model, score, task, after, last - after)
@@ -169,7 +189,12 @@ local function lease(lane, model, entry, score)
   if #ids < #indices then
     ids = ids_of(job, indices)
   end
-  local token, now = grant(job, tenant, task, first, after - first, #indices, worker, instance, tonumber(lease_ms))
+  -- A range counts as a full chunk against the limits on leased items.
+  local held = of_range and max_items or #indices
+  local token, now = grant(job, tenant, task, first, after - first, held, worker, instance, tonumber(lease_ms))
+  if of_range then
+    redis.call('SET', key('ranging', worker), token)
+  end
   if lane == QUARANTINE then
     redis.call('SET', key('alone', worker), token)
   end
@@ -184,7 +209,7 @@ local function lease(lane, model, entry, score)
   return {
     token, job, tenant, tonumber(task), tonumber(first), attempts, task_bytes, indices, ids, items,
     redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)), following,
-  }, weight
+  }, of_range and range_us or #indices * cost_of(model) * weight
 end
 
 -- Returns the first lane of a tenant, or of the quarantine, that this worker can run: its model, entry and score.
@@ -243,8 +268,8 @@ local function claim_alone()
   local model, entry, score = head_of(QUARANTINE)
   while model do
     local chunk = lease(QUARANTINE, model, entry, score)
-    if chunk then
-      return chunk
+    if chunk ~= nil then
+      return chunk or nil
     end
     model, entry, score = head_of(QUARANTINE)
   end
@@ -303,9 +328,11 @@ local function claim_from_lanes()
   local tenant, turn = next_with_room()
   while tenant do
     local model, entry, score = choose(tenant)
-    local chunk, weight = lease(tenant, model, entry, score)
+    local chunk, used = lease(tenant, model, entry, score)
     if chunk then
-      take_turn(tenant, turn, #chunk[8] * cost_of(model) * weight)
+      take_turn(tenant, turn, used)
+    end
+    if chunk ~= nil then
       return chunk
     end
     tenant, turn = next_with_room()
@@ -341,4 +368,5 @@ if window - held < math.min(max_items, math.floor((window + 1) / 2)) then
   return nil
 end
 max_items = math.min(max_items, window - held)
-return claim_from_lanes() or (not is_shaky and refused_models == '' and 0 or nil)
+local chunk = claim_from_lanes()
+return chunk or (not is_shaky and refused_models == '' and (chunk == nil or has_range == '1') and 0 or nil)

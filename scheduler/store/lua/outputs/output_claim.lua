@@ -33,12 +33,12 @@ for level = 2, LEVEL do
 end
 table.sort(due, function(one, other) return since[one] < since[other] end)
 for _, job in ipairs(due) do
-  local rule, committed, written, wanted =
-    unpack(redis.call('HMGET', key('job', job), 'output:rule', 'committed', 'output:written', 'output:wanted'))
+  local rule, committed, written, wanted, staged = unpack(
+    redis.call('HMGET', key('job', job), 'output:rule', 'committed', 'output:written', 'output:wanted', 'output:staged'))
   if not rule then
     redis.call('ZREM', key('outputs'), job) -- deleted by a scheduler that knows no outputs
   elseif is_active(job) and committed - (written or 0) < tonumber(wanted or 1) and not waits_for_output(job)
-    or not take_folder(job) then
+    and (staged or '0') == '0' or not take_folder(job) then
     schedule_output(job, now_ms() + PAUSE)
   else
     -- The time, so that no token is given twice, not even where Redis has lost data.

@@ -22,6 +22,7 @@ if (ARGV[5] or '') ~= '' then
 end
 if ARGV[6] then
   redis.call('HSET', key('job', ARGV[1]), 'output:parts', ARGV[6], 'output:written', ARGV[7])
+  redis.call('HDEL', key('job', ARGV[1]), 'output:staged')
 end
 end_output(ARGV[1])
 return 1

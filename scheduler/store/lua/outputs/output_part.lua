@@ -18,6 +18,9 @@ redis.call('RPUSH', name .. ':parts', ARGV[5])
 redis.call('HSET', name, 'output:cursor', ARGV[3], 'output:wanted', ARGV[4])
 redis.call('HINCRBY', name, 'output:parts', 1)
 redis.call('HINCRBY', name, 'output:written', ARGV[4])
+if redis.call('HEXISTS', name, 'output:staged') == 1 then
+  redis.call('HINCRBY', name, 'output:staged', cjson.decode(ARGV[5]).result_count)
+end
 redis.call('HDEL', name, 'output:token', 'output:error', 'output:since')
 schedule_output(ARGV[1], now_ms())
 if ARGV[6] ~= '0' then

@@ -15,6 +15,7 @@ from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import (
     JobMonitor,
     WaitNotices,
+    expected_results,
     print_details,
     print_failures,
     print_output,
@@ -205,7 +206,7 @@ def await_output(client: Client, job: Job, unsent: Failures, seconds: float = 0.
         bar = Bar(bars, "Results", None, "s of video" if seconds else f"{noun}s")
         for state in client.watch_job(job.name):
             notices.show(state)
-            done, total = state.committed_count, state.result_count
+            done, total = state.committed_count, expected_results(state)
             if seconds:  # segments are about equally long
                 done, total = round(seconds * done / max(total, 1)), round(seconds)
             bar.show(done, total=total, errors=state.error_count)

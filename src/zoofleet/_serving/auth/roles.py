@@ -37,6 +37,7 @@ _ROLES: Final = {
         "CancelItems": _WORKER,
         "CutVideo": _WORKER,
     },
+    "zoofleet.v1.Ranges": {"RunRange": _WORKER},
     "zoofleet.v1.Jobs": {
         "CreateJob": _SUBMIT,
         "RunJobs": _SUBMIT,

@@ -1,4 +1,4 @@
-"""Dataset shards as manifests: the scheduler streams their members into the queue as items with inline bytes."""
+"""Dataset shards as manifests: their members become items with inline bytes."""
 
 from __future__ import annotations
 
@@ -27,6 +27,11 @@ _NAMED_DAMAGES: Final = 10
 """Maximum entries of `Job.damaged_shards`. Every damage is also an error result."""
 
 
+def shard_cursor(uri: str, position: int = 0, damaged: Sequence[str] = ()) -> str:
+    """Return the cursor of a shard's member."""
+    return json.dumps({"shard": uri, "position": position, "damaged": damaged})
+
+
 class Shards:
     """Turns shards into items, each with a cursor from which another scheduler can continue.
 
@@ -36,23 +41,33 @@ class Shards:
         max_item_bytes: the size above which a member is an error.
         counts: the skipped files by reason, which this adds to.
         cursor: the cursor of the item to start with; empty for the first.
+        is_strict: whether a shard that cannot be opened raises its error, instead of becoming an item with it.
 
     Attributes:
         first: the URI of the shard that has that item; empty for the first.
+        damaged: `Job.damaged_shards` so far.
     """
 
     def __init__(
-        self, storage: Storage, choices: Choices, max_item_bytes: int, counts: Counter[str], cursor: str
+        self,
+        storage: Storage,
+        choices: Choices,
+        max_item_bytes: int,
+        counts: Counter[str],
+        cursor: str,
+        *,
+        is_strict: bool = False,
     ) -> None:
         self._storage = storage
         self._identities = Identities(storage)
         self._choices = choices
         self._max_item_bytes = max_item_bytes
         self._counts = counts
+        self._is_strict = is_strict
         state: Any = json.loads(cursor) if cursor else {"shard": "", "position": 0, "damaged": []}
         self.first: str = state["shard"]
         self._start: int = state["position"]
-        self._damaged: list[str] = state["damaged"]
+        self.damaged: list[str] = state["damaged"]
 
     def items(self, uri: str, *, is_named: bool) -> Iterator[ManifestItem]:
         """Yield the items of a shard.
@@ -87,9 +102,9 @@ class Shards:
                 item.source.version = content_version(content)
             else:
                 item = self._noted(uri, content) if isinstance(content, DataLossError) else content
-            cursor = json.dumps({"shard": uri, "position": member.position, "damaged": self._damaged})
+            cursor = shard_cursor(uri, member.position, self.damaged)
             item_id = shortened(location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
-            yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns)
+            yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns, member)
 
     def _encoded(self, member: Member) -> tuple[bytes, InvalidArgumentError | None]:
         """Return a member's pass-through values, or why they cannot be passed."""
@@ -103,6 +118,8 @@ class Shards:
         try:
             file = self._storage.open(uri)
         except (InvalidArgumentError, NotFoundError, PermissionDeniedError) as error:
+            if self._is_strict:
+                raise
             yield Member(0, "", DataLossError(f"all members are unreadable: {error}"))
             return
         with file:
@@ -118,6 +135,6 @@ class Shards:
 
     def _noted(self, uri: str, damage: DataLossError) -> DataLossError:
         message = f"{location(uri)}: {damage}"[:1000]
-        if len(self._damaged) < _NAMED_DAMAGES and message not in self._damaged:
-            self._damaged.append(message)
+        if len(self.damaged) < _NAMED_DAMAGES and message not in self.damaged:
+            self.damaged.append(message)
         return DataLossError(f"damaged shard {message}")

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from zoofleet._media.discovery import SHARD_SUFFIXES
 from zoofleet._serving.manifests.formats import Row, is_listing, is_shard, location, read_rows, shortened
 from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.members import Member
 from zoofleet._serving.manifests.formats.rows import to_row
 from zoofleet._serving.reading.budget import keep
 from zoofleet._serving.storage.storage import Storage
@@ -31,26 +32,41 @@ _BLOCK_BYTES: Final = 4 * 1024 * 1024
 """Items, and their bytes, whose ids are compared at once with those of all items before."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ManifestItem:
     """An item of a manifest.
 
     Attributes:
         item_id: its id, unique in the manifest; `line N` where the line has an error.
-        item: the item without its id, or an error that says the line and what is wrong with it, and that becomes the
-            item's result.
+        content: `item`, or its row until `item` is first used. Ranges take most rows without making a message.
         skipped: `Job.skipped` up to this item, as JSON. It may be empty if the manifest is a list.
         cursor: for a member of a shard, where `Shards` finds it again; otherwise empty.
         uris: the item's URIs as they were listed.
         columns: if `item` is an error, the pass-through values of its result, from `Choices.encode`.
+        member: the member of a shard that it is, if any.
     """
 
     item_id: str
-    item: vision_pb2.Item | ZoofleetError
+    content: vision_pb2.Item | ZoofleetError | Row
     skipped: str = ""
     cursor: str = ""
     uris: Sequence[str] = ()
     columns: bytes = b""
+    member: Member | None = None
+
+    @property
+    def item(self) -> vision_pb2.Item | ZoofleetError:
+        """The item without its id, or the error that names its line and becomes its result."""
+        if isinstance(row := self.content, Row):
+            self.content = item = vision_pb2.Item()
+            for uri in row.uris:
+                item.media.add().uri = uri
+            if row.deadline is not None:
+                item.deadline.CopyFrom(row.deadline)
+            if row.columns:
+                item.source.MergeFromString(row.columns)
+            return item
+        return row
 
 
 class ShardListError(InvalidArgumentError):
@@ -172,14 +188,7 @@ def to_item(row: Row, skipped: str = "") -> ManifestItem:
     """Return the item of a row. It is an error if the row is one."""
     if row.error is not None:
         return ManifestItem(row.item_id, row.error, skipped, columns=row.columns)
-    item = vision_pb2.Item()
-    for uri in row.uris:
-        item.media.add().uri = uri
-    if row.deadline is not None:
-        item.deadline.CopyFrom(row.deadline)
-    if row.columns:
-        item.source.MergeFromString(row.columns)
-    return ManifestItem(row.item_id, item, skipped, uris=row.uris)
+    return ManifestItem(row.item_id, row, skipped, "", row.uris)
 
 
 class _Ids:

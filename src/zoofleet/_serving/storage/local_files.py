@@ -133,6 +133,13 @@ class LocalFiles:
                 raise
             _sync(folder)
 
+    def move(self, uri: str, target: str) -> None:
+        """Rename a file."""
+        old, new = (self._place(each, (path := self._path(each)).parent, path.name) for each in (uri, target))
+        with _folder(old.parent) as source, _folder(new.parent) as folder:
+            os.rename(old.name, new.name, src_dir_fd=source, dst_dir_fd=folder)
+            _sync(folder)
+
     def delete(self, uri: str) -> None:
         """Delete a file, or a link to one. That there is none is no error."""
         path = self._path(uri)

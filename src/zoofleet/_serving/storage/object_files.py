@@ -109,6 +109,13 @@ class ObjectFiles:
                     raise FileExistsError(uri) from error
                 raise
 
+    def move(self, uri: str, target: str) -> None:
+        """Copy an object within its store, and delete the original."""
+        self.check(target)
+        with self._files(uri) as files:
+            files.cp_file(uri, target)
+        self.delete(uri)
+
     def delete(self, uri: str) -> None:
         """Delete an object. That there is none is no error."""
         with self._files(uri) as files, suppress(FileNotFoundError):

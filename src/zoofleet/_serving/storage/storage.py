@@ -229,6 +229,15 @@ class Storage:
                 return False
         return True
 
+    def move(self, uri: str, target: str) -> None:
+        """Rename a file within its store. `target` is complete or as it was before, and its folder must exist.
+
+        Raises:
+            NotFoundError: there is no such file.
+        """
+        with _errors(uri):
+            self._folders(uri).move(uri, target)
+
     def delete(self, uri: str) -> None:
         """Delete a file. That there is none is no error."""
         with _errors(uri):

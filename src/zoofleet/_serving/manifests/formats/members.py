@@ -25,6 +25,7 @@ class Member(NamedTuple):
         name: what follows the shard's URI in the name of the item's source, if that differs from `item_id`.
         link: the path or URI of media that are not embedded, in place of `content`.
         values: its value of each pass-through column, or a ValueError that says why it cannot be read.
+        offset: where its bytes start in an uncompressed tar file; otherwise 0.
     """
 
     position: int
@@ -33,6 +34,7 @@ class Member(NamedTuple):
     name: str = ""
     link: str = ""
     values: Sequence[object] = ()
+    offset: int = 0
 
 
 class Repeats:

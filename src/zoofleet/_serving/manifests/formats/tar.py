@@ -87,7 +87,8 @@ def _members(stream: _Stream, start: int, max_bytes: int, choices: Choices, samp
                     elif position >= start:
                         item_id = f"/{name}" if copies == 1 else f"/{name}#{copies}"
                         content = _content(archive, info, kind, choices.wanted, max_bytes, samples)
-                        yield from samples.add(Member(position, item_id, content), name)
+                        offset = 0 if stream.is_compressed or info.issparse() else info.offset_data
+                        yield from samples.add(Member(position, item_id, content, offset=offset), name)
                     last, reading = name, ""
                 stream.expect_header()
         if stream.found_garbage or not stream.found_end:
@@ -152,11 +153,13 @@ class _Stream:
     Attributes:
         found_garbage: whether the first block with data was not a header.
         found_end: whether there was a block of zeros, which ends an archive.
+        is_compressed: whether offsets are those of decompressed bytes.
     """
 
     def __init__(self, file: BinaryIO, max_bytes: int) -> None:
         self._file = file
         self._inner = decompressed(file)
+        self.is_compressed = self._inner is not None
         self._max_bytes = max_bytes
         self._at = 0
         self.expect_header()

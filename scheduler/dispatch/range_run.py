@@ -1,0 +1,367 @@
+"""One leased range: a worker runs it and the scheduler stores its parts unread, or the scheduler queues its items."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import re
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeVar
+
+import grpc.aio
+
+from zoofleet import errors
+from zoofleet._catalog import ModelName
+from zoofleet._serving.faults import fault
+from zoofleet._serving.manifests.ranges import RangeReader
+from zoofleet._serving.reading.budget import Account
+from zoofleet._serving.staged import StagedItem
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._wire.backoff import backoff
+from zoofleet._wire.levels import RANGES, level_of
+from zoofleet._wire.names import job_name
+from zoofleet._wire.tracing import trace_of
+from zoofleet.errors import ResourceExhaustedError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd
+from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
+from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.queue.output_state import PART_RESULTS
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.range_state import RANGE_SECONDS, range_items
+from zoofleet.scheduler.queue.ranges import Commit, Committed
+from zoofleet.scheduler.queue.records import RANGE_MARK, Cause, JobRecord, ReadyResult
+from zoofleet.scheduler.queue.staging import Staging, staged_entry
+from zoofleet.scheduler.reading.turns import budget_of
+from zoofleet.v1 import jobs_pb2, ranges_pb2, ranges_pb2_grpc
+
+_log: Final = logging.getLogger(__name__)
+_T = TypeVar("_T")
+
+_CRASHES: Final = 2
+"""Attempts after which a range's items are queued one by one, so that the one that crashes workers is found."""
+
+_SUSPECT_ITEMS: Final = 2 * PART_RESULTS
+"""Items at the start of such a range among which that one is."""
+
+_DECLINED_SECONDS: Final = 30.0
+"""How long a worker gets a job's items instead of its ranges after one has failed."""
+
+_MIN_PART_RESULTS: Final = 100
+"""Fewer results go to the log, and the writer joins them with others."""
+
+_MAX_RANGE_BYTES: Final = 3 * 1024 * 1024
+"""A larger range does not fit into a request. That is a shard with very many earlier results."""
+
+_MAX_STEP_BYTES: Final = 1024 * 1024 * 1024
+_LARGE_STEPS: Final = 8
+"""Steps of more than one message that a scheduler holds at once."""
+
+_OVERRUN: Final = 1.5
+"""A range may take this many times its planned time before the rest is split off."""
+
+_PAGE_ITEMS: Final = 256
+_PAGE_BYTES: Final = 4 * 1024 * 1024
+_QUEUED_BYTES_PER_WORKER: Final = 32 * 1024 * 1024
+_POSTPONE_SECONDS: Final = 0.5
+
+_DECLINES: Final = (
+    errors.InvalidArgumentError,
+    errors.NotFoundError,
+    errors.UnimplementedError,
+    errors.FailedPreconditionError,
+    errors.PermissionDeniedError,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RangeContext:
+    """What the ranges of one scheduler share.
+
+    Attributes:
+        inputs: the files that manifests may be.
+        outputs: the folders that outputs may be.
+        large_steps: limits the memory of steps.
+    """
+
+    queue: Queue
+    fleet: Fleet
+    config: SchedulerConfig
+    inputs: Storage
+    outputs: Storage
+    large_steps: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LARGE_STEPS))
+
+    @classmethod
+    def of(cls, queue: Queue, fleet: Fleet, config: SchedulerConfig) -> RangeContext:
+        """Make the context of a scheduler."""
+        inputs = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
+        return cls(queue, fleet, config, inputs, Storage(config.output_prefixes))
+
+
+class _DeclinedError(Exception):
+    """The worker cannot run the range, or its part cannot be stored."""
+
+
+class RangeRun:
+    """Takes a leased range to its end.
+
+    Args:
+        context: the scheduler.
+        worker: the worker that holds the lease.
+        channel: the channel to it.
+        chunk: the lease.
+        declined: until when the worker gets no ranges of a job, by `time.monotonic`. This adds to it.
+        on_started: called when the worker can take another range.
+    """
+
+    def __init__(
+        self,
+        context: RangeContext,
+        worker: WorkerRecord,
+        channel: grpc.aio.Channel,
+        chunk: Chunk,
+        declined: dict[str, float],
+        on_started: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._queue = context.queue
+        self._config = context.config
+        self._worker = worker
+        self._channel = channel
+        self._chunk = chunk
+        self._lease = chunk.lease
+        self._declined = declined
+        self._on_started = on_started
+        self._range = ranges_pb2.Range.FromString(chunk.lease.items[0].data.removeprefix(RANGE_MARK))
+        self._cursor = ""
+        self._found: int | None = None
+        """The items in whole shards so far; None unless this lease has read them from their start."""
+        self._seconds = 0.0
+
+    async def run(self) -> StreamEnd | None:
+        """Return None once the lease has ended, or how the worker's call ended if the lease must be released.
+
+        Raises:
+            LeaseLostError: the lease is gone.
+        """
+        job, self._cursor = await _persist(lambda: self._queue.open_range(self._lease))
+        self._found = None if self._cursor or self._range.items else 0
+        if self._suits_worker(job):
+            try:
+                end = await self._on_worker(job)
+            except _DeclinedError as reason:
+                _log.warning("%s gets the items of %s one by one: %s", self._worker.name, job_name(job.job_id), reason)
+                self._declined[job.job_id] = time.monotonic() + _DECLINED_SECONDS
+                self._chunk.sent = False
+            else:
+                self._queue.counts.ranges["worker" if end is None else "requeued"] += 1
+                return end
+        self._queue.counts.ranges["scheduler"] += 1
+        await self._on_scheduler(job)
+        return None
+
+    def _suits_worker(self, job: JobRecord) -> bool:
+        for job_id in [job_id for job_id, until in self._declined.items() if until < time.monotonic()]:
+            del self._declined[job_id]
+        builders = {ModelName.parse(task.model).builder for task in job.spec.tasks}
+        is_able = self._worker.level >= max(RANGES, level_of(*job.spec.tasks)) and builders <= self._worker.builders
+        is_plain = not self._range.by_items and self._lease.attempts < _CRASHES
+        return is_able and is_plain and job.job_id not in self._declined and self._range.ByteSize() < _MAX_RANGE_BYTES
+
+    def _sizes(self, job: JobRecord) -> tuple[int, float]:
+        """Return the items of a new range, and the seconds for which this one runs: 0 if it is to be split at once."""
+        workers, models = len(self._context.fleet.view) or 1, [task.model for task in job.spec.tasks]
+        rate = (job.ranges and job.ranges.rate) or expected_rate(self._worker.item_seconds, models)
+        left = max(job.unread, self._range.item_count)
+        size = range_items(job.item_count, left, workers, rate)
+        is_too_large = self._range.item_count > max(_OVERRUN * size, left / workers)
+        return size, 0.0 if is_too_large else _OVERRUN * size / rate
+
+    async def _on_worker(self, job: JobRecord) -> StreamEnd | None:
+        config, output = self._config, job.output
+        size, seconds = self._sizes(job)
+        spec = jobs_pb2.Job(name=job_name(job.job_id))
+        spec.MergeFrom(job.spec)
+        for name in ("skip_done", "result_folders"):  # these may be long
+            spec.ClearField(name)
+        results = (job.item_count + job.unread) * len(spec.tasks)
+        request = ranges_pb2.RunRangeRequest(
+            job=spec,
+            range=self._range,
+            cursor=self._cursor,
+            stage=f"{job.job_id}-{self._lease.token}",
+            seconds=seconds,
+            split_items=size,
+            starts_early=not job.committed,
+            keeps_results=not (output and output.drops) or results <= 2 * PART_RESULTS,
+            min_part_results=min(_MIN_PART_RESULTS, config.manifest_window // 8),
+            max_part_results=PART_RESULTS,
+            max_part_bytes=output.rule.bytes if output else config.output_part_bytes,
+            max_item_bytes=config.max_item_bytes,
+            max_inflight_items=min(self._worker.window, config.max_tenant_running),
+            max_inflight_bytes=config.inflight_bytes,
+            retries=bool(spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries),
+            waiting_count=job.unread // max(len(self._context.fleet.view), 1),
+        )
+        trace = trace_of(self._chunk.span) if self._chunk.span is not None else ""
+        metadata = (("traceparent", trace),) if trace else ()
+        call: Any = ranges_pb2_grpc.RangesStub(self._channel).RunRange(request, metadata=metadata)
+        self._chunk.sent = True
+        try:
+            for number in itertools.count():
+                async with AsyncExitStack() as held:
+                    step = await self._receive(call, held)
+                    state = await self._store(job, step, f"{request.stage}-{number}")
+                if not self._cursor or state.is_paused:
+                    break
+        except grpc.aio.AioRpcError as error:
+            end = StreamEnd.of(error)
+            if isinstance(end.error, _DECLINES) or error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                raise _DeclinedError(end.error) from None
+            return end
+        finally:
+            call.cancel()
+        if self._cursor:
+            await _persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
+        return None
+
+    async def _receive(self, call: Any, held: AsyncExitStack) -> ranges_pb2.RangeStep:
+        blocks: list[bytes] = []
+        while (response := await call.read()) is not grpc.aio.EOF:
+            if response.is_started:
+                self._on_started()
+                continue
+            blocks.append(response.part.data)
+            if response.part.last:
+                return ranges_pb2.RangeStep.FromString(b"".join(blocks))
+            if len(blocks) == 1:
+                await held.enter_async_context(self._context.large_steps)
+            if len(blocks) * len(blocks[0]) > _MAX_STEP_BYTES:
+                raise _DeclinedError(f"a step has more than {_MAX_STEP_BYTES} bytes")
+        raise _DeclinedError("it violated the gRPC API: the call ended before the range")
+
+    async def _store(self, job: JobRecord, step: ranges_pb2.RangeStep, stage: str) -> Committed:
+        """Store a step's files under names that readers ignore, and commit it."""
+        commit = Commit(self._cursor, step)
+        if not step.part:
+            return await self._commit(job, commit)
+        staging = Staging(self._context.outputs.of(job.spec.tenant), job)
+        for name in step.files:  # a worker must not choose what the scheduler overwrites
+            if not re.fullmatch(rf"(?:_zoofleet/)?[a-z_]+/{stage}-[\w.-]+", name, re.ASCII):
+                raise _DeclinedError(f"it violated the gRPC API: a file is named {name[:200]!r}")
+        try:
+            await staging.run(lambda: staging.write(stage, step.part, step.files))
+        except ZoofleetError as error:  # the writer of the items' results retries, and reports it
+            raise _DeclinedError(f"its part cannot be stored: {error}") from None
+        results = step.item_count * len(job.spec.tasks)
+        part = staged_entry(stage, len(step.part), step.sha256, results, step.error_count, has_files=bool(step.files))
+        reference, blob_bytes = await _persist(lambda: self._queue.keep_results(self._lease, step.results))
+        try:
+            return await self._commit(job, replace(commit, part=part, reference=reference, blob_bytes=blob_bytes))
+        except errors.LeaseLostError:
+            with suppress(ZoofleetError):  # otherwise it goes when the output ends
+                await staging.run(lambda: staging.discard(stage))
+            raise
+
+    async def _commit(self, job: JobRecord, commit: Commit) -> Committed:
+        step = commit.step
+        averages: dict[str, float] = {}
+        if step.item_count:
+            averages |= {"items": step.item_count, "seconds": step.seconds}
+            costs = [self._worker.item_seconds.get(task.model, 0.0) for task in job.spec.tasks]
+            self._seconds += step.item_count * sum(costs) if all(costs) else step.seconds
+        if self._found is not None:
+            self._found += step.item_count + len(commit.items) + sum(r.item_count for r in step.ranges if r.items)
+            if not step.cursor and not commit.postpone:
+                unopened = sum(each.item_count for each in step.ranges if not each.items)
+                averages |= {"found": self._found, "expected": max(self._range.item_count - unopened, 1)}
+        commit = replace(commit, averages=averages, refund=RANGE_SECONDS - self._seconds)
+        state = await _persist(lambda: self._queue.commit_step(self._lease, commit, len(job.spec.tasks)))
+        self._cursor = step.cursor
+        return state
+
+    async def _on_scheduler(self, job: JobRecord) -> None:
+        """Read the range here. An error that is not transient fails the job, as it does without ranges."""
+        storage = self._context.inputs.of(job.spec.tenant)
+        reader = RangeReader(storage, job.spec, self._range, self._cursor, self._config.max_item_bytes)
+        account = Account(budget_of(self._config), job.spec.tenant)
+
+        async def read(work: Callable[[], _T]) -> _T:
+            try:
+                async with asyncio.timeout(self._config.load_timeout):
+                    return await in_thread(lambda: account.run(work))
+            except TimeoutError:
+                raise _ReadError(UnavailableError("a shard did not respond in time (--load-timeout)")) from None
+            except ZoofleetError as error:
+                raise _ReadError(error) from None
+            except Exception:  # noqa: BLE001 - else the range would come back for ever
+                raise _ReadError(fault(f"reading a range of {job_name(job.job_id)}")) from None
+
+        try:
+            await self._queue_items(job, reader, read)
+        except _ReadError as failure:
+            await self._give_up(job, failure.error)
+        finally:
+            reader.close()
+            account.close()
+
+    async def _queue_items(self, job: JobRecord, reader: RangeReader, read: Callable[..., Awaitable[Any]]) -> None:
+        """Queue items while the job's window has room. Then split whole shards, and postpone other ranges."""
+        config, workers = self._config, len(self._context.fleet.view)
+        window = max(config.manifest_window, 2 * workers * self._worker.window) * len(job.spec.tasks)
+        max_bytes = min(_QUEUED_BYTES_PER_WORKER * (workers + 2), config.max_tenant_bytes // 4)
+        state, count = Committed(False, job.results - job.committed, job.item_bytes), 0
+        while not state.open_results or (state.open_results < window and state.item_bytes < max_bytes):
+            taken = await read(lambda: reader.take(min(_PAGE_ITEMS, config.manifest_window), _PAGE_BYTES))
+            items = [StagedItem(each.item_id, each.data(), each.status) for each in taken]
+            state = await self._commit(
+                job, Commit(self._cursor, reader.step(), items=items, is_retry=self._range.is_retry)
+            )
+            if reader.is_complete:
+                return
+            count += len(items)
+        if not count or self._range.items:
+            step = ranges_pb2.RangeStep(cursor=self._cursor)
+            await self._commit(job, Commit(self._cursor, step, postpone=_POSTPONE_SECONDS))
+            return
+        size, _ = self._sizes(job)
+        while not reader.is_complete:
+            ranges, step = await read(lambda: reader.split(size)), reader.step()
+            for made in ranges:
+                made.by_items = self._lease.attempts >= _CRASHES and count < _SUSPECT_ITEMS
+                count += made.item_count
+            step.ranges.extend(ranges)
+            await self._commit(job, Commit(self._cursor, step))
+
+    async def _give_up(self, job: JobRecord, error: ZoofleetError) -> None:
+        """Postpone the range after a transient error, until the job has stalled for `load_timeout`. Else fail it."""
+        if isinstance(error, UnavailableError) or getattr(error, "retry_after", None) is not None:
+            _log.warning("cannot read a range of %s yet: %s", job_name(job.job_id), error)
+            await _persist(lambda: self._queue.hinder(job.job_id, error))
+            wait = ReadyResult(self._lease.items[0].index, True, b"", retry_after=2.0, throttled=True)
+            if not await _persist(lambda: self._queue.retry(self._lease, [wait])):
+                return
+        await _persist(lambda: self._queue.fail(job.job_id, error))
+
+
+class _ReadError(Exception):
+    """The range could not be read, as opposed to Redis failing."""
+
+    def __init__(self, error: ZoofleetError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+async def _persist(step: Callable[[], Awaitable[_T]]) -> _T:
+    """Take a step in Redis, and retry it while Redis is unavailable or full. The link cancels it with the lease."""
+    pauses = backoff(0.2, 2.0)
+    while True:
+        try:
+            return await step()
+        except (UnavailableError, ResourceExhaustedError):
+            await asyncio.sleep(next(pauses))

@@ -1,0 +1,155 @@
+"""Readers of a manifest for a job of ranges. They leave as much as they can to the workers."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import Final
+
+from zoofleet._formats.done_items import done_count
+from zoofleet._media.discovery import SHARD_SUFFIXES
+from zoofleet._serving.manifests.formats import Row, location
+from zoofleet._serving.manifests.ranges import MAX_RANGE_BYTES, RangeReader, pack, witness_of
+from zoofleet._serving.manifests.shards import shard_cursor
+from zoofleet._serving.manifests.source import ManifestItem
+from zoofleet._serving.reading.budget import keep
+from zoofleet._serving.storage.calls import progress
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._wire.splice import bytes_field, string_field
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.selection import done_options, earlier_outputs
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
+from zoofleet.scheduler.reading.turns import Turns
+from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
+
+_SHARD_END: Final = re.compile(rf"(?i)(?:{'|'.join(map(re.escape, SHARD_SUFFIXES))})(?=[/#]|$)")
+_BUFFERED_RESULTS: Final = 50_000
+
+
+class ListReader(ManifestReader):
+    """Reads a list or a folder. Unless items may be done, the reader of a range finds a plain URI's source."""
+
+    def _select(self, entries: Iterator[ManifestItem], skipped: str) -> Iterator[ManifestItem]:
+        if self._selection.done or done_count(json.loads(skipped or "{}")):
+            yield from super()._select(entries, skipped)
+            return
+        for entry in entries:
+            row = entry.content
+            # A bucket's listing has the version, in a subclass of `str`.
+            is_plain = type(row) is Row and len(row.uris) == 1 and type(row.uris[0]) is str
+            if not is_plain or row.columns or row.deadline is not None:  # type: ignore[union-attr]
+                self._selection.keeps(entry)
+            yield entry
+
+    def _stage(self, entry: ManifestItem) -> StagedItem:
+        if type(entry.content) is not Row:
+            return super()._stage(entry)
+        media = string_field(vision_pb2.Media.URI_FIELD_NUMBER, entry.uris[0])
+        data = bytes_field(vision_pb2.Item.MEDIA_FIELD_NUMBER, media)
+        return StagedItem(entry.item_id, data, b"", entry.skipped, entry.cursor)
+
+
+def list_ranges(
+    storage: Storage, job: jobs_pb2.Job, items: Sequence[StagedItem], size: int, max_item_bytes: int
+) -> list[ranges_pb2.Range]:
+    """Return ranges of at most `size` of a `ListReader`'s items. This blocks."""
+    ranges, start = [], 0
+    while start < len(items):
+        run = items[start : start + size]
+        while len(run) > 1 and sum(len(i.item_id) + len(i.data) + len(i.status) for i in run) > MAX_RANGE_BYTES:
+            run = run[: len(run) // 2]
+        made, start = pack(run), start + len(run)
+        if local := next((item for item in run if not item.source_bytes and b"file:" in item.data[:11]), None):
+            witness = witness_of(storage, vision_pb2.Item.FromString(local.data).media[0].uri)
+            if witness.version:
+                made.witness.CopyFrom(witness)
+            else:  # workers may see files that the scheduler does not, and a second run must find the same sources
+                made = pack(RangeReader(storage, job, made, "", max_item_bytes).take(len(run), 1 << 62))
+        ranges.append(made)
+    return ranges
+
+
+class ShardReader(ManifestReader):
+    """Lists shards without opening them. Each item of its page is a shard, whose data is a serialized `Shard`.
+
+    Args:
+        is_listed: whether the manifest is a list of shards.
+    """
+
+    def __init__(
+        self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns, *, is_listed: bool
+    ) -> None:
+        super().__init__(storage, job, config, turns)
+        self.listing = self._listing = self._new_listing()
+        self._spec = job.spec
+        self._config = config
+        self._is_listed = is_listed
+        self.done_options = ""
+        """`Range.done_options`, once a shard has earlier results."""
+
+    def _select(self, entries: Iterator[ManifestItem], skipped: str) -> Iterator[ManifestItem]:
+        return entries
+
+    def _after(self, start: int, name: str, tail: str, skipped: str, cursor: str) -> Iterator[ManifestItem]:
+        counts: Counter[str] = Counter(json.loads(skipped or "{}"))
+        last = json.loads(cursor)["shard"] if cursor else ""
+        for uri in self._listing.shards(counts, last, is_listed=self._is_listed):
+            if uri != last:
+                yield ManifestItem(uri, vision_pb2.Item(), json.dumps(counts), shard_cursor(uri))
+        self._listing.total = json.dumps(counts)
+
+    def _stage(self, entry: ManifestItem) -> StagedItem:
+        shard = ranges_pb2.Shard(uri=entry.item_id, is_named=self._listing.names_shards)
+        if self._done:
+            self.done_options = self.done_options or json.dumps(done_options(self._spec, self._config))
+            names = {location(shard.uri), witness_of(self._storage, shard.uri).name}
+            found = (b"".join(output.get(name, b"") for name in names) for output in self._done)
+            shard.done.extend(filter(None, found))
+        return StagedItem(shard.uri, shard.SerializeToString(), b"", entry.skipped, entry.cursor)
+
+    @cached_property
+    def _done(self) -> list[dict[str, bytearray]]:
+        """For each earlier output, `Shard.done` by the shard's name. Only a worker can compare a member's checksum."""
+        outputs = []
+        for entries in earlier_outputs(self._spec, self._config):
+            packed: defaultdict[str, bytearray] = defaultdict(bytearray)
+            lines: defaultdict[str, list[str]] = defaultdict(list)
+            for count, entry in enumerate(entries, 1):
+                text = entry.source if _SHARD_END.search(entry.source) else entry.name
+                # A folder may be named like a shard, and so may a member.
+                for end in _SHARD_END.finditer(text) if entry.frame is None else ():
+                    lines[text[: end.end()]].append(json.dumps(entry))
+                if not count % _BUFFERED_RESULTS:
+                    self._compress(lines, packed)
+            self._compress(lines, packed)
+            outputs += [packed] if packed else []
+        return list(outputs)
+
+    def _compress(self, lines: dict[str, list[str]], packed: defaultdict[str, bytearray]) -> None:
+        for name, texts in lines.items():
+            progress()
+            data = gzip.compress("\n".join([*texts, ""]).encode(), 1)
+            keep(self, len(data))
+            packed[name] += data
+        lines.clear()
+
+
+def shard_ranges(
+    storage: Storage, shards: Sequence[StagedItem], counts: Sequence[int], size: int, options: str
+) -> list[ranges_pb2.Range]:
+    """Return ranges of about `size` items for a `ShardReader`'s shards, which have about `counts`. This blocks."""
+    ranges: list[ranges_pb2.Range] = []
+    room = 0
+    for shard, count in zip(shards, counts, strict=True):
+        room -= len(shard.data)
+        if room < 0 or ranges[-1].item_count + count > size:
+            ranges.append(ranges_pb2.Range(done_options=options, witness=witness_of(storage, shard.item_id)))
+            room = MAX_RANGE_BYTES - len(shard.data)
+        ranges[-1].shards.add().MergeFromString(shard.data)
+        ranges[-1].item_count += count
+    return ranges

@@ -1,0 +1,181 @@
+"""The steps of jobs of ranges in Redis: a typed API over `lua/ranges/`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from zoofleet._formats.done_items import DONE_REASONS, done_count
+from zoofleet._serving.manifests.ranges import unpack_results
+from zoofleet._wire.names import job_name
+from zoofleet._wire.status import to_status
+from zoofleet.errors import AbortedError, JobNotFoundError, LeaseLostError, ZoofleetError
+from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
+from zoofleet.scheduler.queue.job_reader import IN_BLOBS, IN_OUTPUT, INLINE, job_not_found, to_hash
+from zoofleet.scheduler.queue.quotas import too_many_bytes
+from zoofleet.scheduler.queue.records import RANGE_MARK, JobRecord, Lease, StagedItem, StoredResult
+from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.store import keys
+from zoofleet.v1 import ranges_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """A step of a range, ready to be committed.
+
+    Attributes:
+        cursor: where the step starts.
+        step: the step. Its part and files are stored already.
+        part: what the manifest says of that part; None if there is none.
+        reference: the entry of the log that stands for the part's results.
+        blob_bytes: the size of those results in the blob store.
+        items: items to queue, in place of `step.ranges`.
+        is_retry: whether those have had their first attempt.
+        averages: terms of the job's moving averages; see `RangeState.parse`.
+        refund: the seconds of device time that the tenant gets back if the lease ends.
+        postpone: above 0 to end the lease, and continue the range after so many seconds.
+    """
+
+    cursor: str
+    step: ranges_pb2.RangeStep
+    part: Mapping[str, Any] | None = None
+    reference: bytes = b""
+    blob_bytes: int = 0
+    items: Sequence[StagedItem] = ()
+    is_retry: bool = False
+    averages: Mapping[str, float] = field(default_factory=dict)
+    refund: float = 0.0
+    postpone: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """A job after a step.
+
+    Attributes:
+        is_paused: whether it is paused.
+        open_results: the results that its queued items lack.
+        item_bytes: the size of its items and ranges.
+    """
+
+    is_paused: bool
+    open_results: int
+    item_bytes: int
+
+
+class Ranges(JobControl):
+    """The part of `Queue` that runs jobs of ranges."""
+
+    async def choose_mode(self, job_id: str, mode: str, reason: str, findings: str) -> JobRecord:
+        """Set a job's mode unless it has one, as `choose_mode.lua` says, and return the job."""
+        fields = await self._store.run("choose_mode", job=job_id, mode=mode, reason=reason, findings=findings)
+        if not fields:
+            raise job_not_found(job_id)
+        return JobRecord.parse(job_id, to_hash(fields))
+
+    async def plan(
+        self, job_id: str, first: int, count: int, ranges: Sequence[ranges_pb2.Range], notes: Mapping[str, str]
+    ) -> None:
+        """Add ranges for `count` entries of a manifest from the one at `first` on, and store the reader's notes.
+
+        Raises:
+            JobNotFoundError: there is no such job, or it expects no items.
+            AbortedError: another scheduler has added these entries.
+        """
+        named: dict[str, Any] = {"job": job_id, "first": first, "count": count, "notes": json.dumps(notes)}
+        outcome = await self._store.run("plan", *_range_fields(ranges), **named)
+        if outcome == b"GONE":
+            raise JobNotFoundError(f"{job_name(job_id)} accepts no more items")
+        if outcome == b"MOVED":
+            raise AbortedError(f"{job_name(job_id)} does not have {first} entries")
+
+    async def hinder(self, job_id: str, error: ZoofleetError) -> None:
+        """Note why a range cannot be read, until the job's next step."""
+        await self._store.run("hinder", job_id, to_status(error).SerializeToString())
+
+    async def open_range(self, lease: Lease) -> tuple[JobRecord, str]:
+        """Return the job of a leased range, and the cursor of its next step. Raises LeaseLostError if it has ended."""
+        fields, marker = await self._store.call_many(
+            [("HGETALL", keys.job(lease.job_id)), ("HGET", keys.items(lease.job_id), f"open:{lease.items[0].index}")]
+        )
+        if not fields or marker is None:
+            raise LeaseLostError(f"lease {lease.token} is gone")
+        return JobRecord.parse(lease.job_id, fields), marker.decode().split(" ", 2)[2]
+
+    async def keep_results(self, lease: Lease, packed: bytes) -> tuple[bytes, int]:
+        """Store `RangeStep.results` for `ReadResults`. Return `Commit.reference` and `Commit.blob_bytes`."""
+        if not packed:
+            return IN_OUTPUT, 0
+        with suppress(ZoofleetError):  # like other results, they then stay in Redis, while it has room
+            if self._blobs.is_open:
+                stored = int(await self._store.call("HGET", keys.BLOB_BYTES, lease.tenant) or 0)
+                if stored + len(packed) <= self._config.max_tenant_blob_bytes:
+                    name, size = await self._blobs.put_segment(lease.job_id, [StoredResult(0, packed)])
+                    return IN_BLOBS + name.encode(), size
+        stored = int(await self._store.call("HGET", keys.job(lease.job_id), "result_bytes") or 0)
+        has_room = 4 * (stored + len(packed)) <= min(self._config.max_tenant_bytes, self._config.max_stored_bytes)
+        return INLINE + packed if has_room else IN_OUTPUT, 0
+
+    async def commit_step(self, lease: Lease, commit: Commit, tasks: int) -> Committed:
+        """Commit a step of a leased range of a job with so many tasks.
+
+        A job whose results exceed the bytes of its tenant or of the store ends as FAILED.
+
+        Raises:
+            LeaseLostError: the lease is gone, and the step was not committed. A step without a part that ended the
+                range may have been.
+        """
+        config, step = self._config, commit.step
+        entries = [commit.reference] if commit.part else unpack_results(step.results)
+        items = [each for item in commit.items for each in ("", item.item_id, item.data, item.status)]
+        notes = {
+            "skipped": dict(step.skipped),
+            "done": done_count(step.skipped),
+            "warnings": list(step.warnings),
+            "damaged": list(step.damaged_shards),
+            "averages": dict(commit.averages),
+        }
+        outcome, *numbers = await self._store.run(
+            "step",
+            *entries,
+            *(items or _range_fields(step.ranges)),
+            token=lease.token,
+            job=lease.job_id,
+            start=lease.start,
+            index=lease.items[0].index,
+            from_cursor=commit.cursor,
+            to_cursor=step.cursor,
+            postpone_ms=milliseconds(commit.postpone) if commit.postpone else 0,
+            refund_us=round(commit.refund * 1e6),
+            taken=step.item_count + len(commit.items) + sum(each.item_count for each in step.ranges),
+            ran=step.item_count,
+            failed=step.error_count,
+            latest=step.latest_error,
+            part=json.dumps(commit.part) if commit.part else "",
+            blob_bytes=commit.blob_bytes,
+            notes=json.dumps(notes),
+            is_retry=int(commit.is_retry),
+            tenant_limit=config.max_tenant_bytes,
+            limit=config.max_stored_bytes,
+            entry_count=len(entries),
+        )
+        if outcome == b"GONE":
+            self.counts.commits["lease_lost"] += 1
+            raise LeaseLostError(f"lease {lease.token} is gone")
+        self.counts.committed(step.item_count * tasks, step.error_count)
+        self.counts.skipped.update({reason: step.skipped.get(reason, 0) for reason in DONE_REASONS})
+        if outcome in (b"TENANT", b"ALL") and not await make_room(self._store, config, lease.tenant, 0):
+            await self.fail(lease.job_id, too_many_bytes(config, outcome, lease.tenant))
+        return Committed(outcome == b"PAUSED", *numbers)
+
+
+def _range_fields(ranges: Sequence[ranges_pb2.Range]) -> list[object]:
+    """Return ranges as `append` in Lua takes them."""
+    return [
+        value
+        for each in ranges
+        for value in ("items" if each.items else "shards", each.item_count, RANGE_MARK + each.SerializeToString(), "")
+    ]

@@ -1,0 +1,93 @@
+"""Parts of a job of ranges between their storing and their publication.
+
+A part is stored under a name that readers ignore before its step is committed. The output's writer then moves the
+committed ones to their names. Whatever is left when the output ends belongs to steps that were never committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from zoofleet._serving.parts import TABLE_FILES, File, in_parallel
+from zoofleet._serving.storage.storage import Storage
+from zoofleet.errors import DataLossError, NotFoundError
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.v1 import jobs_pb2
+
+_T = TypeVar("_T")
+
+_THREADS: Final = ThreadPoolExecutor(32, "staging")
+
+_FILES: Final = ".files"
+"""The suffix of the list of a staged part's label maps and flows, which have their final names from the start."""
+
+
+class Staging:
+    """The staged parts of one job. Its methods block, except `run`, and raise what those of `Storage` raise.
+
+    Args:
+        storage: the folders that the job's tenant may write.
+        job: the job.
+    """
+
+    def __init__(self, storage: Storage, job: JobRecord) -> None:
+        self._storage = storage
+        self._job_id = job.job_id
+        self._folder = job.spec.output.uri
+        is_table = job.spec.output.format == jobs_pb2.Output.FORMAT_DELTA
+        self._prefix = f"{self._folder}/{TABLE_FILES}/staged-" if is_table else f"{self._folder}/_staged-"
+
+    async def run(self, work: Callable[[], _T]) -> _T:
+        """Run one of the other methods in a thread."""
+        return await asyncio.get_running_loop().run_in_executor(_THREADS, work)
+
+    def write(self, stage: str, part: bytes, files: Mapping[str, bytes]) -> None:
+        """Store a part and the files that it names. `stage` is unique, and starts with the job's id."""
+        if files:
+            self._storage.write(self._prefix + stage + _FILES, "\n".join(files).encode())
+            with in_parallel(lambda file: self._storage.write(f"{self._folder}/{file.name}", file.data)) as write:
+                for name, data in files.items():
+                    write(File(name, data))
+        self._storage.write(self._prefix + stage, part)
+
+    def publish(self, entry: Mapping[str, Any], name: str) -> None:
+        """Move a committed part to its name, unless that has been done.
+
+        Raises:
+            DataLossError: the part is in neither place.
+        """
+        if entry["has_files"]:
+            self._storage.delete(self._prefix + entry["stage"] + _FILES)
+        try:
+            self._storage.move(self._prefix + entry["stage"], f"{self._folder}/{name}")
+        except NotFoundError:
+            with suppress(NotFoundError), self._storage.open(f"{self._folder}/{name}") as file:
+                if hashlib.file_digest(file, "sha256").hexdigest() == entry["sha256"]:  # type: ignore[arg-type]
+                    return
+            raise DataLossError(f"{name} was deleted from the output before it was published; rerun the job") from None
+
+    def discard(self, stage: str) -> None:
+        """Delete a part that was not committed, with its files."""
+        with suppress(NotFoundError), self._storage.open(self._prefix + stage + _FILES) as names:
+            for name in names.read().decode().split():
+                if f"/{stage}-" in name and ".." not in name.split("/"):
+                    self._storage.delete(f"{self._folder}/{name}")
+        for suffix in ("", _FILES):
+            self._storage.delete(self._prefix + stage + suffix)
+
+    def clean(self) -> None:
+        """Discard all staged parts. Call it once the committed ones are published."""
+        with suppress(NotFoundError):
+            for uri in list(self._storage.list(f"{self._prefix}{self._job_id}-*")):
+                self.discard(uri[uri.rindex(self._job_id) :].removesuffix(_FILES))
+
+
+def staged_entry(stage: str, size: int, sha256: str, results: int, errors: int, *, has_files: bool) -> dict[str, Any]:
+    """Return what Redis keeps of a staged part."""
+    counts = {"result_count": results, "error_count": errors}
+    return {"stage": stage, "has_files": has_files, "bytes": size, "sha256": sha256} | counts

@@ -1,0 +1,67 @@
+-- Ranges.
+--
+-- A range is queued as an item without an id, under the job's first task. It has no result of its own: its steps add their
+-- results and further items to the job. The field `open:{index}` of the job's items marks it, and holds
+-- `kind count cursor`: `shards` or `items`, the items that it has left, and where its next step starts.
+
+-- Added to the level in the queued names of a job of ranges. Older schedulers then find no worker for it.
+local RANGE_LEVEL = 100
+
+local function is_range(job, index)
+  return redis.call('HEXISTS', key('job', job, 'items'), 'open:' .. index) == 1
+end
+
+-- Adds the ranges or items in ARGV from `place` on to a job, each as: kind of range or ''; item count of a range, or id of
+-- an item; data; '' or the status that stands for an item's results. All are ranges, or none.
+--
+-- precedence  1 to go before the job's other work, else 0
+-- is_retry    whether the items have had their first attempt
+local function append(job, place, precedence, is_retry)
+  local name, count = key('job', job), (#ARGV - place + 1) / 4
+  if count == 0 then
+    return
+  end
+  local tenant, first, tasks, score = unpack(redis.call('HMGET', name, 'tenant', 'items', 'tasks', 'score'))
+  local are_ranges, bytes, id_bytes, failed = ARGV[place] ~= '', 0, 0, {}
+  for index = first, first + count - 1 do
+    local kind, label, data, status = unpack(ARGV, place, place + 3)
+    if are_ranges then
+      redis.call('HSET', name .. ':items', 'open:' .. index, kind .. ' ' .. label .. ' ')
+      redis.call('HINCRBY', name, 'ranges:' .. kind, label)
+      label = ''
+    end
+    for task = 0, tasks - 1 do
+      if are_ranges and task > 0 then
+        redis.call('SETBIT', name .. ':done', index * tasks + task, 1)
+      elseif is_retry and not are_ranges and status == '' then
+        redis.call('HSET', name .. ':retries', task .. ':' .. index, 1)
+      end
+    end
+    redis.call('RPUSH', name .. ':window', label)
+    if status == '' then
+      redis.call('HSET', name .. ':items', index, data)
+    else
+      failed[#failed + 1] = {index, status}
+    end
+    place, bytes, id_bytes = place + 4, bytes + #data, id_bytes + #label
+  end
+  redis.call('HINCRBY', name, 'items', count)
+  redis.call('HINCRBY', name, are_ranges and 'ranges:open' or 'results', are_ranges and count or count * tasks)
+  redis.call('HINCRBY', name, 'bytes', bytes)
+  redis.call('HINCRBY', name, 'result_bytes', id_bytes)
+  count_bytes(tenant, bytes + id_bytes)
+  for task = 0, are_ranges and 0 or tasks - 1 do
+    redis.call('HINCRBY', name, 'left:' .. task, count)
+    enqueue(tenant, job, redis.call('HGET', name, 'model:' .. task), whole(score + 2 * task - precedence), task, first, count)
+  end
+  tell('work')
+  for task = 0, #failed > 0 and tasks - 1 or -1 do
+    local size = 0
+    for _, item in ipairs(failed) do
+      size = size + record_status(job, tasks, task, item[1], item[2])
+    end
+    if not count_results(job, task, #failed, #failed, size, failed[#failed][2]) then
+      return
+    end
+  end
+end

@@ -1,0 +1,33 @@
+-- Sets how a manifest job runs, unless it has a mode or items already.
+--
+-- @job
+-- @mode      `items`, or for ranges `RangeState.source`
+-- @reason
+-- @findings  those of the reader, or ''
+--
+-- Returns the job's fields.
+
+local name = key('job', job)
+local expanding, items, tasks, chosen = unpack(redis.call('HMGET', name, 'expanding', 'items', 'tasks', 'mode'))
+if expanding and items == '0' and not chosen then
+  redis.call('HSET', name, 'mode', mode, 'mode:reason', reason)
+  if mode ~= 'items' then
+    for task = 0, tasks - 1 do
+      local pool, model = split_pool(redis.call('HGET', name, 'model:' .. task))
+      local plain, level = string.match(pool, '^([^+]*)%+?(%d*)')
+      redis.call('HSET', name, 'model:' .. task, plain .. '+' .. (RANGE_LEVEL + (tonumber(level) or 0)) .. '/' .. model)
+    end
+    if findings ~= '' then
+      redis.call('HSET', name, 'findings', findings)
+    end
+    -- Older schedulers must neither read the manifest nor write the output.
+    redis.call('HSET', name, 'level', LEVEL, 'output:staged', 0)
+    redis.call('ZADD', key('expanding'), whole(now_ms() + 1000 + expanding_offset(job, true)), job)
+    if has_output_to_come(job) then
+      redis.call('HDEL', name, 'output:token')
+      schedule_output(job, now_ms())
+    end
+  end
+  tell('job ' .. job)
+end
+return redis.call('HGETALL', name)

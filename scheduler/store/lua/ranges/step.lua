@@ -1,0 +1,142 @@
+-- Commits a step of a leased range: its results, and the ranges or items that take the place of its other items.
+--
+-- @token
+-- @job
+-- @start         index of the lease's first item
+-- @index         index of the range
+-- @from_cursor   where the step starts
+-- @to_cursor     where the next one starts; '' if the range ends
+-- @postpone_ms   above 0 to end the lease and continue the range after this time
+-- @refund_us     device time that the tenant gets back if the lease ends
+-- @taken         items of the range that the step accounts for
+-- @ran           items that have their results in the step
+-- @failed        those of the results that are errors
+-- @latest        serialized status of the last error, or ''
+-- @part          what the manifest says of the staged part that has the results, or ''
+-- @blob_bytes    bytes of the results in the blob store
+-- @notes         JSON object: skipped, done, warnings, damaged, and terms of the job's moving averages
+-- @is_retry      1 if the new items have had their first attempt
+-- @tenant_limit  maximum bytes of items and results of a tenant
+-- @limit         the same over all tenants
+-- @entry_count
+-- ARGV[REST..]   that many entries for the log: results, or with a part one reference to them; then as `append` takes it
+--
+-- Returns {OK, PAUSED, or TENANT or ALL if that limit is exceeded; results that queued items lack; bytes of the job's items}.
+-- {GONE}: there is no such lease, and the step was never committed.
+
+-- Entries of `Job.warnings` and `Job.damaged_shards`.
+local MAX_NOTES = 10
+-- Weight of the earlier terms of a moving average.
+local KEPT = 0.9
+
+local name, items, marker = key('job', job), key('job', job, 'items'), 'open:' .. index
+local lease = find_lease(token, job, '0', start)
+local kind, left, cursor = string.match(lease and redis.call('HGET', items, marker) or '', '^(%a+) (%d+) (.*)')
+
+local function answer(outcome)
+  local results, committed, bytes, paused = unpack(redis.call('HMGET', name, 'results', 'committed', 'bytes', 'paused'))
+  return {outcome or (paused and 'PAUSED' or 'OK'), (results or 0) - (committed or 0), tonumber(bytes or 0)}
+end
+
+if cursor ~= from_cursor then -- it may be here again because the first answer was lost
+  local is_in = (to_cursor ~= '' and cursor == to_cursor) or (part ~= '' and redis.call('LPOS', name .. ':parts', part, 'RANK', -1))
+  if lease and not kind then -- after a loss of data, the range was leased twice
+    drop_lease(job, token)
+  end
+  return is_in and answer() or {'GONE'}
+end
+local tenant, tasks, room = unpack(redis.call('HMGET', name, 'tenant', 'tasks', 'output:room'))
+local ends, count = to_cursor == '' and postpone_ms == '0', ran * tasks
+
+local function note()
+  local given, all = cjson.decode(notes), cjson.decode(redis.call('HGET', name, 'ranges:notes') or '{}')
+  for _, field in ipairs({'warnings', 'damaged'}) do
+    local list, seen = all[field] or {}, {}
+    for _, text in ipairs(list) do
+      seen[text] = true
+    end
+    for _, text in ipairs(given[field]) do
+      list[#list + 1] = #list < MAX_NOTES and not seen[text] and text or nil
+    end
+    all[field] = list
+  end
+  for field, weight in pairs({skipped = 1, averages = KEPT}) do
+    all[field] = all[field] or {}
+    for term, number in pairs(given[field]) do
+      all[field][term] = (all[field][term] or 0) * weight + number
+    end
+  end
+  redis.call('HSET', name, 'ranges:notes', cjson.encode(all))
+  redis.call('HINCRBY', name, 'done_count', given.done)
+end
+
+local function log_results()
+  local bytes = 0
+  for place = REST, REST + entry_count - 1 do
+    redis.call('XADD', name .. ':results', next_position(job) .. '-0', 'r', ARGV[place])
+    bytes = bytes + 1 + #ARGV[place]
+  end
+  redis.call('HINCRBY', name, 'results', count)
+  redis.call('HINCRBY', name, 'left:0', count) -- count_results takes them off again
+  if part ~= '' then
+    redis.call('RPUSH', name .. ':parts', part)
+    redis.call('HINCRBY', name, 'output:parts', 1)
+    redis.call('HINCRBY', name, 'output:written', count)
+    redis.call('HINCRBY', name, 'output:staged', count)
+  elseif room and redis.call('HINCRBY', name, 'output:room', entry_count - bytes) <= 0
+    and redis.call('HEXISTS', name, 'paused') == 0 then
+    pause_job(job, 'output')
+  end
+  if blob_bytes ~= '0' then
+    count_blobs('results/' .. job, tenant, blob_bytes)
+  end
+  return bytes
+end
+
+-- A claim charges a range's usual time, since nobody knows how much of it will run.
+local function refund()
+  if redis.call('HEXISTS', key('turns'), tenant) == 0 then
+    redis.call('ZADD', key('rested'), 'XX', 'INCR', 0 - refund_us, tenant)
+    return
+  end
+  local turn = redis.call('HINCRBY', key('turns'), tenant, 0 - refund_us)
+  for _, model in ipairs(redis.call('ZRANGE', key('heads', tenant), 0, -1)) do
+    redis.call('ZADD', key('waiting', model), 'XX', whole(turn), tenant)
+  end
+end
+
+local bytes = log_results()
+if taken ~= '0' then
+  redis.call('HDEL', name, 'hindrance')
+end
+note()
+local gone = ends and left or math.min(taken, left)
+redis.call('HINCRBY', name, 'ranges:' .. kind, 0 - gone)
+if ends then
+  local size = redis.call('HSTRLEN', items, index)
+  redis.call('SETBIT', name .. ':done', index * tasks, 1)
+  redis.call('HDEL', items, index, marker)
+  redis.call('HDEL', name .. ':attempts', '0:' .. index)
+  redis.call('HDEL', name .. ':retries', '0:' .. index)
+  redis.call('HINCRBY', name, 'ranges:open', -1)
+  redis.call('HINCRBY', name, 'left:0', -1)
+  redis.call('HINCRBY', name, 'bytes', 0 - size)
+  count_bytes(tenant, 0 - size)
+else
+  redis.call('HSET', items, marker, kind .. ' ' .. whole(left - gone) .. ' ' .. to_cursor)
+end
+if postpone_ms ~= '0' then
+  redis.call('ZADD', name .. ':postponed', whole(now_ms() + postpone_ms), '0:' .. index)
+  redis.call('ZADD', key('postponed'), 'LT', whole(now_ms() + postpone_ms), job)
+end
+if ends or postpone_ms ~= '0' then
+  drop_lease(job, token)
+  refund()
+end
+if count > tonumber(failed) then
+  redis.call('DEL', key('faults', lease.worker))
+end
+if count_results(job, 0, count, failed, bytes, latest ~= '' and latest or nil) then
+  append(job, REST + entry_count, 1, is_retry == '1')
+end
+return answer(is_active(job) and exceeded(tenant, 0, tenant_limit, limit) or nil)

@@ -1,0 +1,215 @@
+"""Jobs of ranges, on real schedulers and workers. `ZOOFLEET_RANGE_SEEDS=N` runs further seeds."""
+
+import json
+import os
+import random
+import shutil
+from collections import Counter
+from contextlib import closing
+
+import pytest
+import redis
+from grpc import insecure_channel
+from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
+from tests.support.range_cluster import (
+    ALWAYS_FAILS,
+    CLASSIFIER,
+    CRASHES,
+    FAILS_ONCE,
+    SEGMENTER,
+    RangeCluster,
+    image,
+    rows_of,
+)
+from tests.support.scheduler.shards import parquet_of, tar_of
+from tests.support.waiting import block_until
+
+from zoofleet import Classify, Client, JobMode, JobState, Manifest, Output, OutputFormat, Segment, read_output
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._wire.names import parse_job_name
+from zoofleet.errors import DataLossError
+from zoofleet.scheduler.store import keys
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+RANGES = ("--manifest-window", "16")
+SOURCES = ("list", "folder", "tar", "tar.gz", "parquet")
+FORMATS = (OutputFormat.JSONL, OutputFormat.PARQUET, OutputFormat.DELTA)
+
+
+@pytest.fixture
+def cluster(redis_server, tmp_path):
+    with closing(RangeCluster(redis_server.url, tmp_path)) as cluster:
+        yield cluster
+    print((tmp_path / "cluster.log").read_text(errors="replace")[-20_000:])
+
+
+def write_source(folder, kind, images):
+    """Write images by name as a kind of source, with a duplicate and with damage, and return its manifest."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    names, top = list(images), f"{folder.as_uri()}/"
+    if kind in ("list", "folder"):
+        for name, data in images.items():
+            (folder / name).write_bytes(data)
+            os.utime(folder / name, (1e9, 1e9 + len(data)))
+        (folder / "list.csv").write_text(
+            "uri,item_id,n\n"
+            + "".join(f"{name},id-{name},{name[:4]}\n" for name in [*names, "9999.png"])
+            + f",no-uri,0\n{names[1]},id-{names[0]},0\n"
+        )
+        return Manifest(top + "list.csv", columns=["n:int"] * (len(names) % 2)) if kind == "list" else Manifest(top)
+    for number, part in enumerate((names[: len(names) // 3], names[len(names) // 3 :], names[:4])):
+        if kind == "parquet":
+            cells = [{"bytes": images[name], "path": name} for name in [*part, part[0]]]
+            data = parquet_of({"image": cells, "cls": [int(cell["path"][:4]) for cell in cells]}, row_group_size=7)
+        else:
+            files = {}
+            for name in part:
+                files |= {name: images[name], f"{name[:4]}.cls": name[:4].encode(), f"{name[:4]}.txt": b"caption"}
+            data = tar_of(files | {f"./{part[0]}": images[part[1]]}, "w:gz" if kind == "tar.gz" else "w")
+        (folder / f"{number}.{kind}").write_bytes(data if number < 2 else data[: len(data) // 3])
+    return Manifest(f"{top}*.{kind}", columns=["cls"])
+
+
+def run(client, manifest, tasks, output, **options):
+    """Run a job, and return it with its output's rows and its results."""
+    job = client.wait_output(client.create_job(manifest, tasks, output=output, **options).name, timeout=200)
+    assert (job.state, job.output.error) == (JobState.SUCCEEDED, None)
+    assert job.committed_count == job.result_count == job.output.written_count
+    rows = rows_of(read_output(output.uri), output.uri, Storage([output.uri]).open)
+    results = Counter((each.item_id, each.model, str(each.error)) for each in client.read_results(job.name))
+    assert results.total() == job.result_count
+    return job, rows, results
+
+
+def summary(job, rows, results):
+    facts = (job.item_count, job.error_count, job.skipped, set(job.damaged_shards), set(job.warnings), job.columns)
+    return facts, rows, results
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ZOOFLEET_RANGE_SEEDS", "1"))))
+def test_both_modes_give_the_same_rows(cluster, tmp_path, seed):
+    found = {}
+    for mode, options in ((JobMode.RANGES, RANGES), (JobMode.ITEMS, ())):
+        cluster.start_schedulers(1, *options, *("--blob-uri", str(tmp_path / "blobs")) * (seed % 2))
+        for name in ("a", "b") * (mode is JobMode.RANGES):
+            cluster.start_worker(name)
+        rng = random.Random(seed)
+        with Client(cluster.addresses[0]) as client:
+            for place, kind in enumerate(SOURCES):
+                output_format, first = FORMATS[(seed + place) % 3], tmp_path / mode.name / f"{kind}-1"
+                images = {f"{n:04}.png": image(10 + n) for n in range(rng.randint(50, 90))}
+                odd = [b"no image", image(7, FAILS_ONCE), image(8, ALWAYS_FAILS)]
+                odd += [image(9, CRASHES)] * (place == (seed + 2) % len(SOURCES))
+                images |= dict(zip(rng.sample(list(images)[4:], len(odd)), odd, strict=False))
+                tasks = [Classify(CLASSIFIER, embed=rng.random() < 0.5), Segment(SEGMENTER)][: rng.randint(1, 2)]
+                for marker in tmp_path.glob("failed-*"):
+                    marker.unlink()
+                manifest = write_source(tmp_path / "in", kind, images)
+                job, *rest = run(client, manifest, tasks, Output(first.as_uri(), output_format))
+                assert job.mode is mode, job.mode_reason
+                assert sum(row["error"] is None for row in rest[0]) >= (len(images) - len(odd)) * len(tasks)
+                found[mode, kind, 1] = summary(job, *rest)
+
+                # A second run, with changed and new images.
+                images |= {name: image(200 + n) for n, name in enumerate(rng.sample(list(images), 9) + ["5000.png"] * 2)}
+                images = {name: image(300) if data in odd[3:] else data for name, data in images.items()}
+                manifest = write_source(tmp_path / "in", kind, images | {"5001.png": image(301)})
+                second = first if output_format is OutputFormat.DELTA else first.with_name(f"{kind}-2")
+                job, *rest = run(client, manifest, tasks, Output(second.as_uri(), output_format), skip_done=[first.as_uri()])
+                assert job.mode is mode and job.skipped["done"] > 20
+                found[mode, kind, 2] = summary(job, *rest)
+            letters = [letter.item_id for letter in client.list_dead_letters()]
+            assert len(set(letters)) == 1 and len(letters) in (1, 2, 4), "only the crashing image is a dead letter"
+    for kind in SOURCES:
+        for number in (1, 2):
+            assert found[JobMode.RANGES, kind, number] == found[JobMode.ITEMS, kind, number], (kind, number)
+    assert not list(tmp_path.rglob("*staged-*"))
+    assert "Traceback" not in (tmp_path / "cluster.log").read_text()
+
+
+def shards(folder, count, size):
+    folder.mkdir()
+    for number in range(count):
+        (folder / f"{number}.tar").write_bytes(tar_of({f"{n:05}.png": image(10 + n % 200) for n in range(size)}))
+    return Manifest(f"{folder.as_uri()}/*.tar")
+
+
+def items_in(folder):
+    return [json.loads(line)["item"] for part in folder.glob("part-*") for line in part.read_text().splitlines()]
+
+
+def test_one_shard_keeps_all_workers_busy_and_results_resume_at_any_cursor(cluster, tmp_path):
+    cluster.start_schedulers(1)
+    for name in "abc":
+        cluster.start_worker(name, seconds=0.01)
+    with Client(cluster.addresses[0]) as client:
+        block_until(lambda: len(list(client.list_workers())) == 3, "three workers")
+        output = Output((tmp_path / "out").as_uri())
+        job, rows, _ = run(client, shards(tmp_path / "in", 1, 1200), [Classify(CLASSIFIER)], output)
+        assert job.mode is JobMode.RANGES and len(rows) == 1200
+        assert all(row["labels"] == [10 + int(row["item"][-9:-4]) % 200] for row in rows)
+        runs = Counter(line.split()[0] for line in cluster.runs.read_text().splitlines())
+        assert len(runs) == 3 and runs.total() == 1200
+        manifest = json.loads((tmp_path / "out/manifest.json").read_text())
+        assert [part["name"] for part in manifest["parts"]] == sorted(p.name for p in tmp_path.glob("out/part-*"))
+
+        small = client.create_job(shards(tmp_path / "few", 1, 30), [Classify(CLASSIFIER)], output=Output(output.uri + "2"))
+        assert client.wait_output(small.name).mode_reason == "the manifest has only about 30 items"
+
+
+
+    with insecure_channel(cluster.addresses[0]) as channel:
+        read = jobs_pb2_grpc.JobsStub(channel).ReadResults
+        whole = list(read(jobs_pb2.ReadResultsRequest(name=job.name)))
+        for place in (0, 1, 500, 1198, 1199):
+            assert list(read(jobs_pb2.ReadResultsRequest(name=job.name, cursor=whole[place].cursor))) == whole[place + 1 :]
+
+
+def test_a_worker_that_cannot_read_the_shards_gets_their_items(cluster, tmp_path):
+    cluster.start_schedulers(1, *RANGES)
+    manifest, task = shards(tmp_path / "in", 2, 150), [Classify(CLASSIFIER)]
+    with Client(cluster.addresses[0]) as client:
+        early = client.create_job(manifest, task, output=Output((tmp_path / "early").as_uri()))
+        block_until(lambda: 150 <= client.get_job(early.name).estimated_item_count <= 600, "an estimate without workers")
+        cluster.start_worker("blind", prefixes=[])
+        early = client.wait_output(early.name, timeout=120)
+        assert (early.mode, early.committed_count, early.error_count) == (JobMode.RANGES, 300, 0)
+        job, rows, _ = run(client, manifest, task, Output((tmp_path / "late").as_uri()))
+        assert job.mode is JobMode.ITEMS and "workers/blind cannot run ranges" in job.mode_reason
+    assert sorted(items_in(tmp_path / "early")) == sorted(row["item"] for row in rows)
+
+
+def test_pause_cancel_and_a_changed_shard(cluster, tmp_path, redis_server):
+    cluster.start_schedulers(1, *RANGES)
+    for name in "ab":
+        cluster.start_worker(name, seconds=0.02)
+    manifest, task = shards(tmp_path / "in", 1, 3000), [Classify(CLASSIFIER)]
+    with Client(cluster.addresses[0]) as client, redis.Redis.from_url(redis_server.url) as store:
+        block_until(lambda: len(list(client.list_workers())) == 2, "two workers")
+
+        def paused(name):
+            job = client.create_job(manifest, task, output=Output((tmp_path / name).as_uri()))
+            block_until(lambda: client.get_job(job.name).committed_count, "first results")
+            client.pause_job(job.name)
+            block_until(lambda: not store.exists(f"{keys.job(parse_job_name(job.name))}:leases"), "no range runs")
+            job = client.get_job(job.name)
+            assert job.expanding and job.committed_count < 3000 and 1500 <= job.estimated_item_count <= 6000
+            return job
+
+        before = paused("cancelled")
+        client.cancel_job(before.name)
+        job = client.wait_output(before.name)
+        items = items_in(tmp_path / "cancelled")
+        assert job.state is JobState.CANCELLED
+        assert len(set(items)) == len(items) == job.result_count == before.committed_count
+        assert sorted(result.item_id for result in client.read_results(job.name)) == sorted(items)
+
+        job = paused("changed")
+        (tmp_path / "in/0.tar").write_bytes(tar_of({f"{n:05}.png": image(11 + n % 200) for n in range(3000)}))
+        client.resume_job(job.name)
+        job = client.wait_output(job.name, timeout=120)
+        assert isinstance(job.error, DataLossError) and "has changed since the job started" in str(job.error)
+    assert not list(tmp_path.rglob("*staged-*"))

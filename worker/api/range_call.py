@@ -1,0 +1,282 @@
+"""`RunRange`: reads a range of a manifest, runs its items, and encodes the results as parts of the job's output."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hashlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+import grpc.aio
+
+from zoofleet._serving.host_memory import host_memory
+from zoofleet._serving.manifests.ranges import RangeItem, RangeReader, pack_by_shard, pack_results
+from zoofleet._serving.range_parts import encode_range_part
+from zoofleet._serving.reading.budget import MAX_BUDGET, Account, shared_budget
+from zoofleet._serving.retries import is_throttled, retry_after
+from zoofleet._serving.staged import label_result, short_status, status_result
+from zoofleet._serving.storage.calls import in_thread
+from zoofleet._serving.storage.storage import Storage
+from zoofleet._wire import kinds
+from zoofleet._wire.parts import split
+from zoofleet._wire.sources import task_digest
+from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
+from zoofleet.v1 import ranges_pb2, vision_pb2
+from zoofleet.worker.api.draining import unless_draining
+from zoofleet.worker.api.item_runner import SLOW_FETCH, ItemRunner
+from zoofleet.worker.api.vision_task import VisionTask
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.runtime.cache.model_cache import Residency
+
+__all__ = ["RangeCall"]
+
+_T = TypeVar("_T")
+
+_FETCH_SECONDS: Final = 5.0
+"""Time after which a file is left to the queue, so that its range does not wait for it."""
+
+_INFLIGHT_SECONDS: Final = 1.0
+"""Device time of the items in flight."""
+
+_MIN_INFLIGHT: Final = 3
+_UNMEASURED_INFLIGHT: Final = 16
+_EARLY_SECONDS: Final = 1.0
+_PAGE_ITEMS: Final = 64
+_PAGE_BYTES: Final = 4 * 1024 * 1024
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The items of one step.
+
+    Attributes:
+        items: the items, without their media.
+        results: the serialized results of each item.
+        requeued: the numbers of the items that run again, each with whether that counts as a retry.
+        errors: the errors of each item that has any.
+        open_count: the items in flight.
+        size: the bytes of the results.
+    """
+
+    start: float = field(default_factory=time.monotonic)
+    items: list[RangeItem] = field(default_factory=list)
+    results: list[list[bytes]] = field(default_factory=list)
+    requeued: dict[int, bool] = field(default_factory=dict)
+    errors: dict[int, list[bytes]] = field(default_factory=dict)
+    open_count: int = 0
+    size: int = 0
+
+
+class RangeCall:
+    """One call of `RunRange`. One task reads and starts items while another sends the steps that are complete.
+
+    Args:
+        config: the worker's settings.
+        storage: what the job's tenant may read.
+        pipeline: does the work.
+        residency: loads the models.
+        new_runner: returns an `ItemRunner`, given its last three arguments.
+        request: the range.
+        context: the call.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        storage: Storage,
+        pipeline: Pipeline,
+        residency: Residency,
+        new_runner: Callable[..., ItemRunner],
+        request: ranges_pb2.RunRangeRequest,
+        context: grpc.aio.ServicerContext[Any, Any],
+    ) -> None:
+        self._config = config
+        self._pipeline = pipeline
+        self._residency = residency
+        self._new_runner = new_runner
+        self._request = request
+        self._context = context
+        job = request.job
+        self._reader = RangeReader(storage, job, request.range, request.cursor, request.max_item_bytes, is_strict=True)
+        self._account = Account(shared_budget(min(host_memory()[1] // 4, MAX_BUDGET)), job.tenant)
+        self._runners: list[ItemRunner] = []
+        self._running: dict[str, tuple[_Batch, int, int]] = {}
+        """By the id that an item runs under: its batch, its number there, and the bytes of its media."""
+        self._running_bytes = self._started = 0
+        self._progress = asyncio.Event()
+        self._steps: asyncio.Queue[tuple[ranges_pb2.RangeStep, _Batch] | None] = asyncio.Queue(1)
+        self._writing = asyncio.Lock()
+
+    async def run(self, draining: asyncio.Event) -> None:
+        """Serve the call.
+
+        Raises:
+            FailedPreconditionError: this worker cannot run the range, but may be able to run its items.
+            UnavailableError: the worker drains. The steps that it has sent stand.
+            ZoofleetError: the first model cannot be loaded.
+        """
+        tasks: list[asyncio.Task[None]] = []
+        try:
+            await self._blocking(lambda: encode_range_part(self._request.job, "", []))  # it may lack a package
+            if self._request.validate_only:
+                await self._blocking(self._reader.check)
+                return
+            tasks += (asyncio.create_task(self._produce(draining)), asyncio.create_task(self._send_steps()))
+            await asyncio.gather(*tasks)
+            if not self._reader.is_complete:
+                raise UnavailableError("the worker is draining")
+        finally:
+            for task in tasks:
+                task.cancel()
+            for runner in self._runners:
+                runner.close()
+            self._reader.close()
+            self._account.close()
+
+    async def _blocking(self, work: Callable[[], _T]) -> _T:
+        """Run work in a thread. Only the scheduler's reader decides whether an error is the job's."""
+        try:
+            return await in_thread(lambda: self._account.run(work))
+        except ZoofleetError as error:
+            raise FailedPreconditionError(str(error)) from None
+
+    async def _produce(self, draining: asyncio.Event) -> None:
+        is_started = self._request.seconds > 0
+        if is_started:
+            await unless_draining(draining, self._load())
+            await self._run_items(draining)
+            await self._write(ranges_pb2.RunRangeResponse(is_started=True))
+        while not self._reader.is_complete and not draining.is_set():
+            ranges = await self._blocking(lambda: self._reader.split(max(self._request.split_items, 1)))
+            step = self._reader.step()
+            step.ranges.extend(ranges)
+            await self._steps.put((step, _Batch()))
+        await self._steps.put(None)
+
+    async def _load(self) -> None:
+        precision = kinds.precision_of(self._config.default_precision)
+        models = []
+        for place, message in enumerate(self._request.job.tasks):
+            task = VisionTask.from_resolved(*kinds.resolve(message, precision), bulk=True)
+            try:
+                await self._residency.load(task.model)
+            except ZoofleetError as error:  # the queue knows a range by its first model only
+                raise (FailedPreconditionError(str(error)) if place else error) from None
+            models.append(task.model)
+            on_result = functools.partial(self._on_result, message.model_name, task_digest(message))
+            self._runners.append(self._new_runner(task, on_result, _FETCH_SECONDS))
+            if self._request.waiting_count:
+                self._pipeline.waiting[task.model] = self._request.waiting_count
+        if len(models) > 1 and not all(map(self._residency.holds, models)):
+            raise FailedPreconditionError("the job's models do not fit into its memory together")
+
+    async def _run_items(self, draining: asyncio.Event) -> None:
+        """Start items until the range's time is up, and end a step whenever a part is full."""
+        request, reader = self._request, self._reader
+        batch, is_early = _Batch(), request.starts_early
+        end = batch.start + request.seconds
+        capacity = max(request.max_part_results // len(self._runners), 1)
+        while True:
+            while (free := self._free()) < 1:
+                self._progress.clear()
+                await self._progress.wait()
+            count = min(free, _PAGE_ITEMS, capacity - len(batch.items))
+            for item in await self._blocking(functools.partial(reader.take, count, _PAGE_BYTES)):
+                await self._start(batch, item)
+            now = time.monotonic()
+            is_nearly_done = reader.left is not None and 8 * reader.left < self._started
+            is_over = reader.is_complete or draining.is_set()
+            is_over |= now > end and not (reader.is_sequential or is_nearly_done)
+            is_full = len(batch.items) >= capacity or batch.size >= request.max_part_bytes
+            if is_over or is_full or (is_early and now > batch.start + _EARLY_SECONDS):
+                await self._steps.put((reader.step(), batch))
+                batch, is_early = _Batch(), False
+            if is_over:
+                return
+
+    def _free(self) -> int:
+        """Return how many items to start now. It is 0 until a quarter of the limit is free, so that reads are few."""
+        costs = [self._pipeline.batcher.costs.of(task.model) for task in self._request.job.tasks]
+        wanted = max(round(_INFLIGHT_SECONDS / sum(costs)), _MIN_INFLIGHT) if all(costs) else _UNMEASURED_INFLIGHT
+        limit = min(wanted, self._config.resolved_stream_items(), self._request.max_inflight_items)
+        free = limit - len(self._running)
+        return free if 4 * free >= limit and self._running_bytes < self._request.max_inflight_bytes else 0
+
+    async def _start(self, batch: _Batch, item: RangeItem) -> None:
+        number, self._started = len(batch.items), self._started + 1
+        batch.items.append(item._replace(content=b""))
+        batch.results.append([])
+        if item.status:
+            for task in self._request.job.tasks:
+                _add(batch, number, status_result(task, item.item_id, item.status))
+            return
+        self._running[str(self._started)] = batch, number, len(item.content)
+        self._running_bytes += len(item.content)
+        batch.open_count += 1
+        message = item.message()
+        for runner in self._runners:
+            await runner.start(self._started, str(self._started), message)
+
+    def _on_result(self, model_name: str, digest: str, result: vision_pb2.Result) -> None:
+        key = result.item_id
+        batch, number, size = self._running[key]
+        if result.HasField("error") and retry_after(result) is not None:
+            is_retry = result.error.message != SLOW_FETCH and not is_throttled(result)
+            if self._request.retries or not is_retry:
+                batch.requeued[number] = is_retry
+        label_result(result, batch.items[number].item_id, batch.items[number].stored, model_name, digest)
+        _add(batch, number, result)
+        if len(batch.results[number]) == len(self._runners):
+            del self._running[key]
+            self._running_bytes -= size
+            batch.open_count -= 1
+            self._progress.set()
+
+    async def _send_steps(self) -> None:
+        number, last_end = 0, 0.0
+        while (entry := await self._steps.get()) is not None:
+            step, batch = entry
+            while batch.open_count:
+                self._progress.clear()
+                await self._progress.wait()
+            step.seconds, last_end = time.monotonic() - max(batch.start, last_end), time.monotonic()
+            data = await self._blocking(functools.partial(self._encode, step, batch, number))
+            for part in split("", data or b"\x0a\x00"):  # an empty message would have no part
+                await self._write(ranges_pb2.RunRangeResponse(part=part))
+            number += 1
+
+    def _encode(self, step: ranges_pb2.RangeStep, batch: _Batch, number: int) -> bytes:
+        request = self._request
+        for is_retry in (False, True):
+            for made in pack_by_shard(
+                batch.items[at] for at, kind in sorted(batch.requeued.items()) if kind is is_retry
+            ):
+                made.by_items, made.is_retry = True, is_retry
+                step.ranges.append(made)
+        results = [data for at, each in enumerate(batch.results) if at not in batch.requeued for data in each]
+        errors = [error for at, each in batch.errors.items() if at not in batch.requeued for error in each]
+        step.item_count, step.error_count = len(batch.items) - len(batch.requeued), len(errors)
+        step.latest_error = errors[-1] if errors else b""
+        if results and (len(results) >= request.min_part_results or 8 * batch.size >= request.max_part_bytes):
+            step.part, files = encode_range_part(request.job, f"{request.stage}-{number}", results)
+            step.sha256 = hashlib.sha256(step.part).hexdigest()
+            step.files.update(files)
+        if results and (request.keeps_results or not step.part):
+            step.results = pack_results(results)
+        return step.SerializeToString()
+
+    async def _write(self, response: ranges_pb2.RunRangeResponse) -> None:
+        async with self._writing:  # gRPC takes one message of a call at a time
+            await self._context.write(response)
+
+
+def _add(batch: _Batch, number: int, result: vision_pb2.Result) -> None:
+    data = result.SerializeToString()
+    batch.results[number].append(data)
+    batch.size += len(data)
+    if result.HasField("error"):
+        batch.errors.setdefault(number, []).append(short_status(result.error))

@@ -37,10 +37,20 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 output:notes (warnings, one per line);
                                 if written results are dropped: output:room (bytes
                                 that may still be committed before `paused` becomes
-                                `output`), output:dropped (last dropped position)
+                                `output`), output:dropped (last dropped position);
+                                with a manifest and an output: mode (items, or for
+                                ranges `RangeState.source`), mode:reason;
+                                of a job of ranges: ranges:planned (entries of the
+                                manifest), ranges:open (unfinished ranges),
+                                ranges:items and ranges:shards (estimated items in
+                                those, by kind), ranges:notes (JSON, see step.lua),
+                                output:staged (results in unpublished parts),
+                                output:published (parts that have their names)
     job:{j}:items       hash    item index -> serialized Item, without its id where     job finished, upload expired
                                 it is large or the job is from a manifest; or a 0, its
-                                bytes, `:` and its file in the blob store
+                                bytes, `:` and its file in the blob store; or a 1 and a
+                                serialized Range, with open:{index} -> its kind,
+                                remaining items and cursor
     job:{j}:ids         list    item ids by index                                       with job:{j}, upload expired
     job:{j}:window      list    item ids from the index `base` on, in place of `ids`    with job:{j}
                                 for a job from a manifest
@@ -49,7 +59,9 @@ make the names below from it. The Lua scripts in `lua/` write them.
     job:{j}:results     stream  {n}-0 -> r (serialized Result), or s (serialized        with job:{j}, upload expired
                                 google.rpc.Status) and p (task:index), for a job from a
                                 manifest with i (item id); n goes on from the field
-                                `archived` of job:{j}
+                                `archived` of job:{j}. An r that starts with a 0
+                                refers to all results of a part that a worker has
+                                encoded (see `IN_OUTPUT` in job_reader.py)
     job:{j}:segments    zset    files of results in the blob store by last position     with job:{j}
     job:{j}:archiving   string  says that results read before it was set are still      PX 10 min
                                 there when they are to be taken out
@@ -126,6 +138,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 sent, postponed (indices of items that run again later)
     held:{w}            hash    tokens of a worker's leases -> items without a result   member with its lease
     alone:{w}           string  token of the item that runs alone on the worker         with its lease
+    ranging:{w}         string  token of the worker's latest range                      with its lease
     reserved            string  the worker that runs what must run alone                PX, unless it claims again
     blame:{instance}    hash    job:task:index -> 1: attempts counted since that        proven alive, PX 10 min
                                 process seems to have died; time of the last one
@@ -217,7 +230,8 @@ Of a job from a manifest Redis holds a window: some thousand unfinished items, a
 `extend.lua` adds what comes next and drops what is done, so that all that grows with such a job are its results and a
 bit for each.
 
-`{model}` and `model:{t}` stand for `queued_name`, which includes the job's pool.
+`{model}` and `model:{t}` stand for `queued_name`, which includes the job's pool. A job of ranges adds 100
+to the level in that name, so that older schedulers find no worker for it (see `16_ranges.lua`).
 
 Lanes are by tenant and model, so that a claim looks at what its worker can run and at nothing else: neither the items
 of a job, nor the jobs of a lane, nor the tenants, however many, are walked through.

@@ -18,7 +18,7 @@ from zoofleet._wire.kinds import resolve
 from zoofleet.errors import AbortedError, InternalError, JobNotFoundError, ResourceExhaustedError
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.outputs.log import Slice, read_slice
-from zoofleet.scheduler.queue.output_state import Claim, PartRule, Progress
+from zoofleet.scheduler.queue.output_state import Claim, Ending, PartRule, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, NewJob, StagedItem, StoredResult
 from zoofleet.scheduler.store import keys
@@ -183,7 +183,7 @@ class BulkProtocol(Protocol):
             if self.do(self.outputs.finish_part(claim, part.cursor, len(part.results), {})):
                 written += part.results
         elif self.do(self.outputs.renew(claim)):
-            self.do(self.outputs.end(claim))
+            self.do(self.outputs.end(claim, Ending()))
             job = self.do(self.queue.get(claim.job_id))
             log = self.do(read_slice(self.queue, job, "0", _ALL)).results
             assert written == list(log), "an output is not what the log says"

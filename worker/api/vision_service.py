@@ -115,6 +115,8 @@ class VisionService:
     async def _run_range(self, request: ranges_pb2.RunRangeRequest, context: _Context) -> None:
         async with aborting(context):
             with self.admitted():
+                if not request.job.tasks:
+                    raise InvalidArgumentError("the job has no tasks; a range needs at least one", "job.tasks")
                 storage = self._storage.of(request.job.tenant)
                 new_runner = functools.partial(self._new_runner, lambda _: storage)
                 call = RangeCall(self._config, storage, self._pipeline, self._residency, new_runner, request, context)

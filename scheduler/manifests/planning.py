@@ -67,7 +67,7 @@ class Choosing(Expansion):
 
     async def _extend(self, items: Sequence[StagedItem]) -> Extension:
         small, reader = min(_SMALL_ITEMS, self._config.manifest_window), self._reader
-        shard = json.loads(items[0].cursor or "{}").get("shard", "")
+        shard = json.loads(items[0].cursor or "{}").get("shard", "") if items else ""
         count = len(items) if reader.is_complete else small + 1
         if shard and not reader.is_complete and len(items) <= small and self._estimate is not None:
             self._estimate.note(0, items)

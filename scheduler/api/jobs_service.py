@@ -199,6 +199,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
             return jobs_pb2.UploadLimits(
                 max_item_bytes=config.max_item_bytes,
                 feature_level=LEVEL,
+                fleet_feature_level=min((worker.level for worker in self._fleet.able()), default=LEVEL),
                 reads_local_files=config.callers == "own-user" and "file:///" in config.uri_prefixes,
             )
 

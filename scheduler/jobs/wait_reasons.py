@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zoofleet._catalog import ModelName
-from zoofleet._wire.levels import LEVEL, level_of
+from zoofleet._wire.levels import LEVEL
 from zoofleet._wire.status import to_status
 from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.queue.job_policy import worker_level
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -34,7 +35,7 @@ class WaitReasons:
         to_run = {
             job.job_id: []
             if job.paused
-            else [(task.model, level_of(task), job.spec.pool) for task in job.unfinished_tasks]
+            else [(task.model, worker_level(job.spec, task), job.spec.pool) for task in job.unfinished_tasks]
             for job in jobs
         }
         reasons = {need: await self._wait_reason(*need) for need in sorted(set().union(*to_run.values()))}

@@ -18,7 +18,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.job_control import JobControl, milliseconds
-from zoofleet.scheduler.queue.job_policy import weight_of
+from zoofleet.scheduler.queue.job_policy import weight_of, worker_level
 from zoofleet.scheduler.queue.job_reader import to_hash
 from zoofleet.scheduler.queue.output_state import (
     PART_RESULTS,
@@ -255,7 +255,7 @@ class Submission(JobControl):
         arguments: list[Any] = []
         for task in spec.tasks:
             arguments += [
-                keys.queued_name(task.model, spec.pool, level_of(task)),
+                keys.queued_name(task.model, spec.pool, worker_level(spec, task)),
                 task.SerializeToString(deterministic=True),
             ]
         if last:

@@ -21,7 +21,7 @@
 {{- $_ := set $settings "ZOOFLEET_BLOB_URI" (.Values.blobStore.uri | default "/blobs/store") }}
 {{- end }}
 {{- if .Values.keda.enabled }}
-{{- $_ := set $settings "ZOOFLEET_MANIFEST_WINDOW" 100000 }}{{/* the scaler counts only the items in the window */}}
+{{- $_ := set $settings "ZOOFLEET_MANIFEST_WINDOW" 100000 }}{{/* new workers find items at once, and videos count only in the window */}}
 {{- end }}
 {{- if .Values.monitoring.enabled }}
 {{- $_ := set $settings "ZOOFLEET_SCHEDULER_METRICS_ADDRESS" "0.0.0.0:9090" }}

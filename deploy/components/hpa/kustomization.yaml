@@ -6,7 +6,7 @@ resources: [autoscaler.yaml]
 configMapGenerator:
   - name: zoofleet-scheduler
     behavior: merge
-    # Of a manifest only this many items are known, and counted, at a time.
+    # New workers find items at once. Videos count only once they are in this window.
     literals: [ZOOFLEET_MANIFEST_WINDOW=100000]
 patches:
   # The number of replicas is the autoscaler's: applying the manifests again must not change it.

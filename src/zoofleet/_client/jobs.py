@@ -6,7 +6,7 @@ import asyncio
 import os
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator, Sequence, Sized
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import datetime, timedelta
 from functools import cache
 from typing import Any, Final, Literal
@@ -27,6 +27,7 @@ from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import check_recording
 from zoofleet._values.resources import Job, Output, UploadLimits
 from zoofleet._values.results import Result
+from zoofleet._values.segment_items import CUTTING_LEVEL
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
 from zoofleet._wire import time_zones
@@ -167,6 +168,11 @@ class JobsCalls(Connection):
             ) from None
         if of_videos and job.tasks:
             check_recording(job, skips_done=bool(done_paths))
+        if isinstance(items, Videos):
+            with suppress(UnimplementedError):
+                limits = await self._call(self._jobs.GetUploadLimits, jobs_pb2.GetUploadLimitsRequest())
+                if limits.fleet_feature_level >= CUTTING_LEVEL or level_of(job) >= CUTTING_LEVEL:
+                    job.feature_level = CUTTING_LEVEL  # older workers would misread the segments
         extended = level_of(*job.tasks) >= EXTENDED
         is_strict = (job.pool or extended) and level_of(job) <= EXTENDED
         field = {"strict_job": job} if is_strict else field_for("job", job)
@@ -175,7 +181,11 @@ class JobsCalls(Connection):
         skipper = Skipper(done)
         if isinstance(items, PendingManifest):
             await asyncio.to_thread(items.write, skipper)
-        sent = SegmentItems(items, job.tasks, skipper) if isinstance(items, Videos) else items
+        sent = (
+            SegmentItems(items, job.tasks, skipper, legacy=not job.feature_level)
+            if isinstance(items, Videos)
+            else items
+        )
         is_passing = isinstance(items, Iterator | AsyncIterator)
         resumption = Resumption(Backoff(0 if is_passing else self._retry_timeout), is_new=request_id is None)
         while True:

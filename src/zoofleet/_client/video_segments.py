@@ -80,12 +80,15 @@ class SegmentItems:
         videos: the videos.
         tasks: the job's tasks, as `video_tasks` returns them.
         skipper: leaves out the videos that are done.
+        legacy: whether to cut as Zoofleet 0.4 does, for its workers.
 
     Raises:
         FailedPreconditionError: PyAV is not installed.
     """
 
-    def __init__(self, videos: Videos, tasks: Sequence[vision_pb2.Task], skipper: Skipper | None = None) -> None:
+    def __init__(
+        self, videos: Videos, tasks: Sequence[vision_pb2.Task], skipper: Skipper | None = None, *, legacy: bool = False
+    ) -> None:
         try:
             import av  # noqa: F401
         except ImportError:
@@ -104,6 +107,7 @@ class SegmentItems:
         self._placements: dict[str, vision_pb2.Placement] = {}
         self._previous: vision_pb2.Placement | None = None
         self._videos = videos
+        self._is_legacy = legacy
         self._tasks = tasks
         self._skipper = skipper or Skipper(None)
         self._cut: dict[str, SegmentedVideo] = {}
@@ -146,7 +150,7 @@ class SegmentItems:
     def _read(self, name: str, file: BinaryIO) -> SegmentedVideo:
         from zoofleet._media.video.cutting import read_index
 
-        index = read_index(file, stream=self._stream)
+        index = read_index(file, stream=self._stream, legacy=self._is_legacy)
         if self._recording.joined:
             self._placements[name] = place(
                 describe(name, index.seconds, index.frame_rate, index.creation_time, self._recording),

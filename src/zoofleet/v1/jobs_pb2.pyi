@@ -770,6 +770,7 @@ class UploadLimits(message.Message):
     MAX_ITEM_BYTES_FIELD_NUMBER: builtins.int
     READS_LOCAL_FILES_FIELD_NUMBER: builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    FLEET_FEATURE_LEVEL_FIELD_NUMBER: builtins.int
     max_item_bytes: builtins.int
     """Maximum bytes of a serialized item."""
     reads_local_files: builtins.bool
@@ -778,16 +779,19 @@ class UploadLimits(message.Message):
     """
     feature_level: builtins.int
     """The scheduler's feature level: 4 for Zoofleet 0.4. Unset by earlier versions."""
+    fleet_feature_level: builtins.int
+    """The lowest feature level of the scheduler and its live workers. Unset before Zoofleet 0.5."""
     def __init__(
         self,
         *,
         max_item_bytes: builtins.int = ...,
         reads_local_files: builtins.bool = ...,
         feature_level: builtins.int = ...,
+        fleet_feature_level: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["feature_level", b"feature_level", "max_item_bytes", b"max_item_bytes", "reads_local_files", b"reads_local_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["feature_level", b"feature_level", "fleet_feature_level", b"fleet_feature_level", "max_item_bytes", b"max_item_bytes", "reads_local_files", b"reads_local_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,13 +21,14 @@ from tests.support.scheduler.queue_steps import (
 from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet import errors
+from zoofleet._serving.retries import retry_after
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import InvalidArgumentError, LeaseLostError, ZoofleetError
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.dispatch.task_stream import Chunk
 from zoofleet.scheduler.jobs.controls import Controls
-from zoofleet.scheduler.queue.job_policy import retry_after, set_terms
+from zoofleet.scheduler.queue.job_policy import set_terms
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import Cause, JobRecord, Lease
 from zoofleet.scheduler.store import keys

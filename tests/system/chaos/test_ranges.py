@@ -47,11 +47,16 @@ def test_each_item_has_one_row_and_a_fault_loses_only_ranges_in_flight(request, 
         root = f"s3://bucket/chaos-{seed}"
     storage, rng = Storage([root]), random.Random(seed)
     for shard in range(SHARDS):
-        storage.write(f"{root}/in/{shard:02}.tar", tar_of({f"{n}.png": image(n + 1, 8 + shard) for n in range(MEMBERS)}))
+        storage.write(
+            f"{root}/in/{shard:02}.tar", tar_of({f"{n}.png": image(n + 1, 8 + shard) for n in range(MEMBERS)})
+        )
     output = Output(f"{root}/out", FORMATS[(seed + (place == "s3")) % len(FORMATS)])
-    with closing(RangeCluster(redis_server.url, tmp_path, root)) as cluster, redis.Redis.from_url(redis_server.url) as store:
+    with (
+        closing(RangeCluster(redis_server.url, tmp_path, root)) as cluster,
+        redis.Redis.from_url(redis_server.url) as store,
+    ):
         # Many attempts, because the kills are not the fault of any item.
-        options = ["--manifest-window", "160", "--lease", str(LEASE), "--max-attempts", "20"]
+        options = ["--manifest-window", "160", "--lease", str(LEASE), "--redis-timeout", "2", "--max-attempts", "20"]
         cluster.start_schedulers(2, *options, "--blob-uri", str(tmp_path / "blobs"))
         for name in "abc":
             cluster.start_worker(name, seconds=0.015)

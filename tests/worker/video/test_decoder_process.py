@@ -76,7 +76,7 @@ async def test_a_decoder_that_dies_ends_its_own_stream(
 
 
 @pytest.mark.parametrize(
-    ("most", "pixels"), [(12_000_000, "yuv420p"), (30_000_000, "yuv420p10le")], ids=["8-bit", "10-bit"]
+    ("most", "pixels"), [(12_000_000, "yuv420p"), (22_000_000, "yuv420p10le")], ids=["8-bit", "10-bit"]
 )
 async def test_a_decoder_that_takes_too_much_memory_says_so(monkeypatch, most, pixels):
     monkeypatch.setattr(decoder_process, "_LEAST_BYTES", most)

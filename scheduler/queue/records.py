@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -89,7 +89,7 @@ class JobRecord:
         mode_reason: why it has that mode.
         ranges: how far its ranges are; None if it has none.
         unread: the estimated items that `item_count` still lacks.
-        item_bytes: the size of its items and ranges in Redis.
+        item_bytes: the size of its items and ranges in Redis; 0 in a record that was not read from there.
     """
 
     job_id: str
@@ -120,7 +120,7 @@ class JobRecord:
     mode_reason: str = ""
     ranges: RangeState | None = None
     unread: int = 0
-    item_bytes: int = 0
+    item_bytes: int = field(default=0, compare=False)
 
     @classmethod
     def parse(cls, job_id: str, fields: Mapping[bytes, bytes]) -> JobRecord:
@@ -246,14 +246,14 @@ class JobRecord:
         if self.output is not None:
             self.output.add_to(job.output)
             job.warnings.extend(self.output.notes)
-        for field, milliseconds in (
+        for name, milliseconds in (
             ("create_time", self.create),
             ("start_time", self.start),
             ("end_time", self.end),
             ("expire_time", self.expire),
         ):
             if milliseconds:
-                timestamp: Timestamp = getattr(job, field)
+                timestamp: Timestamp = getattr(job, name)
                 timestamp.FromMilliseconds(milliseconds)
         return job
 

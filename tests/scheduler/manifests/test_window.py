@@ -34,7 +34,7 @@ from zoofleet.errors import AbortedError, CancelledError, DataLossError, Invalid
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.jobs.controls import Controls
-from zoofleet.scheduler.manifests import expander
+from zoofleet.scheduler.manifests import expander, expansion
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.queue import Queue
@@ -282,7 +282,7 @@ async def test_a_manifest_is_not_read_anew_for_each_attempt_at_a_full_redis(
             super().__init__(*arguments)
             readers.append(self)
 
-    monkeypatch.setattr(expander, "ManifestReader", Reader)
+    monkeypatch.setattr(expansion, "ManifestReader", Reader)
     config = replace(config, manifest_window=4, uri_prefixes=(tmp_path.as_uri(),))
     (tmp_path / "list.txt").write_text("".join(f"{tmp_path.as_uri()}/{index}.png\n" for index in range(20)))
     queue = Queue(store, config)

@@ -250,7 +250,7 @@ class Fleet:
         """
         known = self._workers.get(worker_id)
         loaded = {model.model for model in (*status.loaded_models, *status.newer_models)}
-        is_routine = known is not None and (known.loaded.keys(), known.draining) == (loaded, status.draining)
+        is_routine = known is not None and (set(known.loaded), known.draining) == (loaded, status.draining)
         if known is not None:
             self._heard[worker_id] = time.monotonic()
         is_routine = is_routine and len(self._workers) > _SMALL_FLEET

@@ -10,7 +10,6 @@ from contextlib import closing
 import pytest
 import redis
 from grpc import insecure_channel
-from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
 from tests.support.range_cluster import (
     ALWAYS_FAILS,
     CLASSIFIER,
@@ -29,6 +28,7 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.names import parse_job_name
 from zoofleet.errors import DataLossError
 from zoofleet.scheduler.store import keys
+from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -114,11 +114,15 @@ def test_both_modes_give_the_same_rows(cluster, tmp_path, seed):
                 found[mode, kind, 1] = summary(job, *rest)
 
                 # A second run, with changed and new images.
-                images |= {name: image(200 + n) for n, name in enumerate(rng.sample(list(images), 9) + ["5000.png"] * 2)}
+                images |= {
+                    name: image(200 + n) for n, name in enumerate(rng.sample(list(images), 9) + ["5000.png"] * 2)
+                }
                 images = {name: image(300) if data in odd[3:] else data for name, data in images.items()}
                 manifest = write_source(tmp_path / "in", kind, images | {"5001.png": image(301)})
                 second = first if output_format is OutputFormat.DELTA else first.with_name(f"{kind}-2")
-                job, *rest = run(client, manifest, tasks, Output(second.as_uri(), output_format), skip_done=[first.as_uri()])
+                job, *rest = run(
+                    client, manifest, tasks, Output(second.as_uri(), output_format), skip_done=[first.as_uri()]
+                )
                 assert job.mode is mode and job.skipped["done"] > 20
                 found[mode, kind, 2] = summary(job, *rest)
             letters = [letter.item_id for letter in client.list_dead_letters()]
@@ -156,16 +160,18 @@ def test_one_shard_keeps_all_workers_busy_and_results_resume_at_any_cursor(clust
         manifest = json.loads((tmp_path / "out/manifest.json").read_text())
         assert [part["name"] for part in manifest["parts"]] == sorted(p.name for p in tmp_path.glob("out/part-*"))
 
-        small = client.create_job(shards(tmp_path / "few", 1, 30), [Classify(CLASSIFIER)], output=Output(output.uri + "2"))
+        small = client.create_job(
+            shards(tmp_path / "few", 1, 30), [Classify(CLASSIFIER)], output=Output(output.uri + "2")
+        )
         assert client.wait_output(small.name).mode_reason == "the manifest has only about 30 items"
-
-
 
     with insecure_channel(cluster.addresses[0]) as channel:
         read = jobs_pb2_grpc.JobsStub(channel).ReadResults
         whole = list(read(jobs_pb2.ReadResultsRequest(name=job.name)))
         for place in (0, 1, 500, 1198, 1199):
-            assert list(read(jobs_pb2.ReadResultsRequest(name=job.name, cursor=whole[place].cursor))) == whole[place + 1 :]
+            assert (
+                list(read(jobs_pb2.ReadResultsRequest(name=job.name, cursor=whole[place].cursor))) == whole[place + 1 :]
+            )
 
 
 def test_a_worker_that_cannot_read_the_shards_gets_their_items(cluster, tmp_path):
@@ -173,7 +179,9 @@ def test_a_worker_that_cannot_read_the_shards_gets_their_items(cluster, tmp_path
     manifest, task = shards(tmp_path / "in", 2, 150), [Classify(CLASSIFIER)]
     with Client(cluster.addresses[0]) as client:
         early = client.create_job(manifest, task, output=Output((tmp_path / "early").as_uri()))
-        block_until(lambda: 150 <= client.get_job(early.name).estimated_item_count <= 600, "an estimate without workers")
+        block_until(
+            lambda: 150 <= client.get_job(early.name).estimated_item_count <= 600, "an estimate without workers"
+        )
         cluster.start_worker("blind", prefixes=[])
         early = client.wait_output(early.name, timeout=120)
         assert (early.mode, early.committed_count, early.error_count) == (JobMode.RANGES, 300, 0)

@@ -109,3 +109,21 @@ def test_every_noun_has_the_same_verbs(noun: str) -> None:
 
 def test_streams_is_an_alias_of_cameras() -> None:
     assert NOUNS["streams"].hidden and NOUNS["streams"].commands.keys() == NOUNS["cameras"].commands.keys()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "submit . -m resnet18 --out",
+        "video clip.mp4 -m resnet18 --out",
+        "jobs results 1 --out",
+        "dead-letters show 1 --save",
+        "evaluate resnet18 . --json",
+        "evaluate resnet18 . --plots",
+        "bench --json",
+        "up --data-dir",
+    ],
+)
+def test_a_uri_is_not_taken_for_a_local_path(line: str) -> None:
+    with pytest.raises(typer.BadParameter, match="expected a local path, got a s3:// URI"):
+        ROOT.main([*line.split(), "s3://bucket/x"], "zoofleet", standalone_mode=False)

@@ -17,7 +17,7 @@ from zoofleet._bench.modes import Arrivals, Mode
 from zoofleet._cli.connection import unreachable
 from zoofleet._cli.console import escape, printable, stderr, stdout, table
 from zoofleet._cli.durations import duration_option
-from zoofleet._cli.options import Address, complete_model, warn_unused
+from zoofleet._cli.options import Address, complete_model, local_path, warn_unused
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS
@@ -95,7 +95,8 @@ def bench(
     streams: Annotated[int, typer.Option(min=1, help="With --mode stream: number of streams.")] = 1,
     job_items: Annotated[int, typer.Option(min=1, help="With --mode jobs: items per job.")] = 100,
     json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write all measurements to this JSON file.")
+        Path | None,
+        typer.Option("--json", callback=local_path, metavar="FILE", help="Write all measurements to this JSON file."),
     ] = None,
     address: Address = DEFAULT_ADDRESS,
     **options: Any,

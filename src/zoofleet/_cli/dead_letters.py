@@ -11,7 +11,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import ago, escape, job_table, printable, stderr, stdout, table
 from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
-from zoofleet._cli.options import Address
+from zoofleet._cli.options import Address, local_path
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.names import letter_name
 
@@ -75,6 +75,7 @@ def show(
     save: Annotated[
         Path | None,
         typer.Option(
+            callback=local_path,
             metavar="FILE",
             help="Write the item's image or video to this file. For a pair, the file names get the suffixes -0 and -1.",
         ),

@@ -19,7 +19,7 @@ import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import counted, escape, stdout
-from zoofleet._cli.options import Address
+from zoofleet._cli.options import Address, local_path
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError, WeightsUnavailableError, ZoofleetError
@@ -66,7 +66,7 @@ def doctor(
     ] = False,
     device: Annotated[str, typer.Option(metavar="cuda:N", help="With --gpu: the GPU to test.")] = "cuda:0",
     report: Annotated[
-        Path, typer.Option(metavar="FILE", help="With --gpu: where to write the report for a bug.")
+        Path, typer.Option(callback=local_path, metavar="FILE", help="With --gpu: where to write the report for a bug.")
     ] = Path("zoofleet-gpu-report.txt"),
 ) -> None:
     """Check the installation and the cluster, and suggest fixes.

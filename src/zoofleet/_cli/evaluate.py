@@ -10,7 +10,7 @@ import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
-from zoofleet._cli.options import Address, complete_model
+from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -40,6 +40,7 @@ def evaluate(
     annotations: Annotated[
         Path | None,
         typer.Option(
+            callback=local_path,
             help="Detection: a COCO JSON file, or a folder of YOLO or Pascal VOC files. Segmentation: a folder of "
             "label maps. Flow: a folder of flows.",
             rich_help_panel=_DATASET,
@@ -52,6 +53,7 @@ def evaluate(
     categories: Annotated[
         Path | None,
         typer.Option(
+            callback=local_path,
             metavar="FILE",
             help="Class names of YOLO labels. By default, the nearest data.yaml or classes.txt.",
             rich_help_panel=_DATASET,
@@ -83,14 +85,17 @@ def evaluate(
     plots: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER", help="Draw a confusion matrix or precision-recall curves, and the worst images, here."
+            callback=local_path,
+            metavar="FOLDER",
+            help="Draw a confusion matrix or precision-recall curves, and the worst images, here.",
         ),
     ] = None,
     json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write all metrics to this JSON file.")
+        Path | None,
+        typer.Option("--json", callback=local_path, metavar="FILE", help="Write all metrics to this JSON file."),
     ] = None,
     baseline: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Compare with this earlier --json file.")
+        Path | None, typer.Option(callback=local_path, metavar="FILE", help="Compare with this earlier --json file.")
     ] = None,
     limit: Annotated[
         int | None, typer.Option(min=1, help="Evaluate only N items, evenly spaced over the dataset.", metavar="N")

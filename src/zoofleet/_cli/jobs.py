@@ -13,7 +13,7 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import Bar, counted, escape, job_state, job_table, progress, stdout, warn
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
-from zoofleet._cli.options import Address, JobName, deadline_at
+from zoofleet._cli.options import Address, JobName, deadline_at, local_path
 from zoofleet._cli.reports import WaitNotices, expected_results, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
@@ -75,7 +75,10 @@ def results(
     out: Annotated[
         Path | None,
         typer.Option(
-            "--out", "-o", help="Write results.jsonl and other files to this folder. By default, print the results."
+            "--out",
+            "-o",
+            callback=local_path,
+            help="Write results.jsonl and other files to this folder. By default, print the results.",
         ),
     ] = None,
     follow: Annotated[

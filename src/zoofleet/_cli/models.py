@@ -15,7 +15,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
-from zoofleet._cli.options import Address, complete_model
+from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, quantize, remove
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
@@ -244,6 +244,7 @@ def pull(
         Path | None,
         typer.Option(
             "--dir",
+            callback=local_path,
             file_okay=False,
             help="Download into this folder, for example for a mirror, instead of torch.hub's cache.",
             show_default=False,

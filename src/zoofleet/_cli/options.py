@@ -11,6 +11,7 @@ import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from glob import has_magic
+from pathlib import Path
 from typing import Annotated, Final, TypeAlias
 from urllib.parse import quote
 
@@ -146,3 +147,12 @@ def to_uri(text: str) -> str:
     end = "/" if is_folder and path != "/" else ""
     uri = f"file://{quote(os.fsencode(path))}{end}{quote(os.fsencode(pattern), safe='/*?[]!')}"
     return unquote_braces(uri) if has_parts else uri
+
+
+def local_path(path: Path | None) -> Path | None:
+    """Reject a URI in an option that takes a path. `Path` turns `s3://bucket` into the local folder `s3:/bucket`."""
+    if path is not None and len(path.parts) > 1 and re.fullmatch(r"[A-Za-z][A-Za-z0-9+.-]+:", path.parts[0]):
+        raise typer.BadParameter(
+            f"expected a local path, got a {path.parts[0]}// URI; to write results to a URI, use submit --output-uri"
+        )
+    return path

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
+from zoofleet._cli.options import local_path
 from zoofleet._cli.settings import settings_from, takes, written_as
 from zoofleet._compat.deprecation import warn
 from zoofleet._wire.address import DEFAULT_PORT
@@ -96,6 +97,7 @@ def up(
     data_dir: Annotated[
         Path | None,
         typer.Option(
+            callback=local_path,
             envvar="ZOOFLEET_DATA_DIR",
             help="Directory for job data. Default: ~/.local/share/zoofleet.",
             file_okay=False,
@@ -162,7 +164,10 @@ def up(
         ),
     ] = None,
     ready_file: Annotated[
-        Path | None, typer.Option(help="Write the address to this file when the cluster is ready.", dir_okay=False)
+        Path | None,
+        typer.Option(
+            callback=local_path, help="Write the address to this file when the cluster is ready.", dir_okay=False
+        ),
     ] = None,
 ) -> None:
     """Run a cluster on this machine: Redis, a scheduler and a worker per device.

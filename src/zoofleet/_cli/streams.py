@@ -17,6 +17,7 @@ from zoofleet._cli.console import counted, escape, printable, stderr, stdout
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.event_pictures import Pictures, picture_table
 from zoofleet._cli.listing import AsJson, print_fields, print_json, print_list
+from zoofleet._cli.options import local_path
 from zoofleet._cli.stream_views import describe, record_lines, stream_table
 from zoofleet._cli.tasks import in_videos, takes_task_options, tasks_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -270,7 +271,9 @@ def pictures(
     since: Annotated[str, typer.Option(metavar="TIME", help="Such as 2027-01-31T18:00, or 2h for 2 hours ago.")] = "",
     until: Annotated[str, typer.Option(metavar="TIME", help="List only events before this time.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum pictures to list.")] = 100,
-    out: Annotated[Path | None, typer.Option(file_okay=False, help="Save the pictures here, as ID.jpg.")] = None,
+    out: Annotated[
+        Path | None, typer.Option(callback=local_path, file_okay=False, help="Save the pictures here, as ID.jpg.")
+    ] = None,
     tenant: Tenant = "",
     as_json: AsJson = False,
     address: shared.Address = DEFAULT_ADDRESS,

@@ -19,6 +19,7 @@ from zoofleet._cli.options import (
     Models,
     Pool,
     deadline_at,
+    local_path,
     to_uri,
     warn_unused,
 )
@@ -79,7 +80,9 @@ def submit(
             rich_help_panel="Input",
         ),
     ] = "",
-    out: Annotated[Path, typer.Option("--out", "-o", help="Folder for results.jsonl and images.")] = Path("out"),
+    out: Annotated[
+        Path, typer.Option("--out", "-o", callback=local_path, help="Folder for results.jsonl and images.")
+    ] = Path("out"),
     skip_done: Annotated[
         list[str] | None,
         typer.Option(

@@ -18,6 +18,7 @@ from zoofleet._cli.options import (
     Address,
     Models,
     Pool,
+    local_path,
     warn_unused,
 )
 from zoofleet._cli.results.annotated_video import AnnotatedVideo
@@ -46,7 +47,8 @@ def video(
     ],
     model: Models,
     out: Annotated[
-        Path, typer.Option("--out", "-o", help="Output folder for the results and the annotated video.")
+        Path,
+        typer.Option("--out", "-o", callback=local_path, help="Output folder for the results and the annotated video."),
     ] = Path("out"),
     max_frames: Annotated[
         int, typer.Option(min=0, help="Stop after N analyzed frames; 0 for no limit.", metavar="N")

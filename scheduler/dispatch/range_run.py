@@ -52,6 +52,8 @@ _SUSPECT_ITEMS: Final = 2 * PART_RESULTS
 _DECLINED_SECONDS: Final = 30.0
 """How long a worker gets a job's items instead of its ranges after one has failed."""
 
+_DECLINED_WARNING: Final = "a worker could not run some ranges, so the scheduler sent their items; see its log"
+
 _MIN_PART_RESULTS: Final = 100
 """Fewer results go to the log, and the writer joins them with others."""
 
@@ -319,9 +321,10 @@ class RangeRun:
         while not state.open_results or (state.open_results < window and state.item_bytes < max_bytes):
             taken = await read(lambda: reader.take(min(_PAGE_ITEMS, config.manifest_window), _PAGE_BYTES))
             items = [StagedItem(each.item_id, each.data(), each.status) for each in taken]
-            state = await self._commit(
-                job, Commit(self._cursor, reader.step(), items=items, is_retry=self._range.is_retry)
-            )
+            step = reader.step()
+            if job.job_id in self._declined:
+                step.warnings.append(_DECLINED_WARNING)
+            state = await self._commit(job, Commit(self._cursor, step, items=items, is_retry=self._range.is_retry))
             if reader.is_complete:
                 return
             count += len(items)

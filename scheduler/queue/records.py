@@ -240,6 +240,8 @@ class JobRecord:
         if self.ranges is not None:
             job.warnings[:] = dict.fromkeys((*self.warnings, *self.ranges.warnings))
             job.damaged_shards[:] = self.ranges.damaged
+            if self.finished and self.ranges.open:
+                job.warnings.append("the job ended before all ranges ran; their items have no rows and are not counted")
         job.MergeFrom(self.spec)
         for reason, count in self.skipped_counts.items():  # the spec has those that the client left out
             job.skipped[reason] += count

@@ -23,7 +23,7 @@ from zoofleet import Classify, Client, JobState, OnnxRecipe, StreamState
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._wire.levels import LEVEL
 from zoofleet._wire.names import parse_job_name
-from zoofleet.errors import UnimplementedError
+from zoofleet.errors import InvalidArgumentError
 from zoofleet.models import get_model
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
@@ -153,7 +153,7 @@ def _check_old_servers_leave_new_work(fleet):
         lambda: old.add_stream("sky", fleet.url, _Newest(_MODEL), replace=True),
         lambda: list(old.stream(_Newest(_MODEL), photos)),
     ):
-        with pytest.raises(UnimplementedError, match="too old"):
+        with pytest.raises(InvalidArgumentError, match=f"needs feature level {LEVEL}; this server has {LEVEL - 1}"):
             refused()
 
     scheduler.start(fleet.programs["new"])

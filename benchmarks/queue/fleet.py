@@ -18,12 +18,12 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from urllib.parse import urlparse
 
 import psutil
 import pyarrow as pa
@@ -77,8 +77,8 @@ class Rig:
         self._stack.callback(process.kill)
         return process
 
-    def start_simulated(self, count: int, item_seconds: float) -> None:
-        arguments = json.dumps([self.addresses, count, item_seconds * self.slowdown, self.slowdown])
+    def start_simulated(self, count: int, item_seconds: float, per_shard: int = _SHARD_IMAGES) -> None:
+        arguments = json.dumps([self.addresses, count, item_seconds * self.slowdown, per_shard, self.slowdown])
         self._wait_for(
             count, self.start("workers", sys.executable, "-m", f"{__package__}.simulated_workers", arguments)
         )
@@ -185,6 +185,41 @@ def idle(options: argparse.Namespace) -> None:
             print(f"| {workers} | {schedulers} | {' | '.join(shares)} |", flush=True)
 
 
+def one_job(options: argparse.Namespace) -> None:
+    """Print how busy one job of tar shards keeps a simulated fleet, from its creation to its manifest."""
+    with ExitStack() as stack:
+        rig, count = Rig(stack, options.schedulers, options.slowdown), options.shards * options.members
+        uri = rig.shards("tar", count, options.members, 100)
+        rig.start_simulated(options.workers, 1 / options.rate, options.members)
+        with rig.measured() as used:
+            job = rig.run(uri, count, OutputFormat.JSONL)
+        assert job.output is not None
+        parts = _check_parts(Path(urlparse(job.output.uri).path), options.shards, options.members)
+        rate = count * options.slowdown / used["wall"]
+        print(f"{count:,} items in {parts:,} parts, each item once, in {used['wall']:.1f} s: {rate:,.0f} images/s")
+        print(f"{options.workers:,} simulated workers were {rate / options.rate / options.workers:.1%} busy")
+        for name in ("schedulers", "redis"):
+            print(f"CPU time of {name}: {used[name]:.1f} s, {1e6 * used[name] / count:.2f} µs per image")
+
+
+def _check_parts(folder: Path, shards: int, members: int) -> int:
+    """Check that the parts of simulated workers cover each member once, as the manifest says. Return their number."""
+    manifest = json.loads((folder / "manifest.json").read_text())
+    runs = defaultdict(list)
+    for part in manifest["parts"]:
+        lines = [json.loads(line) for line in (folder / part["name"]).read_text().splitlines()]
+        assert sum(count for _, _, count in lines) == part["result_count"], part
+        for shard, first, count in lines:
+            runs[shard].append((first, first + count))
+    for shard, found in runs.items():
+        starts, ends = zip(*sorted(found), strict=True)
+        assert (*starts, members) == (0, *ends), (shard, found)
+    assert (len(runs), manifest["result_count"]) == (shards, shards * members)
+    assert {path.name for path in folder.glob("*.jsonl")} == {part["name"] for part in manifest["parts"]}
+    assert not list(folder.glob("_staged-*"))
+    return len(manifest["parts"])
+
+
 def ways(options: argparse.Namespace) -> None:
     """Print the CPU time per image of each way to submit."""
     with ExitStack() as stack:
@@ -206,12 +241,8 @@ def ways(options: argparse.Namespace) -> None:
             with rig.measured() as used:
                 job = rig.run(uri, count, formats[output], embed="embeddings" in output) if uri else rig.upload(count)
             costs = (f"{1e6 * used[name] / count:.1f}" for name in ("schedulers", "redis"))
-            print(f"| {name} | {_mode(job)} | {count} | {' | '.join(costs)} |", flush=True)
+            print(f"| {name} | {job.mode.name.lower() if job.mode else 'items'} | {count} | {' | '.join(costs)} |", flush=True)
             rig.client.delete_job(job.name)
-
-
-def _mode(job: Any) -> str:
-    return str(getattr(getattr(job, "mode", None), "name", "items")).lower()
 
 
 def main() -> None:
@@ -221,6 +252,13 @@ def main() -> None:
     command.add_argument("--workers", type=int, nargs="+", default=[100, 1000])
     command.add_argument("--schedulers", type=int, nargs="+", default=[1, 2])
     command.set_defaults(run=idle)
+    command = commands.add_parser("job", help=one_job.__doc__)
+    command.add_argument("--workers", type=int, default=1000)
+    command.add_argument("--schedulers", type=int, default=2)
+    command.add_argument("--shards", type=int, default=20_000)
+    command.add_argument("--members", type=int, default=5000, help="images per shard")
+    command.add_argument("--rate", type=float, default=500, help="images per second of one worker")
+    command.set_defaults(run=one_job)
     command = commands.add_parser("ways", help=ways.__doc__)
     command.add_argument("--images", type=int, default=30_000, help="a multiple of 1,000")
     command.add_argument("--only", default="", metavar="REGEX", help="the ways to run, such as 'List, Parquet$'")

@@ -1,11 +1,17 @@
-"""Many workers in one process. Each has its own port and connections, and sleeps instead of running a model."""
+"""Many workers in one process. Each has its own port and connections, and sleeps instead of running a model.
+
+They run ranges of equal tar shards without reading them. A part has one JSON line for each run of a shard's members.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
 
 import grpc.aio
 
@@ -13,16 +19,60 @@ from zoofleet import _catalog
 from zoofleet._serving.handlers import SERVER_OPTIONS
 from zoofleet._wire.channels import CHANNEL_OPTIONS
 from zoofleet._wire.levels import LEVEL
-from zoofleet.v1 import fleet_pb2
+from zoofleet._wire.parts import split
+from zoofleet.v1 import fleet_pb2, ranges_pb2, ranges_pb2_grpc
 from zoofleet.worker import registration
 
 MODEL = "resnet18@random"
 
+_WINDOW = 256
+_PACKED_BYTES = 16
+"""The size of a member in `Range.items`. Here the field has only the first position, padded to that size."""
 
-class SimulatedWorker:
-    """A worker with a GPU that takes `item_seconds` per image."""
 
-    def __init__(self, number: int, item_seconds: float) -> None:
+class Members:
+    """The members of a range that have not been taken yet, of shards that have `per_shard` members each."""
+
+    def __init__(self, request: ranges_pb2.RunRangeRequest, per_shard: int) -> None:
+        self._range, self._per_shard = request.range, per_shard
+        first = int(self._range.items or 0)
+        self.end = first + (self._range.item_count if self._range.items else per_shard * len(self._range.shards))
+        self.place = int(request.cursor or first)
+
+    @property
+    def left(self) -> int:
+        return self.end - self.place
+
+    @property
+    def cursor(self) -> str:
+        return str(self.place) if self.left else ""
+
+    def take(self, count: int) -> list[tuple[str, int, int]]:
+        """Return the next members as runs: a shard, the first position, and the count."""
+        runs, end = [], min(self.place + count, self.end)
+        while self.place < end:
+            number, first = divmod(self.place, self._per_shard)
+            runs.append((self._range.shards[number].uri, first, min(self._per_shard - first, end - self.place)))
+            self.place += runs[-1][2]
+        return runs
+
+    def split(self, size: int) -> list[ranges_pb2.Range]:
+        """Return new ranges for the next members, as `RangeReader.split` does."""
+        return [
+            ranges_pb2.Range(
+                shards=[ranges_pb2.Shard(uri=uri)], items=b"%d" % first + b" " * _PACKED_BYTES * count, item_count=count
+            )
+            for uri, first, count in self.take(size)
+        ]
+
+
+class SimulatedWorker(ranges_pb2_grpc.RangesServicer):
+    """A worker with a GPU that takes `item_seconds` per image, and runs one image at a time."""
+
+    def __init__(self, number: int, item_seconds: float, per_shard: int) -> None:
+        self._per_shard = per_shard
+        self._free_at = 0.0
+        """When the GPU finishes the images that it has been given."""
         self._name = f"workers/simulated-{number}"
         self._item_seconds = item_seconds
         self._beats = 0
@@ -34,8 +84,46 @@ class SimulatedWorker:
         status.loaded_models.add(model=MODEL, worker=self._name, memory_bytes=2**26, item_milliseconds=milliseconds)
         return status
 
+    async def RunRange(self, request: ranges_pb2.RunRangeRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+        if request.validate_only:
+            return
+        members = Members(request, self._per_shard)
+        if request.seconds:
+            async for response in self._run_items(request, members):
+                yield response
+        while members.left:
+            ranges = members.split(request.split_items)
+            for response in _responses(ranges_pb2.RangeStep(ranges=ranges, cursor=members.cursor)):
+                yield response
+
+    async def _run_items(self, request: ranges_pb2.RunRangeRequest, members: Members) -> AsyncIterator[Any]:
+        """Start items until the range's time is up, and end steps where `RangeCall` does."""
+        window = min(request.max_inflight_items, round(1 / self._item_seconds))
+        left = min(members.left, round(request.seconds / self._item_seconds) + window)
+        if request.range.items and 8 * (members.left - left) < left:
+            left = members.left
+        counts = [min(left, round(1 / self._item_seconds) + window)] if request.starts_early else []
+        while rest := left - sum(counts):
+            counts.append(min(rest, request.max_part_results))
+        end = max(time.monotonic(), self._free_at)
+        self._free_at = end + left * self._item_seconds
+        last_start: float | None = self._free_at - window * self._item_seconds
+        for count in counts:
+            end += count * self._item_seconds
+            if last_start is not None and last_start <= end:
+                await asyncio.sleep(last_start - time.monotonic())
+                last_start = None
+                yield ranges_pb2.RunRangeResponse(is_started=True)
+            await asyncio.sleep(end - time.monotonic())
+            part = "".join(f"{json.dumps(run)}\n" for run in members.take(count)).encode()
+            step = ranges_pb2.RangeStep(cursor=members.cursor, item_count=count, seconds=count * self._item_seconds)
+            step.part, step.sha256 = part, hashlib.sha256(part).hexdigest()
+            for response in _responses(step):
+                yield response
+
     async def run(self, scheduler: str) -> None:
         server = grpc.aio.server(options=SERVER_OPTIONS)
+        ranges_pb2_grpc.add_RangesServicer_to_server(self, server)
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         worker = fleet_pb2.Worker(
@@ -44,7 +132,7 @@ class SimulatedWorker:
             address=f"127.0.0.1:{port}",
             device="cuda:0",
             builders=_catalog.all_builders(),
-            max_inflight_items=256,
+            max_inflight_items=_WINDOW,
             memory_budget_bytes=2**34,
             serves_extended_tasks=True,
             feature_level=LEVEL,
@@ -53,12 +141,17 @@ class SimulatedWorker:
         await registration.Registration(scheduler, channel, worker, self.status, lambda: None).run()
 
 
-async def run(schedulers: Sequence[str], count: int, item_seconds: float, slowdown: float) -> None:
+def _responses(step: ranges_pb2.RangeStep) -> list[ranges_pb2.RunRangeResponse]:
+    return [ranges_pb2.RunRangeResponse(part=part) for part in split("", step.SerializeToString())]
+
+
+async def run(schedulers: Sequence[str], count: int, item_seconds: float, per_shard: int, slowdown: float) -> None:
     """Run workers until cancelled. They are divided among the schedulers, as a load balancer would."""
     vars(registration)["_CALL_SECONDS"] *= slowdown
     async with asyncio.TaskGroup() as group:
         for number in range(count):
-            group.create_task(SimulatedWorker(number, item_seconds).run(schedulers[number % len(schedulers)]))
+            worker = SimulatedWorker(number, item_seconds, per_shard)
+            group.create_task(worker.run(schedulers[number % len(schedulers)]))
             await asyncio.sleep(0.01)
 
 

@@ -43,6 +43,15 @@ _IMAGE_BYTES = 110_000
 
 _SHARD_IMAGES = 1000
 _TIMES = ("heartbeat_interval", "heartbeat_timeout", "lease", "sweep_interval", "chunk_seconds", "redis_timeout")
+_SCHEDULER = """
+from zoofleet.scheduler.queue import range_state
+for name in ("RANGE_SECONDS", "_MAX_SECONDS", "_DISPATCH_SECONDS"):
+    vars(range_state)[name] *= {slowdown}
+import runpy
+runpy.run_module("zoofleet", run_name="__main__")
+"""
+"""`python -m zoofleet`, with the times that are not settings slowed down too."""
+
 _WORKER = "import json, sys; from benchmarks.harness.noop_model import worker; worker(json.loads(sys.argv[1]))"
 
 
@@ -63,10 +72,8 @@ class Rig:
         (self.folder / "blobs").mkdir()
         for name in _TIMES:
             options += (f"--{name.replace('_', '-')}", str(slowdown * getattr(SchedulerConfig(), name)))
-        self.schedulers = [
-            self.start("scheduler", sys.executable, "-m", "zoofleet", "scheduler", "--address", address, *options)
-            for address in self.addresses
-        ]
+        command = (sys.executable, "-c", _SCHEDULER.format(slowdown=slowdown), "scheduler", *options)
+        self.schedulers = [self.start("scheduler", *command, "--address", address) for address in self.addresses]
         self.client = stack.enter_context(Client(self.addresses[0]))
 
     def start(self, name: str, *command: object) -> psutil.Popen:
@@ -255,9 +262,9 @@ def main() -> None:
     command = commands.add_parser("job", help=one_job.__doc__)
     command.add_argument("--workers", type=int, default=1000)
     command.add_argument("--schedulers", type=int, default=2)
-    command.add_argument("--shards", type=int, default=20_000)
-    command.add_argument("--members", type=int, default=5000, help="images per shard")
-    command.add_argument("--rate", type=float, default=500, help="images per second of one worker")
+    command.add_argument("--shards", type=int, default=10_000)
+    command.add_argument("--members", type=int, default=10_000, help="images per shard")
+    command.add_argument("--rate", type=float, default=1000, help="images per second of one worker")
     command.set_defaults(run=one_job)
     command = commands.add_parser("ways", help=ways.__doc__)
     command.add_argument("--images", type=int, default=30_000, help="a multiple of 1,000")

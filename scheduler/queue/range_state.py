@@ -17,6 +17,9 @@ _PART_ITEMS: Final = 1000
 _SMALL_ITEMS: Final = 128
 """Ranges shrink to this size at the end of a large job."""
 
+_DISPATCH_SECONDS: Final = 0.005
+"""A scheduler's time per range. A large fleet's ranges shrink less, or schedulers could not supply it."""
+
 _MIN_YIELD: Final = 0.1
 """Members that are done need no model, but must still be read."""
 
@@ -79,5 +82,6 @@ def range_items(done: int, left: float, workers: int, rate: float) -> int:
     """
     usual = rate * min(max(_PART_ITEMS / rate, RANGE_SECONDS), _MAX_SECONDS)
     if workers > 1:
-        usual = min(usual, max(left / (2 * workers), min(_SMALL_ITEMS, (done + left) / (2 * workers))))
+        small = max(_SMALL_ITEMS, rate * min(workers * _DISPATCH_SECONDS, RANGE_SECONDS / 2))
+        usual = min(usual, max(left / (2 * workers), min(small, (done + left) / (2 * workers))))
     return max(round(usual), 1)

@@ -193,15 +193,16 @@ def idle(options: argparse.Namespace) -> None:
 
 
 def one_job(options: argparse.Namespace) -> None:
-    """Print how busy one job of tar shards keeps a simulated fleet, from its creation to its manifest."""
+    """Print how busy one job keeps a simulated fleet, from its creation to its manifest."""
     with ExitStack() as stack:
         rig, count = Rig(stack, options.schedulers, options.slowdown), options.shards * options.members
-        uri = rig.shards("tar", count, options.members, 100)
-        rig.start_simulated(options.workers, 1 / options.rate, options.members)
+        shards, members = (1, count) if options.list else (options.shards, options.members)
+        uri = rig.listed(count) if options.list else rig.shards("tar", count, members, 100)
+        rig.start_simulated(options.workers, 1 / options.rate, members)
         with rig.measured() as used:
             job = rig.run(uri, count, OutputFormat.JSONL)
         assert job.output is not None
-        parts = _check_parts(Path(urlparse(job.output.uri).path), options.shards, options.members)
+        parts = _check_parts(Path(urlparse(job.output.uri).path), shards, members)
         rate = count * options.slowdown / used["wall"]
         print(f"{count:,} items in {parts:,} parts, each item once, in {used['wall']:.1f} s: {rate:,.0f} images/s")
         print(f"{options.workers:,} simulated workers were {rate / options.rate / options.workers:.1%} busy")
@@ -238,17 +239,20 @@ def ways(options: argparse.Namespace) -> None:
         formats |= {"Delta": OutputFormat.DELTA, "Parquet, embeddings": OutputFormat.PARQUET}
         for kind in (OutputFormat.DELTA, OutputFormat.PARQUET):  # imports, and the model's pace
             rig.run(rig.listed(2000), 2000, kind)
-        print("| Way | Mode | Images | Schedulers, µs | Redis, µs |\n|---|---|--:|--:|--:|")
+        with rig.measured() as used:
+            time.sleep(5)
+        print(f"Included below: {(used['schedulers'] + used['redis']) / used['wall']:.1%} of a core without a job")
+        print("| Way | Mode | Images | Seconds | Schedulers, µs | Redis, µs |\n|---|---|--:|--:|--:|--:|")
         for source, output in (("Upload", "no output"), *itertools.product(sources, formats)):
             if not re.search(options.only, name := f"{source}, {output}"):
                 continue
-            is_slow = source == "Upload" or (source.endswith("shards") and not formats[output])
-            count = min(options.images, 3000) if is_slow else options.images
+            count = options.images if formats[output] else min(options.images, 3000)
             uri = "" if source == "Upload" else sources[source](count)
             with rig.measured() as used:
                 job = rig.run(uri, count, formats[output], embed="embeddings" in output) if uri else rig.upload(count)
             costs = (f"{1e6 * used[name] / count:.1f}" for name in ("schedulers", "redis"))
-            print(f"| {name} | {job.mode.name.lower() if job.mode else 'items'} | {count} | {' | '.join(costs)} |", flush=True)
+            mode = job.mode.name.lower() if job.mode else "items"
+            print(f"| {name} | {mode} | {count} | {used['wall']:.0f} | {' | '.join(costs)} |", flush=True)
             rig.client.delete_job(job.name)
 
 
@@ -265,6 +269,7 @@ def main() -> None:
     command.add_argument("--shards", type=int, default=10_000)
     command.add_argument("--members", type=int, default=10_000, help="images per shard")
     command.add_argument("--rate", type=float, default=1000, help="images per second of one worker")
+    command.add_argument("--list", action="store_true", help="submit as many images as one CSV list of URIs")
     command.set_defaults(run=one_job)
     command = commands.add_parser("ways", help=ways.__doc__)
     command.add_argument("--images", type=int, default=30_000, help="a multiple of 1,000")

@@ -1,6 +1,7 @@
 """Many workers in one process. Each has its own port and connections, and sleeps instead of running a model.
 
-They run ranges of equal tar shards without reading them. A part has one JSON line for each run of a shard's members.
+They run ranges of equal tar shards, or of a list, without reading the images. A list is treated as a single shard.
+A part has one JSON line for each run of a shard's members.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import hashlib
 import json
 import sys
 import time
+import zlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
@@ -34,9 +36,13 @@ class Members:
     """The members of a range that have not been taken yet, of shards that have `per_shard` members each."""
 
     def __init__(self, request: ranges_pb2.RunRangeRequest, per_shard: int) -> None:
-        self._range, self._per_shard = request.range, per_shard
-        first = int(self._range.items or 0)
-        self.end = first + (self._range.item_count if self._range.items else per_shard * len(self._range.shards))
+        whole, self._per_shard = request.range, per_shard
+        self._uris = [shard.uri for shard in whole.shards] or ["list"]
+        if whole.shards:
+            first = int(whole.items or 0)
+        else:  # the IDs end with their positions
+            first = int(ranges_pb2.RangeItems.FromString(zlib.decompress(whole.items)).item_ids[0].split("-")[-1])
+        self.end = first + (whole.item_count if whole.items else per_shard * len(whole.shards))
         self.place = int(request.cursor or first)
 
     @property
@@ -52,7 +58,7 @@ class Members:
         runs, end = [], min(self.place + count, self.end)
         while self.place < end:
             number, first = divmod(self.place, self._per_shard)
-            runs.append((self._range.shards[number].uri, first, min(self._per_shard - first, end - self.place)))
+            runs.append((self._uris[number], first, min(self._per_shard - first, end - self.place)))
             self.place += runs[-1][2]
         return runs
 

@@ -79,7 +79,7 @@ class Rig:
     def start(self, name: str, *command: object) -> psutil.Popen:
         with (self.folder / f"{name}.log").open("ab") as log:
             arguments = child.command(signal.SIGKILL, list(map(str, command)))
-            process = psutil.Popen(arguments, stdout=log, stderr=subprocess.STDOUT)
+            process = psutil.Popen(arguments, stdout=log, stderr=subprocess.STDOUT, start_new_session=True)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
         return process

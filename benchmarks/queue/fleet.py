@@ -243,7 +243,8 @@ def ways(options: argparse.Namespace) -> None:
             time.sleep(5)
         print(f"Included below: {(used['schedulers'] + used['redis']) / used['wall']:.1%} of a core without a job")
         print("| Way | Mode | Images | Seconds | Schedulers, µs | Redis, µs |\n|---|---|--:|--:|--:|--:|")
-        for source, output in (("Upload", "no output"), *itertools.product(sources, formats)):
+        # Uploads come last, because deleting their blobs would count toward the next way.
+        for source, output in (*itertools.product(sources, formats), ("Upload", "no output")):
             if not re.search(options.only, name := f"{source}, {output}"):
                 continue
             count = options.images if formats[output] else min(options.images, 3000)

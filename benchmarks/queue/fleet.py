@@ -18,7 +18,7 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -113,7 +113,7 @@ class Rig:
         used.update({name: seconds - before[name] for name, seconds in self._seconds().items()})
 
     def _seconds(self) -> dict[str, float]:
-        seconds: dict[str, float] = Counter()
+        seconds: dict[str, float] = defaultdict(float)
         for name, process in (("redis", self.server), *(("schedulers", each) for each in self.schedulers)):
             for each in (process, *process.children(recursive=True)):
                 with suppress(psutil.NoSuchProcess):

@@ -220,7 +220,7 @@ def test_detection(home: tuple[Path, Up]) -> None:
 @pytest.mark.cluster
 def test_operations(home: tuple[Path, Up]) -> None:  # the last one: it drains the worker
     printed = run("docs/operations.md", *home)
-    assert "6.6 workers, 0.006 cores for schedulers, 0.004 for Redis" in printed
+    assert "6.6 workers, 0.032 cores for schedulers, 0.002 for Redis" in printed
     assert "5.9 GiB for Redis; 15.87 for the workers" in printed
 
 

@@ -118,7 +118,14 @@ def test_what_does_not_parse_is_refused_and_hardly_logged(cluster: Cluster, tmp_
             "ExternalScaler",
             "Health",
         }
-        assert names[workers[0].address] == {"Vision", "Models", "WeightsConverter", "GRPCInferenceService", "Health"}
+        assert names[workers[0].address] == {
+            "Vision",
+            "Models",
+            "Ranges",
+            "WeightsConverter",
+            "GRPCInferenceService",
+            "Health",
+        }
         assert [worker.name for worker in client.list_workers()] == [workers[0].name]
         # A short run of `scripts/fuzz`, whose long ones are run by hand: damaged media, and connections that are none.
         fuzzer = Fuzzer(cluster, workers[0].address, seed=0)

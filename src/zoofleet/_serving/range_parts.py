@@ -9,6 +9,7 @@ from zoofleet._formats.parquet import require_pyarrow
 from zoofleet._formats.registry import FORMATS
 from zoofleet._serving.parts import File, read_stored, with_files
 from zoofleet._wire.sources import uri_name
+from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import jobs_pb2
 
 
@@ -21,9 +22,11 @@ def encode_range_part(job: jobs_pb2.Job, stage: str, results: Sequence[bytes]) -
         results: the results.
 
     Raises:
-        FailedPreconditionError: the format needs pyarrow, which is not installed.
+        FailedPreconditionError: the format is unknown, or needs pyarrow, which is not installed.
     """
     layout, is_table = Layout.of_job(job), job.output.format == jobs_pb2.Output.FORMAT_DELTA
+    if not is_table and job.output.format not in FORMATS:
+        raise FailedPreconditionError(f"output format {job.output.format} is unknown to this worker")
     files: list[File] = []
     rows = read_stored(results, arrays=is_table or FORMATS[job.output.format].is_columnar)
     records = with_files(rows, lambda place: f"{stage}-{place}", files.append, of_table=is_table)

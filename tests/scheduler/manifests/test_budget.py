@@ -162,7 +162,7 @@ async def test_a_decoder_that_keeps_dying_fails_the_read(tmp_path, monkeypatch):
     monkeypatch.setattr(parquet_file._Child, "send", kill_first)
     assert list((await Read.of(tmp_path, "a.parquet")).media) == ["a.jpg"]
     kills[0] = 3
-    with pytest.raises(InternalError, match=r"a\.parquet.*died 3 times.*signal 9"):
+    with pytest.raises(InternalError, match=r"a\.parquet.*died 3 times.*killed by SIGKILL"):
         await Read.of(tmp_path, "a.parquet")
 
 

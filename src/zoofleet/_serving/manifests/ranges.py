@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 import struct
 import zlib
 from collections import Counter
@@ -12,6 +13,8 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import groupby, islice
 from typing import BinaryIO, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
 
 from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.identity import Entry
@@ -27,7 +30,13 @@ from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet._wire.sources import content_version
 from zoofleet._wire.splice import bytes_field
-from zoofleet.errors import DataLossError, FailedPreconditionError, NotFoundError, ResourceExhaustedError
+from zoofleet.errors import (
+    DataLossError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    ResourceExhaustedError,
+)
 from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
 
 MAX_RANGE_BYTES: Final = 2 * 1024 * 1024
@@ -156,6 +165,8 @@ class RangeReader:
         self._choices = Choices(job)
         self._skipped: Counter[str] = Counter()
         self._damaged: list[str] = []
+        if cursor and not re.fullmatch(r"\[(\d+(, \d+, \d+)?)?\]", cursor, re.ASCII):
+            raise InvalidArgumentError("the cursor is not one that a step of a range has returned", "cursor")
         self._place: list[int] = json.loads(cursor) if cursor else []
         """Of the last item: its number in `Range.items`, or its shard's number, its position and a checksum."""
         self._is_splitting = False
@@ -268,7 +279,10 @@ class RangeReader:
 
     def _packed(self) -> Generator[RangeItem]:
         self._check_witness()
-        packed = ranges_pb2.RangeItems.FromString(zlib.decompress(self._range.items))
+        try:
+            packed = ranges_pb2.RangeItems.FromString(zlib.decompress(self._range.items))
+        except (zlib.error, DecodeError):
+            raise InvalidArgumentError("the range's items are not compressed RangeItems", "range.items") from None
         shard = self._range.shards[0].uri if self._range.shards else ""
         selection, statuses = Selection(self._storage), dict(packed.statuses)
         with ExitStack() as stack:

@@ -97,6 +97,17 @@ async def test_a_stream_goes_to_a_worker_and_back(cluster: Cluster) -> None:
         assert isinstance(error, InvalidArgumentError) and "a message of 524" in str(error)
 
 
+@pytest.mark.slow
+async def test_an_error_during_the_first_result_still_ends_the_call(cluster: Cluster) -> None:
+    await cluster.start()
+    await cluster.start_worker("a")
+    await see(cluster)
+    large = item(bytes(5 * 2**20))
+    for _ in range(60):
+        error = await asyncio.wait_for(failure(cluster, task(), item(b"x"), large), 30)
+        assert isinstance(error, InvalidArgumentError)
+
+
 async def test_a_worker_that_has_the_model_is_preferred(cluster: Cluster) -> None:
     await cluster.start()
     await cluster.start_worker("a", "--loaded", OTHER_MODEL)

@@ -26,12 +26,17 @@ def has_flag(container: Container, flag: Flags) -> bool:
     return bool(container.format.flags & cast(int, flag.value))
 
 
+def fraction(value: Fraction | None) -> Fraction:
+    """Return a rate or time base of PyAV as a `Fraction`, or 0 if it is unset. PyAV 19 has its own type for them."""
+    return Fraction(value.numerator, value.denominator) if value else Fraction(0)
+
+
 def frame_rate(stream: VideoStream) -> Fraction:
     """Return a stream's average frames per second, or 0 if unknown."""
     # Raw streams state their rate in the bitstream; FFmpeg's demuxer reports 25 for all of them.
     if has_flag(stream.container, Flags.no_timestamps) and stream.codec_context.framerate:
-        return stream.codec_context.framerate
-    return stream.average_rate or Fraction(0)
+        return fraction(stream.codec_context.framerate)
+    return fraction(stream.average_rate)
 
 
 class Timeline:

@@ -30,7 +30,7 @@ from zoofleet._media.video.elements import FollowedFile
 from zoofleet._media.video.hardware import planar
 from zoofleet._media.video.pyav import LENIENT_METADATA
 from zoofleet._media.video.streams import crop_of, cropped, filtered, other_streams, select_stream
-from zoofleet._media.video.timeline import Timeline, frame_rate, has_flag
+from zoofleet._media.video.timeline import Timeline, fraction, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
 __all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "sampled"]
@@ -269,7 +269,7 @@ class VideoReader:
     @property
     def time_base(self) -> Fraction:
         """The seconds of a tick of the container's presentation times."""
-        return self._stream.time_base or Fraction(1, 1_000_000)
+        return fraction(self._stream.time_base) or Fraction(1, 1_000_000)
 
     def next(self) -> Frame | None:
         """Decode and return the next frame. Return None after the last one, and once the reader is closed.

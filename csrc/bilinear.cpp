@@ -70,29 +70,138 @@ struct Weights {
     static int32_t fixed(float weight) { return static_cast<int32_t>(std::nearbyint(weight * 2048)); }
 };
 
+// OpenCV drops these low bits so that its vector code fits into 16 bits.
+ZOOFLEET_INLINE int32_t weighted(int32_t left, int32_t right, const Weights& across, int32_t weight) {
+    return ((left * across.first + right * across.second) >> 4) * weight >> 16;
+}
+
 void resize_fixed(const zoofleet_bilinear_params& p, const uint8_t* image, uint8_t* __restrict output) {
     const auto columns = opencv_taps(p.width, p.out_width, p.column_stride);
     const std::vector<Weights> across(columns.begin(), columns.end());
     for (const Tap& row : opencv_taps(p.height, p.out_height, p.row_stride)) {
         const Weights down(row);
         for (std::size_t x = 0; x < columns.size(); ++x) {
-            // OpenCV drops these low bits so that its vector code fits into 16 bits.
-            const auto weighted = [&](const uint8_t* line, int32_t weight) {
-                const int32_t sum =
-                    line[columns[x].first] * across[x].first + line[columns[x].second] * across[x].second;
-                return (sum >> 4) * weight >> 16;
-            };
+            const int64_t left = columns[x].first, right = columns[x].second;
             for (int64_t c = 0; c < kColors; ++c) {
-                const int32_t sum = weighted(image + row.first + c, down.first) +
-                                    weighted(image + row.second + c, down.second);
+                const uint8_t *above = image + row.first + c, *below = image + row.second + c;
+                const int32_t sum = weighted(above[left], above[right], across[x], down.first) +
+                                    weighted(below[left], below[right], across[x], down.second);
                 *output++ = static_cast<uint8_t>((sum + 2) >> 2);
             }
         }
     }
 }
 
-template <typename T, typename Resize>
-int32_t checked(const Resize& resize, const zoofleet_bilinear_params& p, const uint8_t* image, T* output) {
+// Converts samples as FFmpeg does on x86: planes of Y, U and V become planes of R, G and B.
+ZOOFLEET_CLONES void to_rgb(const zoofleet_yuv_image& image, int64_t count, int16_t* __restrict y,
+                            int16_t* __restrict u, int16_t* __restrict v) {
+    const auto high = [](int value, int16_t factor) {
+        return static_cast<int16_t>(static_cast<int16_t>(value) * factor >> 16);
+    };
+    const auto byte = [](int value) { return std::clamp<int16_t>(static_cast<int16_t>(value), 0, 255); };
+    const zoofleet_yuv_image k = image;
+    for (int64_t i = 0; i < count; ++i) {
+        const int16_t luma = high(8 * y[i] - k.y_offset, k.y_factor);
+        const int blue = 8 * u[i] - 1024, red = 8 * v[i] - 1024;
+        y[i] = byte(luma + high(red, k.v_to_red));
+        u[i] = byte(luma + high(blue, k.u_to_green) + high(red, k.v_to_green));
+        v[i] = byte(luma + high(blue, k.u_to_blue));
+    }
+}
+
+// The RGB values of the pixels that one output row is mixed from. Pixels of weight 0 are not converted.
+class YuvRows {
+public:
+    YuvRows(const zoofleet_bilinear_params& p, const zoofleet_yuv_image& image, const std::vector<Tap>& columns)
+        : p_(p), image_(image) {
+        for (const Tap& column : columns) columns_.push_back(column.first);
+        if (std::any_of(columns.begin(), columns.end(), [](const Tap& tap) { return tap.fraction != 0; })) {
+            for (const Tap& column : columns) columns_.push_back(column.second);
+        }
+        count_ = static_cast<int64_t>(columns_.size());
+        values_.resize(2 * kColors * columns_.size());
+    }
+
+    void read(const Tap& row) {
+        below_ = row.fraction != 0 ? kColors * count_ : 0;
+        convert(row.first, values_.data());
+        if (below_) convert(row.second, values_.data() + below_);
+    }
+
+    // One color of the upper or lower, left or right pixels: (out_width).
+    const int16_t* line(int64_t color, bool lower, bool right) const {
+        return values_.data() + lower * below_ + color * count_ + right * (count_ - p_.out_width);
+    }
+
+private:
+    void convert(int64_t row, int16_t* __restrict values) const {
+        const int64_t pixels = p_.height * p_.width, count = count_;
+        const uint8_t *y = image_.planes + row * p_.width, *u = image_.planes + pixels + row / 2 * (p_.width / 2);
+        const uint8_t* v = u + pixels / 4;
+        const int64_t* columns = columns_.data();
+        for (int64_t i = 0; i < count; ++i) {
+            const int64_t x = columns[i];
+            values[i] = y[x], values[count + i] = u[x >> 1], values[2 * count + i] = v[x >> 1];
+        }
+        to_rgb(image_, count, values, values + count, values + 2 * count);
+    }
+
+    const zoofleet_bilinear_params& p_;
+    const zoofleet_yuv_image& image_;
+    std::vector<int64_t> columns_;
+    std::vector<int16_t> values_;
+    int64_t count_, below_ = 0;
+};
+
+ZOOFLEET_CLONES void mix_floats(const YuvRows& rows, const zoofleet_bilinear_params& p, const float* across,
+                                float down, float* __restrict output) {
+    for (int64_t c = 0; c < kColors; ++c, output += p.out_height * p.out_width) {
+        const int16_t *a = rows.line(c, 0, 0), *b = rows.line(c, 0, 1);
+        const int16_t *d = rows.line(c, 1, 0), *e = rows.line(c, 1, 1);
+        for (int64_t x = 0; x < p.out_width; ++x) {
+            output[x] = mix(mix(a[x], d[x], down), mix(b[x], e[x], down), across[x]) / 255;
+        }
+    }
+}
+
+ZOOFLEET_CLONES void mix_fixed(const YuvRows& rows, int64_t width, const Weights* across, Weights down,
+                               uint8_t* __restrict output) {
+    const int16_t* lines[kColors][4];
+    for (int i = 0; i < 4 * kColors; ++i) lines[i / 4][i % 4] = rows.line(i / 4, i & 2, i & 1);
+    for (int64_t x = 0; x < width; ++x) {
+        for (int64_t c = 0; c < kColors; ++c) {
+            const int32_t sum = weighted(lines[c][0][x], lines[c][1][x], across[x], down.first) +
+                                weighted(lines[c][2][x], lines[c][3][x], across[x], down.second);
+            output[kColors * x + c] = static_cast<uint8_t>((sum + 2) >> 2);
+        }
+    }
+}
+
+void resize_yuv_floats(const zoofleet_bilinear_params& p, const zoofleet_yuv_image* image, float* output) {
+    const auto columns = torch_taps(p.width, p.out_width, 1);
+    std::vector<float> across;
+    for (const Tap& column : columns) across.push_back(column.fraction);
+    YuvRows rows(p, *image, columns);
+    for (const Tap& row : torch_taps(p.height, p.out_height, 1)) {
+        rows.read(row);
+        mix_floats(rows, p, across.data(), row.fraction, output);
+        output += p.out_width;
+    }
+}
+
+void resize_yuv_fixed(const zoofleet_bilinear_params& p, const zoofleet_yuv_image* image, uint8_t* output) {
+    const auto columns = opencv_taps(p.width, p.out_width, 1);
+    const std::vector<Weights> across(columns.begin(), columns.end());
+    YuvRows rows(p, *image, columns);
+    for (const Tap& row : opencv_taps(p.height, p.out_height, 1)) {
+        rows.read(row);
+        mix_fixed(rows, p.out_width, across.data(), Weights(row), output);
+        output += kColors * p.out_width;
+    }
+}
+
+template <typename T, typename Image, typename Resize>
+int32_t checked(const Resize& resize, const zoofleet_bilinear_params& p, const Image* image, T* output) {
     if (std::min({p.height, p.width, p.out_height, p.out_width}) < 1) return ZOOFLEET_INVALID_ARGUMENT;
     return guarded([&]() -> int32_t {
         resize(p, image, output);
@@ -110,4 +219,11 @@ int32_t zoofleet_bilinear_torch(const zoofleet_bilinear_params* params, const ui
 int32_t zoofleet_bilinear_opencv(const zoofleet_bilinear_params* params, const uint8_t* image,
                                  uint8_t* output) {
     return zoofleet::checked(zoofleet::resize_fixed, *params, image, output);
+}
+
+int32_t zoofleet_bilinear_yuv(const zoofleet_bilinear_params* params, const zoofleet_yuv_image* image,
+                              float* floats, uint8_t* bytes) {
+    if (params->height % 2 || params->width % 2) return ZOOFLEET_INVALID_ARGUMENT;
+    return floats ? zoofleet::checked(zoofleet::resize_yuv_floats, *params, image, floats)
+                  : zoofleet::checked(zoofleet::resize_yuv_fixed, *params, image, bytes);
 }

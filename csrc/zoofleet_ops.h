@@ -84,6 +84,12 @@ typedef struct {
     int64_t height, width, row_stride, column_stride, out_height, out_width;
 } zoofleet_bilinear_params;
 
+// An 8-bit 4:2:0 frame of even size: the planes Y, U and V without padding, and FFmpeg's 16-bit coefficients.
+typedef struct {
+    const uint8_t* planes;
+    int16_t y_offset, y_factor, v_to_red, u_to_green, v_to_green, u_to_blue;
+} zoofleet_yuv_image;
+
 // One labelling of pixels by logits (channels, height, width), or (height, width, channels) where
 // interleaved.
 typedef struct {
@@ -216,6 +222,11 @@ ZOOFLEET_API int32_t zoofleet_bilinear_torch(const zoofleet_bilinear_params* par
 // Resizes like OpenCV's `resize`, to the bit: output (out_height, out_width, 3).
 ZOOFLEET_API int32_t zoofleet_bilinear_opencv(const zoofleet_bilinear_params* params, const uint8_t* image,
                                               uint8_t* output);
+
+// Converts a frame to RGB and resizes it: into `floats` like the first of these two, or if that is null, into
+// `bytes` like the second. The strides are not used.
+ZOOFLEET_API int32_t zoofleet_bilinear_yuv(const zoofleet_bilinear_params* params,
+                                           const zoofleet_yuv_image* image, float* floats, uint8_t* bytes);
 
 // Looks `count` images (pixels, 3) up in table (3, 256): output (count, 3, pixels), or (count, pixels, 3)
 // where interleaved.

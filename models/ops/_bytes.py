@@ -15,7 +15,7 @@ from torch import Tensor
 
 from zoofleet.models.ops import _library
 
-__all__ = ["look_up", "resize_bytes", "resize_like_opencv", "resize_like_torch"]
+__all__ = ["look_up", "resize_bytes", "resize_like_opencv", "resize_like_torch", "resize_yuv"]
 
 
 def resize_bytes(
@@ -71,6 +71,34 @@ def resize_like_opencv(pixels: npt.NDArray[np.uint8], size: tuple[int, int]) -> 
     """
     output = torch.empty_strided((3, *size), (1, 3 * size[1], 3), dtype=torch.uint8)
     return _bilinear(_library.cpu.zoofleet_bilinear_opencv, pixels, output)
+
+
+def resize_yuv(
+    planes: npt.NDArray[np.uint8], coefficients: tuple[int, ...], size: tuple[int, int], *, like_opencv: bool
+) -> Tensor:
+    """Return `resize_like_torch` or `resize_like_opencv` of a 4:2:0 frame, converting only the pixels that are read.
+
+    Args:
+        planes: uint8 (3 * H / 2, W), contiguous: Y, U and V.
+        coefficients: those of `zoofleet_yuv_image`.
+        size: (h, w) of the result.
+        like_opencv: which of the two to return.
+
+    Raises:
+        ValueError: `planes` is not such an array.
+    """
+    if planes.dtype != np.uint8 or planes.ndim != 2 or len(planes) % 3 or not planes.flags.c_contiguous:
+        raise ValueError(f"planes is {planes.shape} {planes.dtype}, not contiguous (3 * H / 2, W) of uint8")
+    if like_opencv:
+        output = torch.empty_strided((3, *size), (1, 3 * size[1], 3), dtype=torch.uint8)
+    else:
+        output = torch.empty(3, *size, dtype=torch.float32)
+    params = _library.BilinearParams(len(planes) // 3 * 2, planes.shape[1], 0, 0, *size)
+    targets = (None, output.data_ptr()) if like_opencv else (output.data_ptr(), None)
+    _library.check(
+        _library.cpu.zoofleet_bilinear_yuv(params, _library.YuvImage(planes.ctypes.data, coefficients), *targets)
+    )
+    return output
 
 
 def _bilinear(kernel: Callable[..., int], pixels: npt.NDArray[np.uint8], output: Tensor) -> Tensor:

@@ -26,6 +26,7 @@ __all__ = [
     "ResizeParams",
     "ResizeTaps",
     "RoIAlignParams",
+    "YuvImage",
     "built",
     "check",
     "cpu",
@@ -107,6 +108,12 @@ class ResizeAxis(ctypes.Structure):
     """The C structure `zoofleet_resize_axis`."""
 
     _fields_ = (("full", c_int64), ("out", c_int64), ("start", c_int64), ("count", c_int64), ("bicubic", c_int32))
+
+
+class YuvImage(ctypes.Structure):
+    """The C structure `zoofleet_yuv_image`."""
+
+    _fields_ = (("planes", c_void_p), ("coefficients", ctypes.c_int16 * 6))
 
 
 class BilinearParams(ctypes.Structure):
@@ -207,6 +214,7 @@ _SIGNATURES: Final = {
     "zoofleet_resize_axis_taps": (c_int64, (_AXIS, c_void_p, c_void_p)),
     "zoofleet_resize_bytes": (c_int32, (_AXIS, _AXIS, c_void_p, c_int64, c_int64, c_void_p)),
     "zoofleet_bilinear_torch": (c_int32, (ctypes.POINTER(BilinearParams), c_void_p, c_void_p)),
+    "zoofleet_bilinear_yuv": (c_int32, (ctypes.POINTER(BilinearParams), ctypes.POINTER(YuvImage), c_void_p, c_void_p)),
     "zoofleet_bilinear_opencv": (c_int32, (ctypes.POINTER(BilinearParams), c_void_p, c_void_p)),
     "zoofleet_look_up": (None, (c_void_p, c_int64, c_int64, c_void_p, c_int32, c_void_p)),
     "zoofleet_upsampled_argmax": (c_int32, (*_ARGMAX, c_int32, c_void_p)),

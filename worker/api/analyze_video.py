@@ -35,7 +35,7 @@ from zoofleet.v1.vision_pb2 import TrackingState
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.video_preview import preview
 from zoofleet.worker.api.video_snapshots import Snapshots
-from zoofleet.worker.api.video_task import TaskState, min_side_for, task_state
+from zoofleet.worker.api.video_task import TaskState, keeps_yuv_for, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import ITEM_COUNTS, Pipeline
@@ -176,9 +176,11 @@ class VideoCall:
         for state in self._tasks:
             # What keeps a model from loading concerns the whole call.
             await unless_draining(draining, self._residency.load(state.task.model))
-        min_side = await unless_draining(draining, min_side_for([state.task for state in self._tasks], self._residency))
+        tasks = [state.task for state in self._tasks]
+        min_side = await unless_draining(draining, min_side_for(tasks, self._residency))
+        keeps_yuv = await unless_draining(draining, keeps_yuv_for(tasks, self._residency))
         frames = (
-            VideoFrames(self._config, self._options, min_side=min_side, size=self._size)
+            VideoFrames(self._config, self._options, min_side=min_side, keeps_yuv=keeps_yuv, size=self._size)
             if self._max_delay is None
             else LiveFrames(
                 self._config,
@@ -189,6 +191,7 @@ class VideoCall:
                 reconnects=self._reconnects,
                 fingerprint=self._fingerprint,
                 min_side=min_side,
+                keeps_yuv=keeps_yuv,
             )
         )
         filling = asyncio.create_task(self._fill(frames, requests, draining))

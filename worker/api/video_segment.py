@@ -12,7 +12,7 @@ from zoofleet._wire.limits import SEGMENT_RESULT_BYTES
 from zoofleet._wire.status import from_status, to_status
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ItemTooLargeError
 from zoofleet.v1 import vision_pb2
-from zoofleet.worker.api.video_task import TaskState, min_side_for, task_state
+from zoofleet.worker.api.video_task import TaskState, keeps_yuv_for, min_side_for, task_state
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -73,12 +73,18 @@ class Segments:
             decode_segment, options=options.SerializeToString(), max_pixels=self._config.resolved_frame_pixels()
         )
         min_side = await min_side_for([task], self._residency)
+        keeps_yuv = await keeps_yuv_for([task], self._residency)
         state = task_state(task, options)
         results, missing_count = vision_pb2.SegmentResults(), 0
         if taken.frames:
             async with self._turns:
                 frames = DecodedFrames(
-                    decode, self._config, segment.SerializeToString(), bulk=task.bulk, min_side=min_side
+                    decode,
+                    self._config,
+                    segment.SerializeToString(),
+                    bulk=task.bulk,
+                    min_side=min_side,
+                    keeps_yuv=keeps_yuv,
                 )
                 try:
                     state.skipped = -taken.earlier_count % state.stride  # clips begin where they do in the whole video

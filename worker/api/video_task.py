@@ -28,7 +28,7 @@ from zoofleet.worker.runtime.runners.runner import FrameWindow
 from zoofleet.worker.runtime.runners.task_runners import runner_type
 from zoofleet.worker.video.frames import TakenFrame
 
-__all__ = ["TaskState", "min_side_for", "task_state"]
+__all__ = ["TaskState", "keeps_yuv_for", "min_side_for", "task_state"]
 
 
 @dataclass(eq=False)
@@ -129,6 +129,15 @@ async def min_side_for(tasks: Sequence[VisionTask], residency: Residency) -> int
                 return None
             largest = max(largest, runner.min_side)
     return largest
+
+
+async def keeps_yuv_for(tasks: Sequence[VisionTask], residency: Residency) -> bool:
+    """Return whether all tasks make their input straight from YUV."""
+    for task in tasks:
+        async with residency.use(task.model) as runner:
+            if task.subimages is not None or not runner.takes_yuv:
+                return False
+    return True
 
 
 def task_state(task: VisionTask, options: vision_pb2.VideoTaskOptions, next_id: int = 1) -> TaskState:

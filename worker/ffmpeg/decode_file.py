@@ -25,6 +25,7 @@ from zoofleet._media.video.segments import Codec, EncodedPacket, decode
 from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.streams import cropped
 from zoofleet._media.video.videos import Frame, VideoReader, sampled
+from zoofleet._media.video.yuv import colors_of, copy_planes
 from zoofleet._wire.packets import needed_packets
 from zoofleet._wire.sampling import FrameTimes, every, key, rule, stream_of
 from zoofleet.errors import ItemTooLargeError, UnavailableError, ZoofleetError
@@ -89,6 +90,7 @@ class Output:
         memory: has `PLACES` places for pictures, of equal length.
         frame_seconds: CPU time after which the kernel ends this process unless it has come to the next frame.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
+        keeps_yuv: whether to send large frames in YUV, because every model shrinks them itself.
 
     Attributes:
         decoded_count: number of frames decoded so far.
@@ -96,8 +98,9 @@ class Output:
     """
 
     def __init__(
-        self, connection: socket.socket, memory: mmap.mmap, frame_seconds: float, min_side: int | None
+        self, connection: socket.socket, memory: mmap.mmap, frame_seconds: float, min_side: int | None, keeps_yuv: bool
     ) -> None:
+        self._keeps_yuv = keeps_yuv
         self._min_side = min_side
         self._connection = connection
         self._memory = memory
@@ -123,7 +126,12 @@ class Output:
     def write(self, frame: Frame, takers: Sequence[int], **fields: Any) -> None:
         """Send a frame, with what `TakenFrame` says of it. Waits for a free place."""
         scenes, needs_pixels = self.gates.check(frame, takers)
-        if needs_pixels:
+        if needs_pixels and self._keeps_yuv and (colors := colors_of(frame)):
+            height, width = size = frame.size()
+            place, memory = self._place(3 * height * width // 2)
+            copy_planes(frame.source, memory)
+            fields |= {"place": place, "height": height, "width": width, "original_size": size, "yuv": colors}
+        elif needs_pixels:
             pixels = frame.pixels(self._min_side)
             place, memory = self._place(pixels.size)
             np.copyto(memory.reshape(pixels.shape), pixels)
@@ -198,7 +206,12 @@ Decoding: TypeAlias = Callable[[int, Output], dict[str, Any]]
 
 
 def run(
-    decoding: Decoding, frame_seconds: float, min_side: int | None, connection: socket.socket, files: list[int]
+    decoding: Decoding,
+    frame_seconds: float,
+    min_side: int | None,
+    keeps_yuv: bool,
+    connection: socket.socket,
+    files: list[int],
 ) -> None:
     """Decode a video, and say how it ended.
 
@@ -206,11 +219,12 @@ def run(
         decoding: how to decode it.
         frame_seconds: CPU time that it may take to come to the next frame.
         min_side: see `Output`.
+        keeps_yuv: see `Output`.
         connection: the way to the worker.
         files: the video, and the shared memory.
     """
     source, shared = files
-    output = Output(connection, mmap.mmap(shared, 0), frame_seconds, min_side)
+    output = Output(connection, mmap.mmap(shared, 0), frame_seconds, min_side, keeps_yuv)
     fields: dict[str, Any] = {}
     error: ZoofleetError | None = None
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import math
@@ -22,6 +23,7 @@ from zoofleet._wire.sampling import key
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg.decode_file import Output, Source, Takers, describe
 from zoofleet.worker.ffmpeg.live_clock import LiveClock, Timing
+from zoofleet.worker.ffmpeg.live_reader import LiveReader
 from zoofleet.worker.ffmpeg.motion import MotionGates
 
 __all__ = ["decode_live"]
@@ -106,7 +108,7 @@ class _LiveDecoding:
         reader = (
             SparseReader(file, max_pixels, None, key, stream=stream)
             if self._takers.take_keys
-            else VideoReader(file, max_pixels, stream=stream)
+            else LiveReader(file, max_pixels, self._is_idle, stream)
         )
         clock = LiveClock(float(reader.time_base) if reader.has_timestamps else None, opened, is_camera=self._is_camera)
         reader.pace(functools.partial(self._paced, reader, clock))
@@ -141,6 +143,14 @@ class _LiveDecoding:
                 if packet.size:
                     insort(self._pending, timing, key=attrgetter("order"))
                 yield packet
+
+    def _is_idle(self) -> bool:
+        """Return whether no task will take a pending frame. Skipping a frame delays those in the decoder."""
+        takers, origin = copy.deepcopy(self._takers), self._origin
+        return origin is not None and not any(
+            takers.of(Times(self._next_index + place, timing.pts - origin, timing.is_key))
+            for place, timing in enumerate(self._pending)
+        )
 
     def _take(self, frame: Frame) -> None:
         """Send a frame if a task takes it."""

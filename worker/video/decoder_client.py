@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import math
 import mmap
 import os
 import signal
@@ -21,6 +22,7 @@ from PIL import Image
 from zoofleet import errors
 from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._media.image.reduction import set_original_size
+from zoofleet._media.video.yuv import MATRICES, YuvImage
 from zoofleet._serving.faults import fault
 from zoofleet.errors import InternalError, InvalidMediaError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.worker.ffmpeg import decode_file, forkserver
@@ -60,6 +62,7 @@ class DecoderProcess:
         frame_seconds: CPU time that it may take to come to the next frame; None for a minute.
         max_bytes: number of bytes that it may send at once beside frames.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
+        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
     """
 
     def __init__(
@@ -72,6 +75,7 @@ class DecoderProcess:
         frame_seconds: float | None = None,
         max_bytes: int = 0,
         min_side: int | None = None,
+        keeps_yuv: bool = False,
     ) -> None:
         self._max_pixels = max_pixels
         self._connection, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -92,7 +96,7 @@ class DecoderProcess:
             place_bytes = -(-max(3 * max_pixels, max_bytes) // mmap.PAGESIZE) * mmap.PAGESIZE
             fix_size(shared, PLACES * place_bytes)
             self._memory = mmap.mmap(shared, 0, prot=mmap.PROT_READ)
-            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS, min_side)
+            decode = functools.partial(decode_file.run, work, frame_seconds or _FRAME_SECONDS, min_side, keeps_yuv)
             most = _LEAST_BYTES + _BYTES_PER_PIXEL * max_pixels
             forkserver.fork(decode, theirs, [descriptor, shared], most, bulk=bulk)
         finally:
@@ -161,8 +165,13 @@ class DecoderProcess:
         full_height, full_width = map(int, fields.pop("original_size"))
         if full_height < height or full_width < width or full_height * full_width > self._max_pixels:
             raise InternalError("the video decoder sent an invalid message")
-        with self._written(fields.pop("place"), 3 * width * height if width > 0 else 0) as pixels:
-            image = ArrayImage(pixels.reshape(height, width, 3).copy())
+        matrix, is_full_range = fields.pop("yuv", (None, False))
+        if matrix is not None and (matrix not in MATRICES or width % 2 or height % 2):
+            raise InternalError("the video decoder sent an invalid message")
+        shape = (height, width, 3) if matrix is None else (3 * height // 2, width)
+        with self._written(fields.pop("place"), math.prod(shape) if width > 0 else 0) as written:
+            pixels = written.reshape(shape).copy()
+        image = ArrayImage(pixels) if matrix is None else YuvImage(pixels, matrix, bool(is_full_range))
         return share(set_original_size(image, (full_height, full_width)))
 
     def data(self, fields: dict[str, Any]) -> bytes:

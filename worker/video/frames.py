@@ -110,6 +110,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         data: all of the video; None where it arrives.
         bulk: whether the process leaves the CPU to others.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
+        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
 
     Attributes:
         frame_rate: the average number of frames a second, as the container says; 0 where it does not. It comes, as the
@@ -128,6 +129,7 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         *,
         bulk: bool = False,
         min_side: int | None = None,
+        keeps_yuv: bool = False,
     ) -> None:
         self.frame_rate = 0.0
         self.frame_count = 0
@@ -136,7 +138,11 @@ class DecodedFrames(DecoderThread[TakenFrame]):
         self.missing_count = 0
         self._images: dict[int, Image.Image] = {}
         """The last image of each task with motion gating."""
-        super().__init__(DecoderProcess(work, config.resolved_frame_pixels(), data, bulk=bulk, min_side=min_side))
+        super().__init__(
+            DecoderProcess(
+                work, config.resolved_frame_pixels(), data, bulk=bulk, min_side=min_side, keeps_yuv=keeps_yuv
+            )
+        )
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "info":
@@ -161,6 +167,7 @@ class VideoFrames(DecodedFrames):
         options: what each task does in the video.
         decode: what the process does beside that.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
+        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
         **arguments: what else `decode` is called with.
     """
 
@@ -171,6 +178,7 @@ class VideoFrames(DecodedFrames):
         decode: Callable[..., dict[str, Any]] = decode_file,
         *,
         min_side: int | None = None,
+        keeps_yuv: bool = False,
         **arguments: Any,
     ) -> None:
         self._started_count = 0
@@ -183,7 +191,7 @@ class VideoFrames(DecodedFrames):
         work = functools.partial(
             decode, max_pixels=config.resolved_frame_pixels(), max_bytes=config.max_video_bytes, **arguments
         )
-        super().__init__(work, config, min_side=min_side)
+        super().__init__(work, config, min_side=min_side, keeps_yuv=keeps_yuv)
 
     async def close(self) -> None:
         """Stop decoding, and wait until the process and the thread have ended."""

@@ -49,6 +49,7 @@ class LiveFrames(VideoFrames):
         reconnects: whether to connect again when an RTSP source is lost.
         fingerprint: the SHA-256 of an `rtsps` source's certificate; empty to verify it.
         min_side: the shorter side in pixels down to which frames may be scaled; None for full size.
+        keeps_yuv: whether large frames stay in YUV until their pixels are needed.
 
     Attributes:
         dropped_count: number of frames dropped so far that a task would have taken.
@@ -65,6 +66,7 @@ class LiveFrames(VideoFrames):
         reconnects: bool = True,
         fingerprint: str = "",
         min_side: int | None = None,
+        keeps_yuv: bool = False,
     ) -> None:
         self._max_delay = max_delay
         self._reconnects = reconnects
@@ -86,6 +88,7 @@ class LiveFrames(VideoFrames):
             options,
             decode_live,
             min_side=min_side,
+            keeps_yuv=keeps_yuv,
             max_delay=max_delay,
             is_remote=is_remote,
             is_camera=is_camera,

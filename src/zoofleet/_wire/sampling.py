@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 from zoofleet.errors import InvalidArgumentError
@@ -42,6 +43,24 @@ def key(frame: FrameTimes) -> bool:
     return frame.is_key
 
 
+@dataclass(slots=True, eq=False)
+class _Rate:
+    """Takes one frame in each slot of 1 / `rate` seconds. `due` is the next slot."""
+
+    rate: float
+    legacy: bool
+    due: int = 0
+
+    def __call__(self, frame: FrameTimes) -> bool:
+        slot = frame.pts * self.rate
+        early = _LEGACY_EARLY if self.legacy else _EARLY * min(slot / max(frame.index, 1), 1)
+        if slot < self.due - early:
+            return False
+        # Missed slots expire. A frame uses up only one, so that jitter cannot take the next frame's.
+        self.due = (int(slot + early) if self.legacy else max(self.due, math.floor(slot - early))) + 1
+        return True
+
+
 def rule(options: vision_pb2.VideoTaskOptions, *, legacy: bool = False) -> Callable[[FrameTimes], bool]:
     """Return what says whether a task takes a frame. It is asked once for each frame, in order.
 
@@ -64,19 +83,7 @@ def rule(options: vision_pb2.VideoTaskOptions, *, legacy: bool = False) -> Calla
             raise InvalidArgumentError(
                 f"frames_per_second is {rate:g}; accepted: more than 0, at most {_MAX_RATE:g}", "frames_per_second"
             )
-        due = 0
-
-        def takes(frame: FrameTimes) -> bool:
-            nonlocal due
-            slot = frame.pts * rate
-            early = _LEGACY_EARLY if legacy else _EARLY * min(slot / max(frame.index, 1), 1)
-            if slot < due - early:
-                return False
-            # Missed slots expire. A frame uses up only one, so that jitter cannot take the next frame's.
-            due = int(slot + early) + 1 if legacy else max(due, math.floor(slot - early)) + 1
-            return True
-
-        return takes
+        return _Rate(rate, legacy)
     if which == "key_frames" and options.key_frames:
         return key
     return every

@@ -19,6 +19,7 @@ from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.videos import VideoReader
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet.worker.ffmpeg.decode_file import Takers, decode_segment
+from zoofleet.worker.ffmpeg.live_reader import LiveReader
 
 KINDS = {
     "pyramid": ("mp4", "b-pyramid=normal", 1),
@@ -89,6 +90,31 @@ def test_sampled_frames_equal_those_of_a_full_decode(kind, sampling):
     found, decoded, missing = read_segments(data, task)
     assert missing == 0
     assert found == expected and decoded < 0.7 * total
+
+
+@pytest.mark.parametrize(
+    ("container", "parameters", "share"),
+    [("mp4", "open-gop=0", 0.6), ("mpegts", "open-gop=1", 0.8), ("matroska", "temporal-layers=3", 0.9)],
+)
+def test_hevc_skips_the_frames_of_its_highest_layer(container, parameters, share):
+    parameters = f"log-level=none:bframes=3:b-adapt=0:scenecut=0:keyint=32:{parameters}"
+    data = video(container, "libx265", options={"preset": "ultrafast", "x265-params": parameters}, count=70)
+    (task,) = video_tasks([VideoTask(Classify("resnet18"), frame_step=7)])
+    options = [task.video.SerializeToString()]
+    expected, total, _ = read(VideoReader(io.BytesIO(data)), options)
+    found, decoded, length = read(SparseReader(io.BytesIO(data), 10**6, None, Takers(options).of), options)
+    assert found == expected and length == total and decoded < share * total
+    found, decoded, missing = read_segments(data, task)
+    assert found == expected and not missing and decoded < share * total
+
+
+@pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
+def test_a_live_source_skips_unreferenced_frames_and_keeps_the_others(kind):
+    whole = {frame.index: described(frame) for frame in iter(VideoReader(io.BytesIO(encoded(*kind))).next, None)}
+    reader = LiveReader(io.BytesIO(encoded(*kind)), 10**6, lambda: True, None)
+    found = [described(frame) for frame in iter(reader.next, None)]
+    assert found == [whole[index] for index, *_ in found]
+    assert len(found) < 0.7 * len(whole) == 0.7 * reader.decoded_count
 
 
 @pytest.mark.parametrize(

@@ -190,6 +190,11 @@ class Runner(ABC, Generic[_Options]):
         size: int | tuple[int, ...] | None = getattr(self._preset, "resize_size", None)
         return max(size) if isinstance(size, tuple) else size
 
+    @property
+    def takes_yuv(self) -> bool:
+        """Whether `prepare` makes the input straight from a `YuvImage`."""
+        return not self._is_gray and getattr(self._preset, "takes_yuv", False)
+
     def decode(self, media: Sequence[bytes], options: _Options, min_side: int | None = None) -> Iterator[Image.Image]:
         """Decode an item's media to upright RGB images, one at a time, scaled down as far as `min_side` allows.
 

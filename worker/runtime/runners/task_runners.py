@@ -28,6 +28,7 @@ from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
 from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
+from zoofleet.worker.runtime.images.yuv import resized_from_yuv
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan
 from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
 from zoofleet.worker.video.decoder_client import frames_of_clip
@@ -233,15 +234,21 @@ class _DetectRunner(Runner[_DetectOptions]):
         transform = self.module.transform
         return max(transform.fixed_size or transform.min_size)
 
+    @property
+    def takes_yuv(self) -> bool:
+        return self.device.type == "cpu" and not self._is_gray
+
     def prepare(self, images: Iterable[Image.Image], options: _DetectOptions) -> Prepared:
         (image,) = images
-        picture, sizes = self._picture(image), self.module.transform.sizes
-        resized, _ = sizes(*_size(picture))
+        size, sizes = (image.height, image.width), self.module.transform.sizes
+        resized, _ = sizes(*size)
         # The detector must leave the size as it is. A GPU resizes faster itself.
-        if self.device.type == "cpu" and _is_worth_shrinking(_size(picture), resized) and sizes(*resized)[0] == resized:
-            shrunk = resize_like_torch(picture.permute(1, 2, 0).numpy(), resized)
+        if self.device.type == "cpu" and _is_worth_shrinking(size, resized) and sizes(*resized)[0] == resized:
+            shrunk = resized_from_yuv(image, resized) if self.takes_yuv else None
+            if shrunk is None:
+                shrunk = resize_like_torch(self._picture(image).permute(1, 2, 0).numpy(), resized)
             return _at_original_size(self._of(shrunk, options, None), image)
-        return _at_original_size(self._of(picture, options, self._table), image)
+        return _at_original_size(self._of(self._picture(image), options, self._table), image)
 
     def _taken(self, inputs: Sequence[Tensor], options: _DetectOptions) -> Prepared:
         (picture,) = inputs

@@ -29,7 +29,7 @@ class AnnotatedVideo:
     """A video that shows the original frames, each beside a panel for each model, with the original's sound.
 
     Args:
-        source: the video that is analysed. It is decoded a second time here.
+        source: the video that is analysed. What the analyzed frames need is decoded a second time here.
         target: the path of the MP4 file to write. An existing file is kept until the first frame is added.
         models: names of the models, in the order of their panels.
         regions: the lines and zones, drawn in the panels of the models that count.
@@ -49,7 +49,8 @@ class AnnotatedVideo:
         stream: int | None = None,
     ) -> None:
         try:
-            from zoofleet._media.video.videos import VideoReader
+            from zoofleet._media.video.sparse_reader import SparseReader
+            from zoofleet._media.video.videos import ANY_SIZE
             from zoofleet._values.pictures import Legend
         except ImportError:
             raise FailedPreconditionError(
@@ -57,9 +58,12 @@ class AnnotatedVideo:
             ) from None
         self._path = source
         self._regions = regions
+        self._wanted = 0
         self._file = source.open("rb")
         try:
-            self._source = VideoReader(self._file, stream=stream)
+            self._source = SparseReader(
+                self._file, ANY_SIZE, None, lambda frame: frame.index >= self._wanted, stream=stream
+            )
         except BaseException:
             self._file.close()
             raise
@@ -76,6 +80,7 @@ class AnnotatedVideo:
 
     def _image(self, index: int) -> Image.Image | None:
         """Return a frame, upright. None where it is behind, or cannot be decoded."""
+        self._wanted = index
         try:
             while (frame := self._source.next()) is not None and frame.index <= index:
                 if not frame.index:
@@ -150,7 +155,7 @@ class AnnotatedVideo:
         self._target = av.open(str(self._target_path.absolute()), "w")  # FFmpeg takes `a:b/` for a protocol
         rate = Fraction(self._source.frame_rate or 25)
         stream: Any = self._target.add_stream(
-            "libx264", rate=rate.limit_denominator(1 << 16), options={"preset": "veryfast"}
+            "libx264", rate=rate.limit_denominator(1 << 16), options={"preset": "superfast"}
         )
         stream.codec_context.time_base = _TICK
         stream.width, stream.height = (max(side // 2 * 2, 2) for side in size)  # 4:2:0 needs even sides

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterator
 from typing import Any, Final
@@ -18,6 +19,14 @@ _SLICE: Final = 0x01
 _ACCOMPANYING: Final = (0x06, 0x09, 0x0C)
 """The headers of supplemental information, access unit delimiters and filler data."""
 
+_HEVC_UNREFERENCED: Final = (0, 4, 8)
+"""The first header bytes of frames that their own temporal layer does not refer to (ITU-T H.265, table 7-1)."""
+
+_HEVC_ACCOMPANYING: Final = (35, 38, 39, 40)
+"""The types of access unit delimiters, filler data and supplemental information."""
+
+_HEVC_SEQUENCE_PARAMETERS: Final = 33
+
 _IDR_SLICE: Final = 5
 _SEQUENCE_PARAMETERS: Final = 7
 _IS_REFERENCE: Final = 0x60
@@ -30,18 +39,38 @@ _HEAD_BYTES: Final = 1100
 
 
 def is_disposable(codec: str, extradata: bytes | None, packet: bytes) -> bool:
-    """Return whether a packet is well-formed H.264 with a frame that no other refers to.
+    """Return whether a packet is well-formed H.264 or H.265 with a frame that no other refers to.
 
-    H.265 marks such frames too, but frames of higher temporal layers may still refer to them.
+    In H.265, higher temporal layers may refer to a frame that is marked as such, so it must be in the highest.
 
     Args:
         codec: the codec, as FFmpeg names it.
         extradata: the stream's, which says how its packets are divided.
         packet: the packet's bytes.
     """
+    if codec == "hevc":
+        layers = _stated_layers(extradata)
+        units = [unit for unit in _units(extradata, packet, codec) if unit[0] >> 1 not in _HEVC_ACCOMPANYING]
+        return bool(layers and units) and all(
+            unit[0] in _HEVC_UNREFERENCED and unit[1:2] == bytes([layers]) for unit in units
+        )
     if codec != "h264":
         return False
     return {unit[0] for unit in _units(extradata, packet)}.difference(_ACCOMPANYING) == {_SLICE}
+
+
+@functools.lru_cache(8)
+def _stated_layers(extradata: bytes | None) -> int:
+    """Return the temporal layers of H.265 according to all sequence parameter sets in its extradata, or else 0."""
+    # A set follows a start code, or in MP4's configuration record its type, a count of 1 and its length.
+    found = {
+        _layers(match[1]) for match in re.finditer(b"(?:\0\0\1|[\x21\xa1]\0\1..)(\x42\1.)", extradata or b"", re.DOTALL)
+    }
+    return found.pop() if len(found) == 1 else 0
+
+
+def _layers(parameters: bytes) -> int:
+    return (parameters[2] >> 1 & 7) + 1 if len(parameters) > 2 else 0
 
 
 class LossDetector:
@@ -50,12 +79,14 @@ class LossDetector:
     After a loss, skipping any frame can change the pixels of the others, and which of them the decoder returns.
 
     Args:
-        codec: the codec, as FFmpeg names it. No loss is detected in other codecs.
+        codec: the codec, as FFmpeg names it. In H.265, only a change of the temporal layers counts as a loss.
         extradata: the stream's, with its parameter sets.
     """
 
     def __init__(self, codec: str, extradata: bytes | None) -> None:
         self._is_h264 = codec == "h264"
+        self._is_hevc = codec == "hevc"
+        self._has_other_layers = False
         self._extradata = extradata
         self._number_bits = 0
         self._reference: int | None = None
@@ -66,6 +97,13 @@ class LossDetector:
 
     def follows_loss(self, packet: bytes | Packet[Any]) -> bool:
         """Return whether a reference frame is missing just before a packet. Call it for each, in decoding order."""
+        if self._is_hevc:
+            for unit in _units(self._extradata, bytes(packet), "hevc"):
+                if unit[0] >> 1 == _HEVC_SEQUENCE_PARAMETERS:
+                    self._has_other_layers = 0 < _stated_layers(self._extradata) != _layers(unit)
+                elif unit[0] >> 1 < _HEVC_SEQUENCE_PARAMETERS - 1:  # the first slice
+                    break
+            return self._has_other_layers
         return self._is_h264 and self._read(_units(self._extradata, bytes(packet)))
 
     def _read(self, units: Iterator[bytes]) -> bool:
@@ -128,14 +166,15 @@ def _number_bits(bits: _Bits) -> int:
     return min(bits.code(), 12) + 4
 
 
-def _length_bytes(extradata: bytes | None) -> int:
+def _length_bytes(extradata: bytes | None, codec: str = "h264") -> int:
     """Return the size of the length before each NAL unit, or 0 if start codes separate them."""
-    return (extradata[4] & 3) + 1 if extradata and extradata[0] == 1 and len(extradata) > 4 else 0
+    at = 21 if codec == "hevc" else 4
+    return (extradata[at] & 3) + 1 if extradata and extradata[0] == 1 and len(extradata) > at else 0
 
 
-def _units(extradata: bytes | None, packet: bytes) -> Iterator[bytes]:
+def _units(extradata: bytes | None, packet: bytes, codec: str = "h264") -> Iterator[bytes]:
     """Yield the first bytes of each NAL unit, or an invalid header for one that does not fit."""
-    length_bytes = _length_bytes(extradata)
+    length_bytes = _length_bytes(extradata, codec)
     if not length_bytes:
         for match in _START_CODE.finditer(packet):
             yield packet[match.start(1) : match.start(1) + _HEAD_BYTES]

@@ -120,7 +120,8 @@ class Frame:
         """Return the upright frame in RGB, uint8 (H, W, 3). HDR is tone-mapped.
 
         Args:
-            min_side: convert at 1/2, 1/4 or 1/8 scale if both sides keep at least this many pixels.
+            min_side: convert at 1/2, 1/4 or 1/8 scale if both sides keep at least this many pixels. HDR is scaled
+                to exactly this shorter side.
 
         Raises:
             InvalidMediaError: the frame's pixel format cannot be converted.
@@ -131,6 +132,8 @@ class Frame:
             size = (source.width // factor, source.height // factor) if factor > 1 else None
             pixels: npt.NDArray[Any]
             if source.color_trc in hdr.TRANSFERS:
+                if min_side is not None and (scale := min_side / min(source.width, source.height)) < 1:
+                    size = round(scale * source.width), round(scale * source.height)  # tone mapping costs most
                 deep = cast(npt.NDArray[np.uint16], _in_rgb(source, "rgb48le", size).to_ndarray())
                 pixels = hdr.tone_map(deep, source.color_trc, source.color_primaries)
             elif source.interlaced_frame or source.format.components[0].bits > _BYTE:

@@ -1,0 +1,73 @@
+"""Decodes a live source without the unwanted frames that no other frame refers to."""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections.abc import Callable, Iterator
+from typing import Any, BinaryIO
+
+from av.container import InputContainer
+from av.packet import Packet
+from av.video.frame import VideoFrame
+
+from zoofleet._media.video.arriving import ArrivingVideo
+from zoofleet._media.video.references import LossDetector, is_disposable
+from zoofleet._media.video.segments import is_predictable
+from zoofleet._media.video.videos import VideoReader
+
+__all__ = ["LiveReader"]
+
+
+class LiveReader(VideoReader):
+    """Gives the frames and indexes of a `VideoReader`. Unlike a `SparseReader`, it never holds packets back.
+
+    Args:
+        file: the source, or its URL on this machine.
+        max_pixels: number of pixels that a frame may have at most.
+        is_idle: says whether neither the latest packet's frame nor any in the decoder is wanted.
+        stream: as for `VideoReader`.
+    """
+
+    def __init__(
+        self, file: BinaryIO | ArrivingVideo | str, max_pixels: int, is_idle: Callable[[], bool], stream: int | None
+    ) -> None:
+        super().__init__(file, max_pixels, stream=stream)
+        self._is_idle = is_idle
+        self._is_regular = self.has_timestamps and is_predictable(self._stream)
+        self._omitted: list[int] = []
+        """The times of skipped frames, in order. Each is counted when a later frame comes out of the decoder."""
+
+    def _unskipped(self, container: InputContainer) -> Iterator[Packet[Any] | VideoFrame | str]:
+        context = self._stream.codec_context
+        codec = context.codec.canonical_name
+        losses, is_intact = LossDetector(codec, context.extradata), False
+        for packet in super()._unskipped(container):
+            if isinstance(packet, Packet) and packet.size:
+                is_intact = not losses.follows_loss(packet) and (is_intact or packet.is_keyframe)
+                if self._timeline.has_jumped:
+                    self._count_omitted(len(self._omitted))
+                if (
+                    packet.pts is not None
+                    and is_intact
+                    and self._is_regular
+                    and self.decoded_count
+                    and not self._timeline.may_lack_pts
+                    and is_disposable(codec, context.extradata, bytes(packet))
+                    and self._is_idle()
+                ):
+                    insort(self._omitted, packet.pts)
+                    context.skip_frame = "NONREF"
+            yield packet
+            context.skip_frame = "DEFAULT"
+
+    def _sources(self, container: InputContainer) -> Iterator[VideoFrame | str]:
+        for source in super()._sources(container):
+            if not isinstance(source, str):
+                self._is_regular &= not source.interlaced_frame
+                self._count_omitted(bisect_right(self._omitted, source.pts or 0))
+            yield source
+        self._count_omitted(len(self._omitted))
+
+    def _count_omitted(self, count: int) -> None:
+        self.decoded_count += count
+        del self._omitted[:count]

@@ -1,0 +1,30 @@
+"""Makes a model's input straight from a YUV frame, if that gives the pixels of FFmpeg's conversion."""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+from PIL import Image
+from torch import Tensor
+
+from zoofleet._media.image.array_image import pixels_of
+from zoofleet._media.video.yuv import YuvImage
+from zoofleet.models.ops._bytes import resize_yuv
+
+__all__ = ["resized_from_yuv"]
+
+
+def resized_from_yuv(image: Image.Image, size: tuple[int, int], *, like_opencv: bool = False) -> Tensor | None:
+    """Return what `resize_like_torch` or `resize_like_opencv` would. None if the image must be converted first."""
+    if not isinstance(image, YuvImage) or not _is_exact(image.width, image.matrix, image.is_full_range):
+        return None
+    return resize_yuv(image.planes, image.coefficients(), size, like_opencv=like_opencv)
+
+
+@functools.lru_cache(256)
+def _is_exact(width: int, matrix: int, is_full_range: bool) -> bool:
+    """Return whether the kernel rounds as FFmpeg does here. Its code differs between CPUs, versions and widths."""
+    probe = YuvImage(np.random.default_rng(0).integers(0, 256, (96, width), np.uint8), matrix, is_full_range)
+    converted = resize_yuv(probe.planes, probe.coefficients(), (probe.height, width), like_opencv=True)
+    return np.array_equal(converted.permute(1, 2, 0).numpy(), pixels_of(probe))

@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import Final
 
 from zoofleet._compat import classes as deprecated
+from zoofleet._kinds import KINDS
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
 from zoofleet._serving.storage.schemes import (
@@ -33,13 +34,8 @@ _DEVICE: Final = "Device, threads and memory"
 _LIMITS: Final = "Limits"
 _ENDING: Final = "Timeouts and shutdown"
 
-_BATCH_SIZES: Final = MappingProxyType(
-    {"classify": 16, "segment": 4, "detect": 4, "classify_clip": 2, "estimate_flow": 2}
-)
-
-_CUDA_BATCH_SIZES: Final = MappingProxyType(
-    {"classify": 64, "segment": 16, "detect": 8, "classify_clip": 8, "estimate_flow": 4}
-)
+_BATCH_SIZES: Final = MappingProxyType({field: kind.batch_sizes[0] for field, kind in KINDS.items()})
+_CUDA_BATCH_SIZES: Final = MappingProxyType({field: kind.batch_sizes[1] for field, kind in KINDS.items()})
 
 _IMAGE_PIXELS: Final = 250_000_000
 """Admits the photos of 200-megapixel phones, which have up to 16384 x 12288 pixels."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.detection._boxes import at_least_float32
 from zoofleet.models.detection._kept import constant
 from zoofleet.models.detection.transform import Detection
@@ -31,11 +32,13 @@ class Limits:
         max_detections: greatest number, at least 0; those of the highest scores are taken.
         labels: the wanted labels; None for all. Others are dropped before any limit on the number applies, including
             the detector's own.
+        nms_threshold: replaces the detector's own IoU threshold. The images of a batch must agree on it.
     """
 
     score_threshold: float = 0.0
     max_detections: int = sys.maxsize
     labels: tuple[int, ...] | None = None
+    nms_threshold: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +97,14 @@ def choose(
     order = kept[owners.argsort(stable=True)]  # by image, and still by falling score within each
     best = [part[:limit] for part in torch.split(order, counts)[:-1]]
     return [{"boxes": clipped[index], "labels": candidates.labels[index], "scores": scores[index]} for index in best]
+
+
+def nms_threshold_of(limits: Sequence[Limits] | None, own: float) -> float:
+    """Return the IoU threshold of a batch, or raise InvalidArgumentError if its images ask for different ones."""
+    first, *others = {own if limit.nms_threshold is None else limit.nms_threshold for limit in limits or [Limits()]}
+    if others:
+        raise InvalidArgumentError(f"the limits have the nms_threshold {first} and {others[0]}; accepted: one value")
+    return first
 
 
 def of_wanted_labels(values: Tensor, limits: Sequence[Limits] | None, images: Tensor | None = None) -> Tensor:

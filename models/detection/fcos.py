@@ -34,7 +34,15 @@ from zoofleet.models.detection._options import (
     out_channels,
     positive,
 )
-from zoofleet.models.detection._selection import Candidates, Limits, best_of_maps, choose, of_wanted_labels, within
+from zoofleet.models.detection._selection import (
+    Candidates,
+    Limits,
+    best_of_maps,
+    choose,
+    nms_threshold_of,
+    of_wanted_labels,
+    within,
+)
 from zoofleet.models.detection.anchor_utils import AnchorGenerator, by_anchor
 from zoofleet.models.detection.backbone_utils import resnet50_fpn
 from zoofleet.models.detection.image_list import ImageList
@@ -246,7 +254,7 @@ class FCOS(Detector):
         found = choose(
             Candidates(boxes, score, label, image),
             batch.image_sizes,
-            iou_threshold=self.nms_thresh,
+            iou_threshold=nms_threshold_of(limits, self.nms_thresh),
             limit=self.detections_per_img,
         )
         return within(found, limits)

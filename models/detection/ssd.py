@@ -30,7 +30,15 @@ from zoofleet.models.detection._options import (
     check_names,
     positive,
 )
-from zoofleet.models.detection._selection import Candidates, Limits, best_of_classes, choose, of_wanted_labels, within
+from zoofleet.models.detection._selection import (
+    Candidates,
+    Limits,
+    best_of_classes,
+    choose,
+    nms_threshold_of,
+    of_wanted_labels,
+    within,
+)
 from zoofleet.models.detection._utils import retrieve_out_channels
 from zoofleet.models.detection.anchor_utils import DefaultBoxGenerator, by_anchor
 from zoofleet.models.detection.backbone_utils import freeze_first, num_trainable_layers
@@ -211,7 +219,7 @@ class SSD(Detector):
         found = choose(
             Candidates(boxes, score, label + 1, image),  # 0 is background
             batch.image_sizes,
-            iou_threshold=self.nms_thresh,
+            iou_threshold=nms_threshold_of(limits, self.nms_thresh),
             limit=self.detections_per_img,
         )
         return within(found, limits)

@@ -54,10 +54,11 @@ class PartRule:
 def limits_of(tasks: Sequence[vision_pb2.Task], config: SchedulerConfig) -> tuple[int, int]:
     """Return the bytes of a part, and the bytes of results that may be unwritten: 0 if written results stay in Redis.
 
-    Embeddings are too large to keep a second time. Tracking needs them kept: a takeover replays the whole log.
+    Embeddings and tensors are too large to keep twice. Tracking needs them kept: a takeover replays the whole log.
     """
     embeds = any(t.classify.embed or t.classify_clip.embed or t.detect.crop_task.classify.embed for t in tasks)
-    if not embeds or any(task.video.track for task in tasks):
+    is_large = embeds or any(task.HasField("infer") for task in tasks)
+    if not is_large or any(task.video.track for task in tasks):
         return config.output_part_bytes, 0
     quota = min(config.max_tenant_bytes, config.max_stored_bytes)
     part = min(config.output_part_bytes, quota // _QUOTA_PARTS + 1)

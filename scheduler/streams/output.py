@@ -169,7 +169,7 @@ class StreamOutputs:
             lost = stream_rows(StreamRecord(stream.name, begin, expired_count=expired)) if expired else []
             rows = chain(lost, _rows(stream, entries, write_later))
             encoder = FORMATS[output.format]
-            (data,) = encoder.encode(rows, Layout(of_camera=True)).values()
+            (data,) = encoder.encode(rows, Layout(stream.settings.tasks, of_camera=True)).values()
         folder.write(f"{name}.{encoder.suffix}", data)
 
 

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
     from zoofleet._values.recordings import Recording
+    from zoofleet._values.outcomes.tensors import Tensors
     from zoofleet._values.resources import (
         DeadLetter,
         Job,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
         Detect,
         EstimateFlow,
         FlowEncoding,
+        Infer,
         MaskEncoding,
         Precision,
         Segment,
@@ -86,6 +88,7 @@ __all__ = [
     "Flow",
     "FlowEncoding",
     "FrameResults",
+    "Infer",
     "Item",
     "ItemSource",
     "Job",
@@ -122,6 +125,7 @@ __all__ = [
     "StreamState",
     "Task",
     "TaskName",
+    "Tensors",
     "UploadLimits",
     "Uri",
     "VideoAnalysis",
@@ -164,6 +168,7 @@ _HOMES: Final = {
         "WorkerState",
     ),
     "_values.results": ("Classification", "Detections", "Flow", "Outcome", "Result", "Segmentation"),
+    "_values.outcomes.tensors": ("Tensors",),
     "_values.event_pictures": ("StreamPictures", "EventPicture"),
     "_values.count_history": ("CountHistory", "CountPeriod", "RegionCounts", "CategoryCount"),
     "_values.stream_records": ("StreamRecord", "Outage", "OutageCause"),
@@ -174,6 +179,7 @@ _HOMES: Final = {
         "Detect",
         "EstimateFlow",
         "FlowEncoding",
+        "Infer",
         "MaskEncoding",
         "Precision",
         "Segment",

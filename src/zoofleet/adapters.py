@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -20,9 +20,11 @@ from zoofleet._client.client import Client
 from zoofleet._client.items import Item
 from zoofleet._evaluate.coco import find_images, read_coco
 from zoofleet._formats.records import record_of
-from zoofleet._values.results import Detections, Flow, Segmentation
+from zoofleet._kinds import ATTACHMENTS
+from zoofleet._values.outcomes import OUTCOME_KINDS
+from zoofleet._values.results import Detections
 from zoofleet._values.tasks import Task
-from zoofleet._wire.kinds import TaskKind, resolve
+from zoofleet._wire.kinds import resolve
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -31,14 +33,6 @@ if TYPE_CHECKING:
 __all__ = ["Predictor", "coco_items", "to_supervision", "to_torchvision"]
 
 _Batch = TypeVar("_Batch")
-
-_OUTCOME_KEYS: Final = {
-    TaskKind.CLASSIFY: "labels categories scores",
-    TaskKind.CLASSIFY_CLIP: "labels categories scores",
-    TaskKind.DETECT: "image_size boxes labels categories scores",
-    TaskKind.SEGMENT: "image_size pixels label_map",
-    TaskKind.ESTIMATE_FLOW: "image_size mean_speed flow",
-}
 
 
 def to_supervision(found: Detections) -> supervision.Detections:
@@ -171,10 +165,7 @@ class Predictor:
         for result in self._client.stream(self._task, items):
             row = record_of(result, arrays=True)
             del row["item"]
-            if isinstance(result.outcome, Segmentation):
-                row["label_map"] = result.outcome.label_map
-            elif isinstance(result.outcome, Flow):
-                row["flow"] = result.outcome.flow
+            row |= {key: getattr(result.outcome, key) for key in ATTACHMENTS if hasattr(result.outcome, key)}
             rows[int(result.item_id)] = row
         columns = {name: _column([row.get(key) for row in rows]) for key, name in names.items()}
         made: Any = {**table, **columns} if isinstance(table, Mapping) else table.assign(**columns)
@@ -184,7 +175,8 @@ class Predictor:
 def _result_keys(task: Task) -> list[str]:
     """Return the keys that the records of a task's results can have."""
     resolved, model, kind = resolve(task.to_proto())
-    keys = ["model", *(["model_name"] if model.is_custom else []), "task", "duration", *_OUTCOME_KEYS[kind].split()]
+    own = next(each.keys for each in OUTCOME_KINDS.values() if kind.field in each.tasks)
+    keys = ["model", *(["model_name"] if model.is_custom else []), "task", "duration", *own]
     if resolved.classify.embed or resolved.classify_clip.embed:
         keys.append("embedding")
     # An ONNX detector's name does not show whether it has masks or keypoints.

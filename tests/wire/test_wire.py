@@ -90,7 +90,7 @@ def test_a_kind_fits_the_contract() -> None:
 
 
 def test_every_builder_has_a_kind() -> None:
-    assert {kind_of(ModelName(builder, _catalog.RANDOM)) for builder in _catalog.builders()} == set(TaskKind)
+    assert {kind_of(ModelName(builder, _catalog.RANDOM)) for builder in _catalog.all_builders()} == set(TaskKind)
 
 
 def test_names_are_read_as_they_are_written() -> None:

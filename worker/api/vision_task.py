@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from zoofleet._catalog import ModelName
-from zoofleet._values.results import Classification, Detections, Outcome, Segmentation
+from zoofleet._values.outcomes import OUTCOME_KINDS
+from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, resolve
 from zoofleet._wire.status import error_result
@@ -128,19 +129,9 @@ class VisionTask:
             result = vision_pb2.Result(item_id=item_id, model=self.message.model, extended=self.message.extended)
             result.precision, result.model_name = precision.value, self.message.model_name
             result.feature_level = self.message.feature_level
-            self._set_outcome(result, outcome)
+            getattr(result, outcome.field).CopyFrom(OUTCOME_KINDS[outcome.field].encode(outcome, self.message))
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result
-
-    def _set_outcome(self, result: vision_pb2.Result, outcome: Outcome) -> None:
-        if isinstance(outcome, Classification):
-            result.classification.CopyFrom(outcome.to_proto())
-        elif isinstance(outcome, Segmentation):
-            result.segmentation.CopyFrom(outcome.to_proto())
-        elif isinstance(outcome, Detections):
-            result.detections.CopyFrom(outcome.to_proto(self.message.detect.mask_encoding))
-        else:
-            result.flow.CopyFrom(outcome.to_proto(self.message.estimate_flow.flow_encoding))
 
 
 def _subimages(options: vision_pb2.DetectOptions) -> Subimages | None:

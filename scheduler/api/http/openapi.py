@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._wire.task_options import MODEL_NOUNS, OPTIONS, TILED_DETECTIONS, Option
 from zoofleet.scheduler.api.http.query import PARAMETERS, parameter_name
 
@@ -85,11 +86,12 @@ def _parameter(option: Option) -> _Json:
 
 def _record() -> _Json:
     mask = {"type": "object", "properties": {"size": _list(_INTEGER), "counts": _TEXT}}
+    tensor = {"type": "object", "properties": {"name": _TEXT, "shape": _list(_INTEGER), "values": _list(_NUMBER)}}
     properties = {
         "item": _TEXT | {"description": "The name of the uploaded file, or 0."},
         "model": _TEXT,
         "model_name": _TEXT,
-        "task": _TEXT | {"enum": ["classify", "detect", "segment", "estimate_flow"]},
+        "task": _TEXT | {"enum": [kind.tasks[0] for kind in OUTCOME_KINDS.values()]},
         "duration": _NUMBER | {"description": "Seconds on the worker."},
         "labels": _list(_INTEGER),
         "categories": _list(_TEXT),
@@ -111,6 +113,8 @@ def _record() -> _Json:
         "label_map": _TEXT | {"description": "A palette PNG as a data URL."},
         "mean_speed": _NUMBER,
         "flow": _TEXT | {"description": "A .flo file as a data URL."},
+        "image_placement": {"type": "object", "additionalProperties": _list(_INTEGER)},
+        "output_tensors": _list(tensor),
     }
     return {"type": "object", "required": ["item", "model", "task", "duration"], "properties": properties}
 

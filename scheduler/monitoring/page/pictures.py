@@ -12,17 +12,14 @@ import json
 import logging
 import math
 import time
-from collections import Counter
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
-import numpy as np
-
 from zoofleet._catalog import shown_name
 from zoofleet._media.image.images import decode_image
+from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._values.pictures import annotate
-from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
+from zoofleet._values.results import Detections, Flow, Outcome, Result
 from zoofleet.errors import NotFoundError, ZoofleetError
 from zoofleet.scheduler.queue.recent_results import MOST, Newest, NewResult
 from zoofleet.scheduler.store import keys
@@ -159,7 +156,8 @@ def _draw(new: NewResult) -> tuple[Picture, bytes] | None:
     file = io.BytesIO()
     picture.save(file, "JPEG", quality=80)
     model = shown_name(result.model, result.model_name)
-    about = Picture(new.name, result.item_id, model, _words(result.outcome), *picture.size)
+    summary = OUTCOME_KINDS[result.outcome.field].summary(result.outcome)
+    about = Picture(new.name, result.item_id, model, summary, *picture.size)
     return about, file.getvalue()
 
 
@@ -174,18 +172,3 @@ def _bounded(outcome: Outcome) -> Outcome:
         values = {name: getattr(outcome, name) for name in arrays}
         return replace(outcome, **{name: value[:most] for name, value in values.items() if value is not None})
     return outcome
-
-
-def _words(outcome: Outcome) -> str:
-    """Say what was found, for those who do not see the picture."""
-    counts: Mapping[str, int] = {}
-    if isinstance(outcome, Classification):
-        return f"{outcome.categories[0]}, {outcome.scores[0]:.0%}" if outcome.categories else "no category"
-    if isinstance(outcome, Detections):
-        counts = Counter(outcome.categories)
-    elif isinstance(outcome, Segmentation):
-        labels = np.unique(outcome.label_map).tolist()
-        return ", ".join(outcome.categories[label] for label in labels if 0 < label < len(outcome.categories))
-    elif isinstance(outcome, Flow):
-        return "optical flow"
-    return ", ".join(f"{count} {name}" for name, count in counts.items()) or "no object"

@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from zoofleet._catalog.custom import CustomConfig, Ranges
+from zoofleet._kinds import KINDS
 from zoofleet.errors import InvalidModelNameError, UnknownModelError, UnknownWeightsError
 
 _DATA: Final = Path(__file__).parent
@@ -53,12 +54,9 @@ class BuilderInfo:
 
 ONNX_BUILDERS: Final[Mapping[str, BuilderInfo]] = MappingProxyType(
     {
-        name: BuilderInfo(name, task, function="", num_params=0)
-        for name, task in (
-            ("onnx_classifier", "classification"),
-            ("onnx_detector", "detection"),
-            ("onnx_segmenter", "segmentation"),
-        )
+        kind.onnx_builder: BuilderInfo(kind.onnx_builder, kind.catalog_tasks[0], function="", num_params=0)
+        for kind in KINDS.values()
+        if kind.onnx_builder
     }
 )
 """The builders of users' ONNX files. They are not part of the zoo, and have only custom weights."""

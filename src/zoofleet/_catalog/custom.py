@@ -150,7 +150,7 @@ class Preprocessing:
                     f"{name} is {value} with resize_mode {self.resize_mode}; accepted: only with {' or '.join(modes)}",
                     name,
                 )
-        if task != "classification" and (self.resize_mode == "center-crop" or self.resize_size):
+        if task in ("detection", "segmentation") and (self.resize_mode == "center-crop" or self.resize_size):
             raise InvalidArgumentError(
                 f"a crop would hide part of each image from a {task} model; accepted: resize_mode letterbox, "
                 "shorter-side, or squash without resize_size",

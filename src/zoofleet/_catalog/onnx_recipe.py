@@ -7,19 +7,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from zoofleet._kinds import KINDS
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["CONVENTIONS", "YOLO_CONVENTIONS", "OnnxGraph", "OnnxRecipe", "from_fields"]
+__all__ = ["CONVENTIONS", "MAX_TENSORS", "YOLO_CONVENTIONS", "OnnxGraph", "OnnxRecipe", "from_fields"]
 
-CONVENTIONS: Final = {
-    "classification": ("logits", "probabilities", "embedding"),
-    "segmentation": ("label-map",),
-    "detection": ("yolo", "yolo-final", "detr", "detr-sigmoid"),
-}
+CONVENTIONS: Final = {kind.catalog_tasks[0]: kind.conventions for kind in KINDS.values() if kind.onnx_builder}
 """The values of `OnnxRecipe.outputs`, by the builder's task."""
 
+MAX_TENSORS: Final = 64
 YOLO_CONVENTIONS: Final = ("yolo", "yolo-final")
 
+_MAX_OUTPUTS: Final = {"detection": 2, "tensors": MAX_TENSORS}
 _MAX_KEYPOINTS: Final = 1000
 _MAX_CHARACTERS: Final = 256
 
@@ -54,7 +53,7 @@ class OnnxRecipe:
             raise InvalidArgumentError(
                 f"outputs is {given}; accepted for {task}: {', '.join(CONVENTIONS[task])} (--outputs)", "outputs"
             )
-        if len(self.output_names) > (most := 2 if task == "detection" else 1):
+        if len(self.output_names) > (most := _MAX_OUTPUTS.get(task, 1)):
             raise InvalidArgumentError(
                 f"{len(self.output_names)} output_names; accepted for {self.outputs}: at most {most}", "output_names"
             )

@@ -17,6 +17,7 @@ from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, quantize, remove
+from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 
@@ -43,14 +44,10 @@ _Worker: TypeAlias = Annotated[
 ]
 
 
-class _Kind(Enum):
-    """The kinds of task; a copy of `TaskKind`, since help must not wait for protobuf. A test compares the two."""
-
-    CLASSIFY = "classify"
-    SEGMENT = "segment"
-    DETECT = "detect"
-    CLASSIFY_CLIP = "classify-clip"
-    ESTIMATE_FLOW = "estimate-flow"
+if TYPE_CHECKING:
+    _Kind = Enum
+else:
+    _Kind = Enum("_Kind", {field.upper(): field.replace("_", "-") for field in KINDS})
 
 
 @app.command("list")
@@ -321,7 +318,7 @@ def _task_of(builder: str) -> str:
     from zoofleet import _catalog
     from zoofleet._wire.kinds import kind_of
 
-    return _Kind[kind_of(_catalog.ModelName(builder, _catalog.RANDOM)).name].value
+    return kind_of(_catalog.ModelName(builder, _catalog.RANDOM)).field.replace("_", "-")
 
 
 def _headline(meta: Mapping[str, Any]) -> str:

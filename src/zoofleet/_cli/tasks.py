@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 import typer
 
 from zoofleet._cli.console import warn
 from zoofleet._cli.options import complete_model
 from zoofleet._cli.settings import with_options
+from zoofleet._kinds import KINDS
 from zoofleet._wire import task_options
 from zoofleet._wire.task_options import FRAME_RULES, OPTIONS, PRECISION, TASK_OPTIONS, VIDEO_OPTIONS, Option
 from zoofleet.errors import ZoofleetError
@@ -18,15 +19,6 @@ if TYPE_CHECKING:
     from zoofleet import Line, Task, VideoTask, Zone
 
 _F = TypeVar("_F", bound=Callable[..., None])
-
-_KINDS: Final = {
-    "classify": ("Classification", "classification"),
-    "detect": ("Detection", "detection"),
-    "segment": ("Segmentation", "segmentation"),
-    "classify_clip": ("Clips and flow", "clips"),
-    "estimate_flow": ("Clips and flow", "optical flow"),
-}
-"""The help panel of each kind's options, and their purpose in errors."""
 
 
 def takes_task_options(options: Iterable[Option], *, shows_defaults: bool = True) -> Callable[[_F], _F]:
@@ -48,7 +40,7 @@ def _annotation(option: Option, shows_default: bool) -> Any:
         max=high and high * (task_options.TILED_DETECTIONS if option.name == "max_detections" else 1),
         metavar=option.metavar,
         autocompletion=complete_model if option.name == "crop_task" else None,
-        rich_help_panel="Video" if option in VIDEO_OPTIONS else _KINDS[option.kinds[0]][0] if option.kinds else None,
+        rich_help_panel="Video" if option in VIDEO_OPTIONS else KINDS[option.kinds[0]].panel if option.kinds else None,
     )
     kind: Any = Literal[option.choices] if option.choices else list[str] if option.type is list else option.type
     return Annotated[kind | None, flag]
@@ -131,7 +123,7 @@ def _check_effect(given: Mapping[str, Any], kinds: Sequence[str]) -> None:
         if option.requires and option.requires not in given:
             raise typer.BadParameter(f"{option.flag} requires {OPTIONS[option.requires].flag}")
         if not any(map(option.applies_to, kinds)):
-            purpose, noun = _KINDS[option.kinds[0]][1], task_options.MODEL_NOUNS[option.kinds[0]]
+            purpose, noun = KINDS[option.kinds[0]].purpose, task_options.MODEL_NOUNS[option.kinds[0]]
             raise typer.BadParameter(f"{option.flag} is for {purpose}; none of the models is {noun}")
 
 

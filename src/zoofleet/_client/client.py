@@ -224,6 +224,7 @@ class Client:
     detect = _blocking(AsyncClient.detect)
     classify_clip = _blocking(AsyncClient.classify_clip)
     estimate_flow = _blocking(AsyncClient.estimate_flow)
+    infer = _blocking(AsyncClient.infer)
     stream = _blocking(AsyncClient.stream)
 
     analyze_video = _blocking(AsyncClient.analyze_video)

@@ -12,13 +12,14 @@ from zoofleet._client.items import Item, ItemSource, MediaSource, read_item
 from zoofleet._client.single_calls import SingleCalls
 from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
 from zoofleet._client.vision_stream import VisionStream
-from zoofleet._values.results import Classification, Detections, Float32, Flow, Outcome, Result, Segmentation
+from zoofleet._values.results import Classification, Detections, Float32, Flow, Outcome, Result, Segmentation, Tensors
 from zoofleet._values.tasks import (
     Classify,
     ClassifyClip,
     Detect,
     EstimateFlow,
     FlowEncoding,
+    Infer,
     MaskEncoding,
     Precision,
     Segment,
@@ -166,6 +167,7 @@ class VisionCalls(Connection):
         tile_overlap: float | None = None,
         crop_task: Classify | None = None,
         crop_margin: float | None = None,
+        nms_threshold: float | None = None,
         precision: Precision | None = None,
         timeout: float | None = None,
     ) -> Detections:
@@ -183,6 +185,8 @@ class VisionCalls(Connection):
             tile_overlap: the fraction by which tiles overlap at least, 0 to 0.75. None for 0.2.
             crop_task: a `Classify` task to run on each detected box, which gives `Detections.crops`.
             crop_margin: the fraction of a box's width and height to add on every side of its crop, 0 to 2.
+            nms_threshold: drop a box if a better one of its category overlaps it by more than this IoU, 0.01 to 1. None
+                for the model's own threshold.
             precision: the numerical tolerance of the result. None for the server default.
             timeout: seconds to wait for the result at most. None for no limit.
 
@@ -209,6 +213,7 @@ class VisionCalls(Connection):
             tile_overlap,
             crop_task,
             crop_margin,
+            nms_threshold,
             precision=precision,
         )
         return await self._one(task, image, Detections, timeout)
@@ -290,6 +295,24 @@ class VisionCalls(Connection):
             EstimateFlow(model, num_flow_updates, flow_encoding, precision=precision), (first, second), Flow, timeout
         )
 
+    async def infer(
+        self, image: MediaSource | Item, *, model: str, precision: Precision | None = None, timeout: float | None = None
+    ) -> Tensors:
+        """Return a model's output tensors for an image, with the image's placement in the model's input.
+
+        Args:
+            image: a path, encoded bytes, a PIL image, a uint8 array (H, W, 3) or (H, W), or a `Uri`.
+            model: the name of an `onnx_tensors` model, such as `onnx_tensors@depth`.
+            precision: the numerical tolerance of the result. None for the server default.
+            timeout: seconds to wait for the result at most. None for no limit.
+
+        Raises:
+            ItemTooLargeError: the image is too large for the server, or the tensors exceed 16 MiB.
+            InvalidArgumentError: the model is of another kind, or fails on this image.
+            ZoofleetError: as in `segment`.
+        """
+        return await self._one(Infer(model, precision=precision), image, Tensors, timeout)
+
     async def _one(self, task: Task, source: ItemSource, outcome: type[_O], timeout: float | None) -> _O:
         try:
             async with asyncio.timeout(timeout):
@@ -317,7 +340,7 @@ class VisionCalls(Connection):
         its result and does not end the stream. When the connection breaks, the items without a result are sent again.
 
         Args:
-            task: a `Classify`, `Segment`, `Detect`, `ClassifyClip` or `EstimateFlow`.
+            task: a `Classify`, `Segment`, `Detect`, `ClassifyClip`, `EstimateFlow` or `Infer`.
             items: media, pairs of images (tuples) for optical flow, or `Item`s with ids of their own. A plain iterable
                 is read in a thread, one item at a time.
 
@@ -388,5 +411,5 @@ class VisionCalls(Connection):
 
 def _kind_of(task: Task) -> TaskKind:
     if task.kind is None:
-        raise InvalidArgumentError(f"{task}; accepted: Classify, Segment, Detect, ClassifyClip or EstimateFlow")
+        raise InvalidArgumentError(f"{task}; accepted: {', '.join(kind.method for kind in TaskKind)}")
     return task.kind

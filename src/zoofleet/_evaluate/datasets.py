@@ -135,7 +135,8 @@ def open_dataset(
     name = ModelName.parse(name) if isinstance(name, str) else name
     if name.is_custom and name.custom is None:
         raise InvalidArgumentError(f"{name} has custom weights: pass client.get_weights({str(name)!r}) as the model")
-    layout = _LAYOUTS[kind_of(name)]
+    if (layout := _LAYOUTS.get(kind_of(name))) is None:
+        raise InvalidArgumentError(f"{name} cannot be evaluated, because its results have no metric")
     images, source = Path(images), None if annotations is None else Path(annotations)
     if limit is not None and limit < 1:
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")

@@ -13,6 +13,7 @@ from zoofleet._formats.base import Format, Layout
 from zoofleet._formats.identity import ENTRY_KEYS, Entry
 from zoofleet._formats.records import column_keys
 from zoofleet._values.columns import Column
+from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
 
@@ -30,7 +31,7 @@ def require_pyarrow() -> None:
 
 
 class Parquet(Format):
-    """One row per record. The columns are the same for every kind of task, and null where a record lacks the key."""
+    """One row per record. A column is null where a record lacks its key."""
 
     suffix = "parquet"
     is_columnar = True
@@ -75,9 +76,11 @@ def schema_of(layout: Layout) -> Any:
     """Return the `pyarrow.Schema` of an output. Pass-through columns come last."""
     import pyarrow as pa
 
-    own = _stream_schema() if layout.of_camera else _schema()
+    own = [*(_stream_schema() if layout.of_camera else _schema())]
     if any(task.video.HasField("recording") for task in layout.tasks):
-        own = own.append(_stream_schema().field("time"))
+        own.append(_stream_schema().field("time"))
+    tasks = {task.WhichOneof("options") for task in layout.tasks}
+    own += [each for kind in OUTCOME_KINDS.values() if tasks & set(kind.tasks) for each in kind.columns(pa).items()]
     return pa.schema([*own, *((key, column.arrow_type()) for key, column in _passed_through(layout).items())])
 
 
@@ -118,7 +121,7 @@ def _stream_schema() -> Any:
 
 @cache
 def _schema() -> Any:
-    """Return the columns, which docs/outputs.md describes."""
+    """Return the columns of every output, which docs/outputs.md describes."""
     import pyarrow as pa
 
     numbers = pa.list_(pa.float32())

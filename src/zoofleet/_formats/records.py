@@ -1,33 +1,29 @@
-"""Results as plain records, which are written as JSON, and the files that belong to them.
-
-`_fields` and `attachment_of` have an implementation for each kind of outcome.
-"""
+"""Results as plain records, which are written as JSON, and the files that belong to them."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import asdict
 from datetime import datetime
-from functools import lru_cache, singledispatch
+from functools import lru_cache
 from typing import Any, Final
 
 import numpy as np
 
-from zoofleet._media.flows import encode_flo
-from zoofleet._media.rle import area
+from zoofleet._kinds import KINDS
 from zoofleet._values.columns import json_value
-from zoofleet._values.results import Classification, Detections, Flow, Outcome, Result, Segmentation
+from zoofleet._values.outcomes import OUTCOME_KINDS
+from zoofleet._values.results import Outcome, Result
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import ZoofleetError
 
 RESERVED_KEYS: Final = frozenset(
-    "item model model_name error source source_version task_digest by_source task duration labels categories scores "  # noqa: SIM905
-    "embedding image_size boxes masks areas keypoints keypoint_scores keypoint_names crop_model crop_labels "
-    "crop_categories crop_scores crop_embeddings track_ids events lines zones pixels label_map mean_speed flow video "
-    "frame pts ticks key_frame results files annotated annotation_error manifest image_id "
-    "reused _key _job _job_time _manifest".split()
-)
+    "item model model_name error source source_version task_digest by_source task duration embedding masks areas "  # noqa: SIM905
+    "keypoints keypoint_scores keypoint_names crop_model crop_labels crop_categories crop_scores crop_embeddings "
+    "track_ids events lines zones video frame pts ticks key_frame results files annotated annotation_error manifest "
+    "image_id reused _key _job _job_time _manifest".split()
+).union(*(kind.keys for kind in OUTCOME_KINDS.values()))
 """The keys that Zoofleet gives the records of jobs, in any format."""
 
 
@@ -35,7 +31,7 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     """Return a result as JSON has it, without its label map or flow field, which become files.
 
     Boxes are x0, y0, x1, y1 in pixels. A mask is `{"size": [H, W], "counts": …}`, which pycocotools reads.
-    With `arrays`, for columnar formats, embeddings stay float32 arrays and pass-through values keep their types.
+    With `arrays`, for columnar formats, float32 arrays stay arrays and pass-through values keep their types.
     """
     record: dict[str, Any] = {"item": result.item_id, "model": result.model}
     if result.model_name:
@@ -48,10 +44,8 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
         if value := getattr(result, key):
             record[key] = value
     if not isinstance(outcome, ZoofleetError):
-        fields = _fields(outcome)
-        if not arrays:
-            vectors = (key for key in ("embedding", "crop_embeddings") if key in fields)
-            fields |= {key: _lossless(np.asarray(fields[key])) for key in vectors}
+        fields = OUTCOME_KINDS[outcome.field].record(outcome)
+        fields = fields if arrays else _plain(fields)
         record |= {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
     if result.columns:
         values = result.columns.values()
@@ -128,73 +122,14 @@ def rfc3339(time: datetime) -> str:
     return f"{time:%Y-%m-%dT%H:%M:%S.%f}Z"
 
 
-@singledispatch
-def _fields(outcome: Outcome) -> dict[str, Any]:
-    """Return the fields that an outcome adds to its record."""
-    raise TypeError(f"cannot convert a result of type {type(outcome).__name__} to JSON")
-
-
-@_fields.register
-def _(outcome: Classification) -> dict[str, Any]:
-    fields = {"task": "classify"} | _labelled(outcome)
-    if outcome.embedding is not None:
-        fields["embedding"] = outcome.embedding
-    return fields
-
-
-@_fields.register
-def _(outcome: Detections) -> dict[str, Any]:
-    fields = {"task": "detect", "image_size": outcome.image_size, "boxes": _rounded(outcome.boxes, 2)}
-    fields |= _labelled(outcome)
-    if outcome.rles is not None:
-        masks = [{"size": outcome.image_size, "counts": rle.decode("ascii")} for rle in outcome.rles]
-        fields |= {"masks": masks, "areas": [area(rle) for rle in outcome.rles]}
-    if outcome.keypoints is not None and outcome.keypoint_scores is not None:
-        fields["keypoints"] = _rounded(outcome.keypoints, 2)
-        fields["keypoint_scores"] = _rounded(outcome.keypoint_scores, 4)
-        fields["keypoint_names"] = outcome.keypoint_names
-    if outcome.crops is not None:
-        crops = [_labelled(crop) for crop in outcome.crops]
-        fields["crop_model"] = outcome.crop_model
-        fields |= {f"crop_{name}": [crop[name] for crop in crops] for name in ("labels", "categories", "scores")}
-        if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
-            fields["crop_embeddings"] = embeddings
-    if outcome.track_ids is not None:
-        fields["track_ids"] = outcome.track_ids.tolist()
-    if outcome.counts is not None:
-        fields |= asdict(outcome.counts)
-        for event in fields["events"]:
-            if event["picture"] is None:  # only cameras have pictures
-                del event["picture"]
-    if outcome.reused:
-        fields["reused"] = True
-    return fields
-
-
-@_fields.register
-def _(outcome: Segmentation) -> dict[str, Any]:
-    labels, counts = np.unique(outcome.label_map, return_counts=True)
-    names = [outcome.categories[i] if i < len(outcome.categories) else str(i) for i in labels.tolist()]
-    pixels = dict(zip(names, counts.tolist(), strict=True))
-    return {"task": "segment", "image_size": outcome.label_map.shape, "pixels": pixels}
-
-
-@_fields.register
-def _(outcome: Flow) -> dict[str, Any]:
-    speed = np.hypot(*outcome.flow)
-    return {
-        "task": "estimate_flow",
-        "image_size": outcome.flow.shape[1:],
-        "mean_speed": round(float(speed.mean()), 4),
-    }
-
-
-def _labelled(outcome: Classification | Detections) -> dict[str, Any]:
-    return {
-        "labels": outcome.labels.tolist(),
-        "categories": outcome.categories,
-        "scores": _rounded(outcome.scores, 6),
-    }
+def _plain(value: Any) -> Any:
+    """Return a record's value with lists in place of its arrays."""
+    if isinstance(value, np.ndarray):
+        return _lossless(value)
+    if isinstance(value, dict):
+        return {key: _plain(each) for key, each in value.items()}
+    has_arrays = isinstance(value, list) and value and isinstance(value[0], np.ndarray | dict)
+    return list(map(_plain, value)) if has_arrays else value
 
 
 def _lossless(array: np.ndarray[Any, np.dtype[np.float32]]) -> Any:
@@ -204,25 +139,15 @@ def _lossless(array: np.ndarray[Any, np.dtype[np.float32]]) -> Any:
     return (np.rint(values * scale) / scale).tolist()
 
 
-def _rounded(array: np.ndarray[Any, np.dtype[np.float32]], digits: int) -> Any:
-    # JSON has no NaN and no infinity.
-    return np.nan_to_num(array.astype(np.float64).round(digits), nan=0.0, posinf=1e30, neginf=-1e30).tolist()
-
-
-@singledispatch
 def attachment_of(outcome: Outcome | ZoofleetError) -> tuple[str, str, bytes] | None:
     """Return the file that belongs to an outcome: its key in the record, its path with NAME, and its bytes."""
-    return None
-
-
-@attachment_of.register
-def _(outcome: Segmentation) -> tuple[str, str, bytes] | None:
-    return "label_map", "label_maps/NAME.png", outcome.to_proto().label_map
-
-
-@attachment_of.register
-def _(outcome: Flow) -> tuple[str, str, bytes] | None:
-    return "flow", "flows/NAME.flo", encode_flo(outcome.flow)
+    if isinstance(outcome, ZoofleetError):
+        return None
+    kind = OUTCOME_KINDS[outcome.field]
+    if kind.attachment is None or (described := KINDS[kind.tasks[0]].attachment) is None:
+        return None
+    key, folder, suffix = described
+    return key, f"{folder}/NAME.{suffix}", kind.attachment(outcome)
 
 
 def harmless_name(item_id: str, *, ascii_only: bool = True) -> str:

@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+from zoofleet._kinds import ATTACHMENTS
 from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from zoofleet.errors import InvalidMediaError, MediaNotFoundError
 
 HEAD_BYTES: Final = 16
 """Bytes at the start of a file that identify its format."""
 
-RESULT_FOLDERS: Final = ("annotated", "flows", "label_maps")
+RESULT_FOLDERS: Final = ("annotated", *sorted(ATTACHMENTS.values()))
 """The subfolders that commands and job outputs write images to."""
 
 TAR_SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 __all__ = ["SegmentedVideo"]
 
+_TENSOR_FRAMES: Final = 30
+"""Leaves 4 MiB of a segment's result for the tensors of each frame."""
+
 _FLOW_BYTES: Final = 8
 """Most bytes of a pixel's flow, in any encoding."""
 
@@ -153,8 +156,11 @@ class SegmentedVideo:
 
 
 def _most(index: VideoIndex, tasks: Iterable[vision_pb2.Task], most_frames: int) -> int:
-    """Return the most frames of a segment, whose flows travel as one result."""
-    if TaskKind.ESTIMATE_FLOW not in {kind_of(ModelName.parse(task.model)) for task in tasks}:
+    """Return the most frames of a segment, whose flows or tensors travel as one result."""
+    kinds = {kind_of(ModelName.parse(task.model)) for task in tasks}
+    if TaskKind.INFER in kinds:
+        most_frames = min(most_frames, _TENSOR_FRAMES)
+    if TaskKind.ESTIMATE_FLOW not in kinds:
         return most_frames
     flow_bytes = _FLOW_BYTES * index.codec.width * index.codec.height
     return max(min(most_frames, SEGMENT_RESULT_BYTES // flow_bytes), 1)

@@ -20,6 +20,7 @@ __all__ = [
     "Detect",
     "EstimateFlow",
     "FlowEncoding",
+    "Infer",
     "MaskEncoding",
     "Precision",
     "Segment",
@@ -184,6 +185,8 @@ class Detect(Task):
         tile_overlap: the fraction by which tiles overlap at least, 0 to 0.75. None for the server's default, 0.2.
         crop_task: a `Classify` task to run on each detected box, which gives `Detections.crops`.
         crop_margin: the fraction of a box's width and height to add on every side of its crop, 0 to 2. None for 0.
+        nms_threshold: drop a box if a better one of its category overlaps it by more than this IoU, 0.01 to 1. None for
+            the model's own threshold.
     """
 
     kind: ClassVar = TaskKind.DETECT
@@ -196,6 +199,7 @@ class Detect(Task):
     tile_overlap: float | None = None
     crop_task: Classify | None = None
     crop_margin: float | None = None
+    nms_threshold: float | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.categories, Iterable):  # a tuple keeps the task hashable
@@ -240,8 +244,19 @@ class EstimateFlow(Task):
     flow_encoding: FlowEncoding | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Infer(Task):
+    """Return the output tensors of an ONNX model for an image.
+
+    Attributes:
+        model: the name of an `onnx_tensors` model, such as `onnx_tensors@depth`.
+    """
+
+    kind: ClassVar = TaskKind.INFER
+
+
 TASK_CLASSES: Final[Mapping[TaskKind, type[Task]]] = {
-    cls.kind: cls for cls in (Classify, Segment, Detect, ClassifyClip, EstimateFlow)
+    cls.kind: cls for cls in (Classify, Segment, Detect, ClassifyClip, EstimateFlow, Infer)
 }
 """The class of tasks of each kind."""
 

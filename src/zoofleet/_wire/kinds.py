@@ -1,8 +1,4 @@
-"""The kinds of task, and what the programs must know of each: its method, messages, models and options.
-
-A new kind is a member here beside its messages in `protos/`, a dataclass in `_values/tasks.py` and a runner in
-`worker/runtime/runners/task_runners.py`.
-"""
+"""The kinds of task in the gRPC API, and the validation of tasks. `zoofleet._kinds` describes each kind."""
 
 from __future__ import annotations
 
@@ -10,10 +6,11 @@ from collections.abc import Container, Sequence
 from dataclasses import replace
 from enum import Enum
 from functools import cached_property
-from typing import Any, Final, Self, cast
+from typing import Any, Final, cast
 
 from zoofleet._catalog import ModelName, categories
 from zoofleet._catalog.labels import labels_of
+from zoofleet._kinds import KINDS, method_of
 from zoofleet._wire.levels import EXTENDED, check_known, level_of, raise_level
 from zoofleet._wire.limits import MAX_CROPS, MAX_TASKS
 from zoofleet._wire.regions import check_regions
@@ -32,23 +29,17 @@ class TaskKind(Enum):
         media_count: how many media one of its items has.
     """
 
-    CLASSIFY = (models_pb2.TASK_KIND_CLASSIFY, "Classify", ("classification", "quantization"))
-    SEGMENT = (models_pb2.TASK_KIND_SEGMENT, "Segment", ("segmentation",))
-    DETECT = (models_pb2.TASK_KIND_DETECT, "Detect", ("detection",))
-    CLASSIFY_CLIP = (models_pb2.TASK_KIND_CLASSIFY_CLIP, "ClassifyClip", ("video",))
-    ESTIMATE_FLOW = (models_pb2.TASK_KIND_ESTIMATE_FLOW, "EstimateFlow", ("optical_flow",), 2)
+    CLASSIFY = models_pb2.TASK_KIND_CLASSIFY
+    SEGMENT = models_pb2.TASK_KIND_SEGMENT
+    DETECT = models_pb2.TASK_KIND_DETECT
+    CLASSIFY_CLIP = models_pb2.TASK_KIND_CLASSIFY_CLIP
+    ESTIMATE_FLOW = models_pb2.TASK_KIND_ESTIMATE_FLOW
+    INFER = models_pb2.TASK_KIND_INFER
 
-    method: str
-    catalog_tasks: tuple[str, ...]
-    media_count: int
-
-    def __new__(cls, value: int, method: str, catalog_tasks: tuple[str, ...], media_count: int = 1) -> Self:
-        kind = object.__new__(cls)
-        kind._value_ = value
-        kind.method = method
-        kind.catalog_tasks = catalog_tasks
-        kind.media_count = media_count
-        return kind
+    def __init__(self, _: int) -> None:
+        self.method = method_of(self.field)
+        self.catalog_tasks = KINDS[self.field].catalog_tasks
+        self.media_count = KINDS[self.field].media_count
 
     @property
     def field(self) -> str:

@@ -30,6 +30,9 @@ BATCHES_KEY: Final = "zoofleet-batches"
 DEFAULT_MAX_ITEM_BYTES: Final = 128 * 1024 * 1024
 """Default size limit of an encoded item in the scheduler and the worker. It admits 200-megapixel JPEGs."""
 
+MAX_TENSOR_BYTES: Final = 16 * 1024 * 1024
+"""Maximum size of the output tensors of one image."""
+
 MAX_RESULT_BYTES: Final = 512 * 1024 * 1024
 """Most bytes of a result that a client joins from parts. A float16 flow takes 4 bytes a pixel: 134 megapixels."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
+from zoofleet._kinds import KINDS
 from zoofleet.errors import InvalidArgumentError
 
 
@@ -71,6 +72,8 @@ TASK_OPTIONS: Final = (
     Option("score_threshold", _DETECT, float, "Minimum detection score.", (0, 1), default=0.5),
     Option("max_detections", _DETECT, int, "Maximum detections per image; ten times the default and limit with tiles.",
            (1, 1000), default=100),
+    Option("nms_threshold", _DETECT, float, "Drop a box if a better one of its category overlaps it by more than this "
+           "IoU. Default: the model's own threshold.", (0.01, 1)),
     Option("categories", _DETECT, list, "Detect only this category, such as person.",
            flag="--category", metavar="NAME", measured=False),
     Option("tile_size", _DETECT, int, "Also detect in tiles of this size, to find small objects.",
@@ -128,11 +131,5 @@ OPTIONS: Final = {option.name: option for option in (PRECISION, *TASK_OPTIONS, *
 TILED_DETECTIONS: Final = 10
 """The factor by which tiles raise the default and the limit of `max_detections`."""
 
-MODEL_NOUNS: Final = {
-    "classify": "a classifier",
-    "classify_clip": "a video model",
-    "detect": "a detector",
-    "segment": "a segmentation model",
-    "estimate_flow": "an optical flow model",
-}
+MODEL_NOUNS: Final = {field: kind.noun for field, kind in KINDS.items()}
 """What errors call a model of each kind."""

@@ -40,6 +40,8 @@ class _TaskKindEnumTypeWrapper(enum_type_wrapper._EnumTypeWrapper[_TaskKind.Valu
     """`Vision.ClassifyClip`."""
     TASK_KIND_ESTIMATE_FLOW: _TaskKind.ValueType  # 5
     """`Vision.EstimateFlow`."""
+    TASK_KIND_INFER: _TaskKind.ValueType  # 6
+    """`Vision.Infer`."""
 
 class TaskKind(_TaskKind, metaclass=_TaskKindEnumTypeWrapper):
     """The kinds of task that a model serves."""
@@ -56,6 +58,8 @@ TASK_KIND_CLASSIFY_CLIP: TaskKind.ValueType  # 4
 """`Vision.ClassifyClip`."""
 TASK_KIND_ESTIMATE_FLOW: TaskKind.ValueType  # 5
 """`Vision.EstimateFlow`."""
+TASK_KIND_INFER: TaskKind.ValueType  # 6
+"""`Vision.Infer`."""
 
 @typing.final
 class Model(message.Message):

@@ -148,6 +148,7 @@ class Task(message.Message):
     DETECT_FIELD_NUMBER: builtins.int
     CLASSIFY_CLIP_FIELD_NUMBER: builtins.int
     ESTIMATE_FLOW_FIELD_NUMBER: builtins.int
+    INFER_FIELD_NUMBER: builtins.int
     VIDEO_FIELD_NUMBER: builtins.int
     EXTENDED_FIELD_NUMBER: builtins.int
     MODEL_NAME_FIELD_NUMBER: builtins.int
@@ -188,6 +189,10 @@ class Task(message.Message):
         """For `EstimateFlow`."""
 
     @builtins.property
+    def infer(self) -> InferOptions:
+        """For `Infer`."""
+
+    @builtins.property
     def video(self) -> VideoTaskOptions:
         """In the tasks of a job of videos: what the task does in them. Its items are `VideoSegment`s."""
 
@@ -205,17 +210,18 @@ class Task(message.Message):
         detect: DetectOptions | None = ...,
         classify_clip: ClassifyClipOptions | None = ...,
         estimate_flow: EstimateFlowOptions | None = ...,
+        infer: InferOptions | None = ...,
         video: VideoTaskOptions | None = ...,
         extended: builtins.bool = ...,
         model_name: builtins.str = ...,
         category_ids: abc.Iterable[builtins.int] | None = ...,
         feature_level: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "options", b"options", "segment", b"segment", "video", b"video"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "infer", b"infer", "options", b"options", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["category_ids", b"category_ids", "classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "feature_level", b"feature_level", "model", b"model", "model_name", b"model_name", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["category_ids", b"category_ids", "classify", b"classify", "classify_clip", b"classify_clip", "detect", b"detect", "estimate_flow", b"estimate_flow", "extended", b"extended", "feature_level", b"feature_level", "infer", b"infer", "model", b"model", "model_name", b"model_name", "options", b"options", "precision", b"precision", "segment", b"segment", "video", b"video"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_options: _TypeAlias = typing.Literal["classify", "segment", "detect", "classify_clip", "estimate_flow"]  # noqa: Y015
+    _WhichOneofReturnType_options: _TypeAlias = typing.Literal["classify", "segment", "detect", "classify_clip", "estimate_flow", "infer"]  # noqa: Y015
     _WhichOneofArgType_options: _TypeAlias = typing.Literal["options", b"options"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_options) -> _WhichOneofReturnType_options | None: ...
 
@@ -276,6 +282,7 @@ class DetectOptions(message.Message):
     TILE_OVERLAP_FIELD_NUMBER: builtins.int
     CROP_TASK_FIELD_NUMBER: builtins.int
     CROP_MARGIN_FIELD_NUMBER: builtins.int
+    NMS_THRESHOLD_FIELD_NUMBER: builtins.int
     score_threshold: builtins.float
     """Leaves out detections whose score is below this. 0 to 1; 0.5 if unset."""
     max_detections: builtins.int
@@ -291,6 +298,10 @@ class DetectOptions(message.Message):
     """The fraction by which neighboring tiles overlap at least. 0 to 0.75; 0.2 if unset. Needs `tile_size`."""
     crop_margin: builtins.float
     """Enlarges each crop on every side by this fraction of the box's width or height. 0 to 2. Needs `crop_task`."""
+    nms_threshold: builtins.float
+    """Drops a box if a better one of its category overlaps it by more than this IoU. 0.01 to 1. If unset, the model's
+    own threshold. It cannot restore boxes that an ONNX graph has already dropped.
+    """
     @builtins.property
     def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """Returns only these categories, by name. The filter applies before `max_detections`. All categories if empty."""
@@ -312,15 +323,20 @@ class DetectOptions(message.Message):
         tile_overlap: builtins.float | None = ...,
         crop_task: Task | None = ...,
         crop_margin: builtins.float = ...,
+        nms_threshold: builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold", "_tile_overlap", b"_tile_overlap", "crop_task", b"crop_task", "score_threshold", b"score_threshold", "tile_overlap", b"tile_overlap"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["_nms_threshold", b"_nms_threshold", "_score_threshold", b"_score_threshold", "_tile_overlap", b"_tile_overlap", "crop_task", b"crop_task", "nms_threshold", b"nms_threshold", "score_threshold", b"score_threshold", "tile_overlap", b"tile_overlap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold", "_tile_overlap", b"_tile_overlap", "categories", b"categories", "crop_margin", b"crop_margin", "crop_task", b"crop_task", "mask_encoding", b"mask_encoding", "max_detections", b"max_detections", "score_threshold", b"score_threshold", "tile_overlap", b"tile_overlap", "tile_size", b"tile_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_nms_threshold", b"_nms_threshold", "_score_threshold", b"_score_threshold", "_tile_overlap", b"_tile_overlap", "categories", b"categories", "crop_margin", b"crop_margin", "crop_task", b"crop_task", "mask_encoding", b"mask_encoding", "max_detections", b"max_detections", "nms_threshold", b"nms_threshold", "score_threshold", b"score_threshold", "tile_overlap", b"tile_overlap", "tile_size", b"tile_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__nms_threshold: _TypeAlias = typing.Literal["nms_threshold"]  # noqa: Y015
+    _WhichOneofArgType__nms_threshold: _TypeAlias = typing.Literal["_nms_threshold", b"_nms_threshold"]  # noqa: Y015
     _WhichOneofReturnType__score_threshold: _TypeAlias = typing.Literal["score_threshold"]  # noqa: Y015
     _WhichOneofArgType__score_threshold: _TypeAlias = typing.Literal["_score_threshold", b"_score_threshold"]  # noqa: Y015
     _WhichOneofReturnType__tile_overlap: _TypeAlias = typing.Literal["tile_overlap"]  # noqa: Y015
     _WhichOneofArgType__tile_overlap: _TypeAlias = typing.Literal["_tile_overlap", b"_tile_overlap"]  # noqa: Y015
+    @typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__nms_threshold) -> _WhichOneofReturnType__nms_threshold | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__score_threshold) -> _WhichOneofReturnType__score_threshold | None: ...
     @typing.overload
@@ -379,6 +395,21 @@ class EstimateFlowOptions(message.Message):
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = typing.Literal["flow_encoding", b"flow_encoding", "num_flow_updates", b"num_flow_updates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class InferOptions(message.Message):
+    """Options of `Infer`. It has none yet."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -899,6 +930,7 @@ class Result(message.Message):
     SEGMENTATION_FIELD_NUMBER: builtins.int
     DETECTIONS_FIELD_NUMBER: builtins.int
     FLOW_FIELD_NUMBER: builtins.int
+    TENSORS_FIELD_NUMBER: builtins.int
     SEGMENT_FIELD_NUMBER: builtins.int
     DURATION_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
@@ -943,6 +975,10 @@ class Result(message.Message):
         """Of `EstimateFlow`."""
 
     @builtins.property
+    def tensors(self) -> Tensors:
+        """Of `Infer`."""
+
+    @builtins.property
     def segment(self) -> SegmentResults:
         """Of any task that has `video`."""
 
@@ -965,6 +1001,7 @@ class Result(message.Message):
         segmentation: Segmentation | None = ...,
         detections: Detections | None = ...,
         flow: Flow | None = ...,
+        tensors: Tensors | None = ...,
         segment: SegmentResults | None = ...,
         duration: duration_pb2.Duration | None = ...,
         source: Source | None = ...,
@@ -973,11 +1010,11 @@ class Result(message.Message):
         extended: builtins.bool = ...,
         feature_level: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "flow", b"flow", "outcome", b"outcome", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "tensors", b"tensors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["classification", b"classification", "detections", b"detections", "duration", b"duration", "error", b"error", "extended", b"extended", "feature_level", b"feature_level", "flow", b"flow", "item_id", b"item_id", "model", b"model", "model_name", b"model_name", "outcome", b"outcome", "precision", b"precision", "segment", b"segment", "segmentation", b"segmentation", "source", b"source", "task_digest", b"task_digest", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "segment"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = typing.Literal["error", "classification", "segmentation", "detections", "flow", "tensors", "segment"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
@@ -1245,6 +1282,82 @@ class Flow(message.Message):
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "encoding", b"encoding", "height", b"height", "width", b"width"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+@typing.final
+class Tensors(message.Message):
+    """The outputs of a model for one image, and where the image lay in the model's input. Pairs are rows, then columns."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    @typing.final
+    class Tensor(message.Message):
+        """One output."""
+
+        DESCRIPTOR: descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: builtins.int
+        SHAPE_FIELD_NUMBER: builtins.int
+        DATA_FIELD_NUMBER: builtins.int
+        name: builtins.str
+        """Its name in the graph."""
+        data: builtins.bytes
+        """Its values as little-endian float32, in row-major order."""
+        @builtins.property
+        def shape(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+            """Its shape, without the batch axis."""
+
+        def __init__(
+            self,
+            *,
+            name: builtins.str = ...,
+            shape: abc.Iterable[builtins.int] | None = ...,
+            data: builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = typing.Literal["data", b"data", "name", b"name", "shape", b"shape"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    OUTPUTS_FIELD_NUMBER: builtins.int
+    IMAGE_SIZE_FIELD_NUMBER: builtins.int
+    INPUT_SIZE_FIELD_NUMBER: builtins.int
+    CONTENT_SIZE_FIELD_NUMBER: builtins.int
+    OFFSET_FIELD_NUMBER: builtins.int
+    @builtins.property
+    def outputs(self) -> containers.RepeatedCompositeFieldContainer[Tensors.Tensor]:
+        """At most 16 MiB in total."""
+
+    @builtins.property
+    def image_size(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The size of the original image in pixels."""
+
+    @builtins.property
+    def input_size(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The size of the input."""
+
+    @builtins.property
+    def content_size(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The size to which the image was resized."""
+
+    @builtins.property
+    def offset(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The position in the input at which the resized image begins. Negative for a crop."""
+
+    def __init__(
+        self,
+        *,
+        outputs: abc.Iterable[Tensors.Tensor] | None = ...,
+        image_size: abc.Iterable[builtins.int] | None = ...,
+        input_size: abc.Iterable[builtins.int] | None = ...,
+        content_size: abc.Iterable[builtins.int] | None = ...,
+        offset: abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["content_size", b"content_size", "image_size", b"image_size", "input_size", b"input_size", "offset", b"offset", "outputs", b"outputs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1625,6 +1738,88 @@ class EstimateFlowRequest(message.Message):
 @typing.final
 class EstimateFlowResponse(message.Message):
     """One message from `EstimateFlow`."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    RESULT_FIELD_NUMBER: builtins.int
+    PART_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
+    @builtins.property
+    def result(self) -> Result:
+        """A whole result."""
+
+    @builtins.property
+    def part(self) -> Part:
+        """A part of a large result."""
+
+    @builtins.property
+    def batch(self) -> ResultBatch:
+        """One or more small results. Only for a client that said `accepts_batches`."""
+
+    def __init__(
+        self,
+        *,
+        result: Result | None = ...,
+        part: Part | None = ...,
+        batch: ResultBatch | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "message", b"message", "part", b"part", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["result", "part", "batch"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class InferRequest(message.Message):
+    """One message to `Infer`."""
+
+    DESCRIPTOR: descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: builtins.int
+    ITEM_FIELD_NUMBER: builtins.int
+    PART_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
+    ACCEPTS_BATCHES_FIELD_NUMBER: builtins.int
+    accepts_batches: builtins.bool
+    """In the first message: the client takes responses with a `batch`."""
+    @builtins.property
+    def task(self) -> Task:
+        """First."""
+
+    @builtins.property
+    def item(self) -> Item:
+        """A whole item."""
+
+    @builtins.property
+    def part(self) -> Part:
+        """A part of a large item."""
+
+    @builtins.property
+    def batch(self) -> ItemBatch:
+        """Several small items."""
+
+    def __init__(
+        self,
+        *,
+        task: Task | None = ...,
+        item: Item | None = ...,
+        part: Part | None = ...,
+        batch: ItemBatch | None = ...,
+        accepts_batches: builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = typing.Literal["batch", b"batch", "item", b"item", "message", b"message", "part", b"part", "task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = typing.Literal["accepts_batches", b"accepts_batches", "batch", b"batch", "item", b"item", "message", b"message", "part", b"part", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = typing.Literal["task", "item", "part", "batch"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+@typing.final
+class InferResponse(message.Message):
+    """One message from `Infer`."""
 
     DESCRIPTOR: descriptor.Descriptor
 

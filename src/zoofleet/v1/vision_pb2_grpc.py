@@ -81,6 +81,11 @@ class VisionStub(object):
                 request_serializer=zoofleet_dot_v1_dot_vision__pb2.EstimateFlowRequest.SerializeToString,
                 response_deserializer=zoofleet_dot_v1_dot_vision__pb2.EstimateFlowResponse.FromString,
                 _registered_method=True)
+        self.Infer = channel.stream_stream(
+                '/zoofleet.v1.Vision/Infer',
+                request_serializer=zoofleet_dot_v1_dot_vision__pb2.InferRequest.SerializeToString,
+                response_deserializer=zoofleet_dot_v1_dot_vision__pb2.InferResponse.FromString,
+                _registered_method=True)
         self.AnalyzeVideo = channel.stream_stream(
                 '/zoofleet.v1.Vision/AnalyzeVideo',
                 request_serializer=zoofleet_dot_v1_dot_vision__pb2.AnalyzeVideoRequest.SerializeToString,
@@ -158,6 +163,13 @@ class VisionServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Infer(self, request_iterator, context):
+        """Returns the output tensors of an `onnx_tensors` model for an image.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AnalyzeVideo(self, request_iterator, context):
         """Decodes one video once and runs any number of tasks over its frames.
 
@@ -220,6 +232,11 @@ def add_VisionServicer_to_server(servicer, server):
                     servicer.EstimateFlow,
                     request_deserializer=zoofleet_dot_v1_dot_vision__pb2.EstimateFlowRequest.FromString,
                     response_serializer=zoofleet_dot_v1_dot_vision__pb2.EstimateFlowResponse.SerializeToString,
+            ),
+            'Infer': grpc.stream_stream_rpc_method_handler(
+                    servicer.Infer,
+                    request_deserializer=zoofleet_dot_v1_dot_vision__pb2.InferRequest.FromString,
+                    response_serializer=zoofleet_dot_v1_dot_vision__pb2.InferResponse.SerializeToString,
             ),
             'AnalyzeVideo': grpc.stream_stream_rpc_method_handler(
                     servicer.AnalyzeVideo,
@@ -394,6 +411,33 @@ class Vision(object):
             '/zoofleet.v1.Vision/EstimateFlow',
             zoofleet_dot_v1_dot_vision__pb2.EstimateFlowRequest.SerializeToString,
             zoofleet_dot_v1_dot_vision__pb2.EstimateFlowResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Infer(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/zoofleet.v1.Vision/Infer',
+            zoofleet_dot_v1_dot_vision__pb2.InferRequest.SerializeToString,
+            zoofleet_dot_v1_dot_vision__pb2.InferResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -68,6 +68,8 @@ class VisionStub:
     """Ranks a video clip's categories."""
     EstimateFlow: _grpc.StreamStreamMultiCallable[_vision_pb2.EstimateFlowRequest, _vision_pb2.EstimateFlowResponse]
     """Estimates the optical flow from the first image of a pair to the second."""
+    Infer: _grpc.StreamStreamMultiCallable[_vision_pb2.InferRequest, _vision_pb2.InferResponse]
+    """Returns the output tensors of an `onnx_tensors` model for an image."""
     AnalyzeVideo: _grpc.StreamStreamMultiCallable[_vision_pb2.AnalyzeVideoRequest, _vision_pb2.AnalyzeVideoResponse]
     """Decodes one video once and runs any number of tasks over its frames.
 
@@ -129,6 +131,8 @@ class VisionAsyncStub(VisionStub):
     """Ranks a video clip's categories."""
     EstimateFlow: _aio.StreamStreamMultiCallable[_vision_pb2.EstimateFlowRequest, _vision_pb2.EstimateFlowResponse]  # type: ignore[assignment]
     """Estimates the optical flow from the first image of a pair to the second."""
+    Infer: _aio.StreamStreamMultiCallable[_vision_pb2.InferRequest, _vision_pb2.InferResponse]  # type: ignore[assignment]
+    """Returns the output tensors of an `onnx_tensors` model for an image."""
     AnalyzeVideo: _aio.StreamStreamMultiCallable[_vision_pb2.AnalyzeVideoRequest, _vision_pb2.AnalyzeVideoResponse]  # type: ignore[assignment]
     """Decodes one video once and runs any number of tasks over its frames.
 
@@ -217,6 +221,14 @@ class VisionServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_vision_pb2.EstimateFlowResponse], _abc.AsyncIterator[_vision_pb2.EstimateFlowResponse]]:
         """Estimates the optical flow from the first image of a pair to the second."""
+
+    @_abc_1.abstractmethod
+    def Infer(
+        self,
+        request_iterator: _MaybeAsyncIterator[_vision_pb2.InferRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_vision_pb2.InferResponse], _abc.AsyncIterator[_vision_pb2.InferResponse]]:
+        """Returns the output tensors of an `onnx_tensors` model for an image."""
 
     @_abc_1.abstractmethod
     def AnalyzeVideo(

@@ -62,8 +62,8 @@ def decode(convention: str, outputs: Sequence[Tensor], classes: int, size: tuple
         is_wanted &= torch.isin(found.labels, torch.tensor(limits.labels))
     found = found[is_wanted]
     found = found[found.scores.argsort(descending=True, stable=True)[:_MAX_CANDIDATES]]
-    if convention == "yolo":
-        found = found[batched_nms(found.boxes, found.scores, found.labels, _NMS_THRESHOLD)]
+    if threshold := limits.nms_threshold or (_NMS_THRESHOLD if convention == "yolo" else None):
+        found = found[batched_nms(found.boxes, found.scores, found.labels, threshold)]
     found = found[torch.arange(min(len(found.scores), limits.max_detections))]
     if len(unknown := found.labels[(found.labels < 0) | (found.labels >= classes)]):
         raise InvalidArgumentError(

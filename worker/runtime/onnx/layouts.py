@@ -6,15 +6,16 @@ Shapes: N images, C classes, D features, A anchors, Q queries, M mask prototypes
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from torch import Tensor
 
 from zoofleet._catalog.custom import MAX_CATEGORIES, CustomConfig
-from zoofleet._catalog.onnx_recipe import OnnxRecipe
-from zoofleet.errors import InvalidArgumentError
+from zoofleet._catalog.onnx_recipe import MAX_TENSORS, OnnxRecipe
+from zoofleet._wire.limits import MAX_TENSOR_BYTES
+from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 
 __all__ = ["Layout", "is_vector", "layout_of"]
 
@@ -193,6 +194,22 @@ def _detr(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout
     return Layout((logits, boxes), _counted(outputs, recipe, config, shape[2] - is_softmax, hint))
 
 
+def check_tensor_bytes(outputs: Iterable[Tensor]) -> None:
+    """Raise ItemTooLargeError if the outputs of one image are too large for a result."""
+    if (size := sum(output.nbytes for output in outputs)) > MAX_TENSOR_BYTES:
+        raise ItemTooLargeError(
+            f"the outputs for one image have {size} bytes; accepted: at most {MAX_TENSOR_BYTES}. Add the model with "
+            "fewer outputs (--output-names) or a smaller input"
+        )
+
+
+def _tensors(outputs: _Outputs, recipe: OnnxRecipe, _config: CustomConfig) -> Layout:
+    if len(outputs) > MAX_TENSORS:
+        raise _refusal(outputs, recipe, f"at most {MAX_TENSORS} are accepted; choose by name (output_names)")
+    check_tensor_bytes(output[:1] for output in outputs.values())
+    return Layout(tuple(outputs), 0)
+
+
 _CHECKS: Final[dict[str, Callable[[_Outputs, OnnxRecipe, CustomConfig], Layout]]] = {
     "logits": _scores,
     "probabilities": _scores,
@@ -200,6 +217,7 @@ _CHECKS: Final[dict[str, Callable[[_Outputs, OnnxRecipe, CustomConfig], Layout]]
     "label-map": _label_map,
     "yolo": _yolo,
     "yolo-final": _yolo_final,
+    "tensors": _tensors,
     "detr": _detr,
     "detr-sigmoid": _detr,
 }

@@ -1,4 +1,4 @@
-"""The runners of ONNX classifiers, segmentation models and detectors.
+"""Decodes the outputs of each kind of ONNX model. `execution.py` runs their batches.
 
 Shapes: N items in a batch, C classes, D numbers in an embedding, h x w pixels of the input.
 """
@@ -15,15 +15,14 @@ from torch import Tensor
 from torch.nn import functional
 
 from zoofleet._catalog import ModelName
-from zoofleet._catalog.labels import labels_of
 from zoofleet._catalog.spec import check_embedding
-from zoofleet._values.results import Detections, Outcome, categories_of
+from zoofleet._values.results import Detections, Outcome, Tensors, categories_of
 from zoofleet._wire.kinds import TaskKind, kind_of
-from zoofleet.models.detection import Limits
 from zoofleet.models.ops import upsampled_argmax
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.onnx.detections import decode
 from zoofleet.worker.runtime.onnx.execution import _OnnxRunner, start_runner
+from zoofleet.worker.runtime.onnx.layouts import check_tensor_bytes
 from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
 from zoofleet.worker.runtime.runners.plan import Plan
 from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
@@ -66,16 +65,14 @@ class _Segmenter(_OnnxRunner, _SegmentRunner):
 
 class _Detector(_OnnxRunner, _DetectRunner):
     def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
-        labels = labels_of(options.categories, self.categories, str(self.name)) if options.categories else None
-        limits = Limits(options.score_threshold, options.max_detections, labels)
-        return replace(super()._of(picture, options, table), limits=limits)
+        return replace(super()._of(picture, options, table), limits=self._limits(options))
 
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
         return [
             dict(zip(("first", "second"), row, strict=False)) for row in zip(*self.outputs(batch, plan), strict=True)
         ]
 
-    def finish(self, prepared: Prepared, raw: Raw, options: Any) -> Outcome:
+    def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
         placed = self._placement(prepared)
         found = decode(self._recipe.outputs, [*raw.values()], len(self.categories), placed.input_size, prepared.limits)
         corner = found.boxes.new_tensor(prepared.image_size[::-1])
@@ -88,10 +85,22 @@ class _Detector(_OnnxRunner, _DetectRunner):
         return with_extras(detections, found.extras, prototypes, self.spec.keypoint_names, placed.input_size, content)
 
 
+class _Tensors(_OnnxRunner):
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+        names = self._recipe.output_names
+        return [dict(zip(names, row, strict=True)) for row in zip(*self.outputs(batch, plan), strict=True)]
+
+    def finish(self, prepared: Prepared, raw: Raw, options: Any) -> Outcome:
+        check_tensor_bytes(raw.values())
+        placed, outputs = self._placement(prepared), {name: values.numpy() for name, values in raw.items()}
+        return Tensors(outputs, placed.image_size, placed.input_size, placed.content_size, placed.offset)
+
+
 _RUNNERS: Final[dict[TaskKind, Any]] = {
     TaskKind.CLASSIFY: _Classifier,
     TaskKind.SEGMENT: _Segmenter,
     TaskKind.DETECT: _Detector,
+    TaskKind.INFER: _Tensors,
 }
 
 

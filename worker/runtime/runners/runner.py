@@ -96,6 +96,11 @@ class FrameWindow:
     prepares_each: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class NoOptions:
+    """The options of a kind of task that has none."""
+
+
 _Options = TypeVar("_Options")
 
 
@@ -112,7 +117,7 @@ class Runner(ABC, Generic[_Options]):
         config: the worker's settings, for batch sizes and limits.
     """
 
-    options: ClassVar[type[Any]]
+    options: ClassVar[type[Any]] = NoOptions
     """The dataclass of the task's options. Its fields are named as those of the task's options in the contract."""
 
     memory_format: ClassVar[torch.memory_format] = torch.channels_last

@@ -1,4 +1,4 @@
-"""The runners of the five kinds of task.
+"""The runners of the zoo's kinds of task.
 
 Shapes: N items in a batch, C categories, D numbers in an embedding, T frames of a clip, H x W pixels of the original
 picture, h x w of what a model takes or gives.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, final
 
 import numpy as np
 import torch
@@ -30,7 +30,7 @@ from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan
-from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, Prepared, Raw, Runner
+from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, NoOptions, Prepared, Raw, Runner
 from zoofleet.worker.video.decoder_client import frames_of_clip
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 
@@ -64,15 +64,11 @@ class _ClipOptions(_ClassifyOptions):
 
 
 @dataclass(frozen=True, slots=True)
-class _SegmentOptions:
-    """Segmentation has no options."""
-
-
-@dataclass(frozen=True, slots=True)
 class _DetectOptions:
     score_threshold: float
     max_detections: int
     categories: Sequence[str] = ()
+    nms_threshold: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,10 +167,9 @@ class _ClipRunner(_RankingRunner[_ClipOptions]):
         return Prepared((self._transfer.pinned(clip),), (clip.shape[2], clip.shape[3]), clip.shape, self._batch_size)
 
 
-class _SegmentRunner(Runner[_SegmentOptions]):
+class _SegmentRunner(Runner[NoOptions]):
     """Labels each pixel of an image."""
 
-    options = _SegmentOptions
     builder_arguments = _WITHOUT_BACKBONE
 
     def __init__(self, name: ModelName, module: nn.Module, *arguments: Any) -> None:
@@ -182,14 +177,14 @@ class _SegmentRunner(Runner[_SegmentOptions]):
             module.aux_classifier = None  # its output only helps training
         super().__init__(name, module, *arguments)
 
-    def prepare(self, images: Iterable[Image.Image], options: _SegmentOptions) -> Prepared:
+    def prepare(self, images: Iterable[Image.Image], options: NoOptions) -> Prepared:
         (image,) = images
         self._check_resized(image)
         pixels = self._picture(image)
         size = (image.height, image.width)
         return _at_original_size(Prepared((pixels,), size, pixels.shape, self._batch_size, table=self._table), image)
 
-    def _taken(self, inputs: Sequence[Tensor], options: _SegmentOptions) -> Prepared:
+    def _taken(self, inputs: Sequence[Tensor], options: NoOptions) -> Prepared:
         (picture,) = inputs
         height, width = _size(picture)
         if height * width > MAX_INPUT_PIXELS:
@@ -209,7 +204,7 @@ class _SegmentRunner(Runner[_SegmentOptions]):
         label_maps = [upsampled_argmax(x, size) for x, size in zip(logits, sizes, strict=True)]  # (H, W)
         return [{"label_map": label_map} for label_map in label_maps]
 
-    def finish(self, prepared: Prepared, raw: Raw, options: _SegmentOptions) -> Outcome:
+    def finish(self, prepared: Prepared, raw: Raw, options: NoOptions) -> Outcome:
         label_map = raw["label_map"].numpy()
         if prepared.reduced_size is not None:  # enlarged only here, so that no full-size maps wait in a queue
             label_map = np.array(Image.fromarray(label_map).resize(prepared.image_size[::-1], Image.Resampling.NEAREST))
@@ -258,9 +253,14 @@ class _DetectRunner(Runner[_DetectOptions]):
         size = _size(picture)  # the preset leaves it as it is
         # An image that is padded further than it would be alone has other features near its edges.
         key = self.module.batch_key(*size)
+        key += (round(options.nms_threshold * 2**32),) if options.nms_threshold else ()
+        return Prepared((picture,), size, key, self._batch_size, self._limits(options), table)
+
+    @final
+    def _limits(self, options: _DetectOptions) -> Limits:
+        """Return the options that a model must know before it finishes its detections."""
         labels = labels_of(options.categories, self.categories, str(self.name)) if options.categories else None
-        limits = Limits(options.score_threshold, options.max_detections, labels)
-        return Prepared((picture,), size, key, self._batch_size, limits, table)
+        return Limits(options.score_threshold, options.max_detections, labels, options.nms_threshold or None)
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
         images = [self._to_device(item) for item in batch]
@@ -271,7 +271,18 @@ class _DetectRunner(Runner[_DetectOptions]):
     def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
         return list(self.outputs(batch, plan))
 
+    @final
     def finish(self, prepared: Prepared, raw: Raw, options: _DetectOptions) -> Outcome:
+        """Apply the task's options, for zoo and ONNX models alike. `Limits` only lets them skip work early."""
+        found = self._detections(prepared, raw)
+        is_wanted = found.scores >= options.score_threshold
+        if prepared.limits.labels is not None:
+            is_wanted &= np.isin(found.labels, prepared.limits.labels)
+        wanted = np.flatnonzero(is_wanted)[: options.max_detections]
+        return found if len(wanted) == len(found) else found[wanted]
+
+    def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
+        """Return what the model found, best first, in pixels of the original image."""
         labels = raw["labels"].numpy()
         with_keypoints = "keypoints" in raw
         if prepared.reduced_size is not None:
@@ -417,8 +428,8 @@ _RUNNERS: Final[Mapping[TaskKind, type[Runner[Any]]]] = {
 
 
 def runner_type(name: ModelName) -> type[Runner[Any]]:
-    """Return the class of the runners of a model's kind of task."""
-    return _RUNNERS[kind_of(name)]
+    """Return the class of the runners of a model's kind of task, or the base class if the zoo has none."""
+    return _RUNNERS.get(kind_of(name), Runner)
 
 
 def published(name: ModelName) -> _catalog.WeightsInfo:

@@ -133,6 +133,8 @@ def _json(name: str, path: Path | None) -> dict[str, Any]:
 
 def _completed(model: ModelName, graph: Graph, found: Description, given: Description) -> Description:
     """Apply the user's options, and ask for everything that is still unknown."""
+    if len(only := CONVENTIONS[model.info.task]) == 1 and not (given.recipe.outputs or found.recipe.outputs):
+        found = replace(found, recipe=replace(found.recipe, outputs=only[0]))
     options = {name: value for name, value in dataclasses.asdict(given.recipe).items() if value}
     is_reread = given.recipe.outputs not in ("", found.recipe.outputs)
     recipe = replace(replace(found.recipe, output_names=()) if is_reread else found.recipe, **options)

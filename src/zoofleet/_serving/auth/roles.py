@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final
 
+from zoofleet._kinds import KINDS, method_of
+
 __all__ = ["OPEN", "Role", "role_for"]
 
 
@@ -28,11 +30,7 @@ _SUBMIT, _READ, _OPERATE, _WORKER = Role.SUBMIT, Role.READ, Role.OPERATE, Role.W
 
 _ROLES: Final = {
     "zoofleet.v1.Vision": {
-        "Classify": _SUBMIT,
-        "Segment": _SUBMIT,
-        "Detect": _SUBMIT,
-        "ClassifyClip": _SUBMIT,
-        "EstimateFlow": _SUBMIT,
+        **dict.fromkeys(map(method_of, KINDS), _SUBMIT),
         "AnalyzeVideo": _SUBMIT,
         "CancelItems": _WORKER,
         "CutVideo": _WORKER,

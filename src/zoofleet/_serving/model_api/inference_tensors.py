@@ -87,6 +87,8 @@ def outputs_of(model: ModelName) -> tuple[Tensor, ...]:
             return Tensor("label_map", "UINT8", (-1, -1)), size
         case TaskKind.ESTIMATE_FLOW:
             return Tensor("flow", "FP32", (2, -1, -1)), size
+        case kind if kind is not TaskKind.DETECT:
+            raise InvalidArgumentError(f"{model} is not served by the Open Inference Protocol; call {kind.path}")
     found = [Tensor("num_detections", "INT64", (1,)), Tensor("boxes", "FP32", (-1, 4)), *ranking]
     if spec_of(model).has_masks:
         found.append(Tensor("masks", "BYTES", (-1,)))

@@ -1,0 +1,137 @@
+"""What every kind of result provides, and the helpers that they share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+from PIL import Image
+
+from zoofleet._media.drawing.primitives import Color
+from zoofleet.errors import ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+Float32: TypeAlias = npt.NDArray[np.float32]
+Int64: TypeAlias = npt.NDArray[np.int64]
+UInt8: TypeAlias = npt.NDArray[np.uint8]
+Bool: TypeAlias = npt.NDArray[np.bool_]
+
+
+@dataclass(slots=True)
+class Legend:
+    """What colours mean, for pictures that must compare, such as the frames of a video. It grows with each picture.
+
+    Attributes:
+        colors: the colour of each category of objects so far.
+        max_norm: the displacement in pixels that has full colour: that of the fastest flow so far.
+    """
+
+    colors: dict[str, Color] = field(default_factory=dict)
+    max_norm: float = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class OutcomeKind:
+    """What the rest of the program does with one class of outcomes. Each function takes the outcome first.
+
+    Attributes:
+        type: the class. It has `field`, its name in the message `Result`, and `to_proto` and `from_proto`.
+        tasks: the kinds of task that give it, as in `KINDS`.
+        keys: the keys that all of its records have, including that of its attachment.
+        record: returns `task` and the fields of its record. Float32 arrays in them are written without loss.
+        table: returns the columns of its DataFrame.
+        draw: returns the image, which is upright and of any size, with the outcome drawn on it.
+        summary: returns a line of text.
+        encode: returns its message, in the encodings that a task asks for.
+        attachment: returns the bytes of the file that `Kind.attachment` describes.
+        columns: given `pyarrow`, returns the types of the keys that only the outputs of its tasks have as columns.
+    """
+
+    type: Any
+    tasks: tuple[str, ...]
+    keys: tuple[str, ...]
+    record: Callable[[Any], dict[str, Any]]
+    table: Callable[[Any], dict[str, Any]]
+    draw: Callable[[Any, Image.Image, Legend | None], Image.Image]
+    summary: Callable[[Any], str]
+    encode: Callable[[Any, vision_pb2.Task], Any] = field(default=lambda outcome, _: outcome.to_proto())
+    attachment: Callable[[Any], bytes] | None = None
+    columns: Callable[[Any], dict[str, Any]] = field(default=lambda _: {})
+
+
+class Viewable:
+    """The methods that a result and every outcome share. They import their modules late, since those import this."""
+
+    __slots__ = ()
+
+    def draw(self, image: str | os.PathLike[str] | bytes | Image.Image | UInt8) -> Image.Image:
+        """Return an RGB copy of an image with the result drawn on it. Optical flow gives its color coding instead.
+
+        Args:
+            image: the image that the task ran on, at any scale: a path, encoded bytes, a PIL image, or a uint8 array
+                (H, W, 3), (H, W, 4) or (H, W). Its EXIF orientation is applied, as it was for the task.
+
+        Raises:
+            MediaNotFoundError: the path names no file.
+            InvalidMediaError: the image cannot be decoded.
+            InvalidArgumentError: the image has another type or shape.
+            ZoofleetError: the item failed; this is its error.
+        """
+        from zoofleet._values.pictures import annotate, open_upright
+
+        outcome: Any = getattr(self, "outcome", self)
+        if isinstance(outcome, ZoofleetError):
+            raise outcome
+        return annotate(outcome, open_upright(image))
+
+    def to_pandas(self) -> DataFrame:
+        """Return a pandas DataFrame with a row per category or object, or for optical flow per pixel.
+
+        Classifications and detections have `label`, `category` and `score`, and detections add `x0`, `y0`, `x1` and
+        `y1`. If present, `embedding`, `track_id`, `crop_category`, `crop_score`, `crop_embedding`, `area`, `keypoints`
+        and `keypoint_scores` follow. A segmentation has `label`, `category` and `pixels`, and a flow `x`, `y`, `dx` and
+        `dy`. Tensors have `name` and `tensor`. A `Result` adds `item`, `model` and `error`; a failed item is one row.
+
+        Raises:
+            FailedPreconditionError: pandas is not installed.
+        """
+        from zoofleet._values.tables import data_frame
+
+        return data_frame(self)
+
+
+def categories_of(labels: Int64, names: Sequence[str]) -> tuple[str, ...]:
+    """Return the names of labels. A label without a name has its index as its name."""
+    return tuple(names[i] if i < len(names) else str(i) for i in labels.tolist())
+
+
+def labelled(outcome: Any) -> dict[str, Any]:
+    """Return the labels, categories and scores of an outcome for its record."""
+    return {"labels": outcome.labels.tolist(), "categories": outcome.categories, "scores": rounded(outcome.scores, 6)}
+
+
+def ranked(outcome: Any) -> dict[str, Any]:
+    """Return the labels, categories and scores of an outcome for its DataFrame."""
+    return {"label": outcome.labels, "category": np.array(outcome.categories, np.str_), "score": outcome.scores}
+
+
+def rounded(array: Float32, digits: int) -> Any:
+    """Return an array as lists of rounded numbers. JSON has no NaN and no infinity."""
+    return np.nan_to_num(array.astype(np.float64).round(digits), nan=0.0, posinf=1e30, neginf=-1e30).tolist()
+
+
+def sampled(values: npt.NDArray[Any], size: tuple[int, int]) -> npt.NDArray[Any]:
+    """Return the values (..., H, W) of an image's pixels for the image at another size (W, H): the nearest ones."""
+    height, width = values.shape[-2:]
+    if size == (width, height) or not values.size:
+        return values
+    columns = (2 * np.arange(size[0]) + 1) * width // (2 * size[0])
+    rows = (2 * np.arange(size[1]) + 1) * height // (2 * size[1])
+    return values[..., columns][..., rows, :]

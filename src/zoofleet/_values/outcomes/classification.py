@@ -1,0 +1,88 @@
+"""The best categories of an image or clip."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+import numpy as np
+from PIL import Image
+
+from zoofleet._media.drawing import render
+from zoofleet._values.outcomes.base import (
+    Float32,
+    Int64,
+    Legend,
+    OutcomeKind,
+    Viewable,
+    labelled,
+    ranked,
+)
+from zoofleet.v1 import vision_pb2
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Classification(Viewable):
+    """The best categories of an image or clip.
+
+    Attributes:
+        labels: int64 (top_k,), category indices, best first.
+        scores: float32 (top_k,), their probabilities: a softmax, or sigmoids for multi-label custom weights.
+        categories: their top_k names.
+        embedding: float32 (D,), the input of the model's last layer. None unless the task has `embed`.
+    """
+
+    field: ClassVar = "classification"  # of the message Result
+
+    labels: Int64
+    scores: Float32
+    categories: tuple[str, ...]
+    embedding: Float32 | None = None
+
+    def to_proto(self) -> vision_pb2.Classification:
+        """Return the message of the same name."""
+        return vision_pb2.Classification(
+            labels=self.labels.tolist(),
+            scores=self.scores.tolist(),
+            categories=self.categories,
+            embedding=None if self.embedding is None else self.embedding.tolist(),
+        )
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Classification) -> Classification:
+        """Make one from the message of the same name."""
+        return cls(
+            np.array(proto.labels, dtype=np.int64),
+            np.array(proto.scores, dtype=np.float32),
+            tuple(proto.categories),
+            np.array(proto.embedding, dtype=np.float32) if proto.embedding else None,
+        )
+
+
+def _record(outcome: Classification) -> dict[str, Any]:
+    fields = {"task": "classify"} | labelled(outcome)
+    if outcome.embedding is not None:
+        fields["embedding"] = outcome.embedding
+    return fields
+
+
+def _table(outcome: Classification) -> dict[str, Any]:
+    if outcome.embedding is not None and not outcome.categories:
+        return {"embedding": [outcome.embedding]}
+    columns = ranked(outcome)
+    if outcome.embedding is not None:
+        columns["embedding"] = [outcome.embedding] * len(outcome.labels)
+    return columns
+
+
+def _draw(outcome: Classification, image: Image.Image, legend: Legend | None) -> Image.Image:
+    return render.draw_classification(image, outcome.categories, outcome.scores)
+
+
+def _summary(outcome: Classification) -> str:
+    return f"{outcome.categories[0]}, {outcome.scores[0]:.0%}" if outcome.categories else "no category"
+
+
+KIND: Final = OutcomeKind(
+    Classification, ("classify", "classify_clip"), ("labels", "categories", "scores"), _record, _table, _draw, _summary
+)

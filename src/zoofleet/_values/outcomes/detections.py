@@ -1,0 +1,264 @@
+"""The objects in an image.
+
+Shapes: N objects, K keypoints of an object, H x W pixels of the original image.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any, ClassVar, Final
+
+import numpy as np
+from PIL import Image
+
+from zoofleet._media import rle
+from zoofleet._media.drawing import render
+from zoofleet._media.drawing.primitives import colors_by_name
+from zoofleet._media.image.png import decode_png, encode_png
+from zoofleet._values.counts import Counts
+from zoofleet._values.outcomes.base import (
+    Bool,
+    Float32,
+    Int64,
+    Legend,
+    OutcomeKind,
+    Viewable,
+    labelled,
+    ranked,
+    rounded,
+    sampled,
+)
+from zoofleet._values.outcomes.classification import Classification
+from zoofleet.errors import DataLossError
+from zoofleet.v1 import vision_pb2
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Detections(Viewable):
+    """The objects found in an image, best first. Index it like an array: `found[found.scores > 0.9]`.
+
+    Attributes:
+        image_size: (H, W) of the original image.
+        boxes: float32 (N, 4), x0, y0, x1, y1 in absolute pixels of the original image.
+        scores: float32 (N,), 0 to 1.
+        labels: int64 (N,), category indices.
+        categories: N category names.
+        rles: N masks as COCO's compressed run lengths. None if the model has no masks, or found no objects.
+        keypoints: float32 (N, K, 3), x, y in absolute pixels and visibility. None if the model has no keypoints.
+        keypoint_scores: float32 (N, K), logits. None if the model has no keypoints.
+        keypoint_names: K names. Empty if the model has no keypoints.
+        track_ids: int64 (N,), the track of each object in its video, from 1; 0 if it has none yet. None if
+            nothing is tracked.
+        counts: the events and totals of the task's lines and zones. None if it has none.
+        crops: N results of the task's `crop_task`, one for each box. None without such a task.
+        crop_model: the model of `crops`, with its weights resolved. Empty without such a task.
+        reused: whether the frame skipped the model under `motion_gating`, so that the objects are an earlier frame's.
+    """
+
+    field: ClassVar = "detections"
+
+    image_size: tuple[int, int]
+    boxes: Float32
+    scores: Float32
+    labels: Int64
+    categories: tuple[str, ...]
+    rles: tuple[bytes, ...] | None = None
+    keypoints: Float32 | None = None
+    keypoint_scores: Float32 | None = None
+    keypoint_names: tuple[str, ...] = ()
+    track_ids: Int64 | None = None
+    counts: Counts | None = None
+    crops: tuple[Classification, ...] | None = None
+    crop_model: str = ""
+    reused: bool = False
+
+    def __len__(self) -> int:
+        return len(self.scores)
+
+    def __getitem__(self, index: int | slice | Sequence[int] | Bool | Int64) -> Detections:
+        """Return the objects that a boolean mask (N,), a slice or positions select: `found[found.scores > 0.9]`.
+
+        Raises:
+            IndexError: the mask has another shape, or a position is out of range.
+        """
+        positions = np.atleast_1d(np.arange(len(self))[index])
+        if positions.ndim != 1:
+            raise IndexError(f"the index selects the shape {positions.shape}; accepted: one dimension")
+        changes: dict[str, Any] = {}
+        for name in {each.name for each in fields(self)} - {"image_size", "keypoint_names"}:
+            values = getattr(self, name)
+            if isinstance(values, np.ndarray):
+                changes[name] = values[positions]
+            elif isinstance(values, tuple):
+                changes[name] = tuple(values[position] for position in positions)
+        return replace(self, **changes)
+
+    @property
+    def masks(self) -> Bool | None:
+        """The masks as bool (N, H, W), decoded anew at each access. None if `rles` is None."""
+        if self.rles is None:
+            return None
+        height, width = self.image_size
+        masks = np.zeros((len(self.rles), height, width), dtype=np.bool_)
+        for mask, counts in zip(masks, self.rles, strict=True):
+            mask[:] = rle.decode(counts, height, width)
+        return masks
+
+    def to_proto(
+        self, mask_encoding: vision_pb2.MaskEncoding.ValueType = vision_pb2.MASK_ENCODING_COCO_RLE
+    ) -> vision_pb2.Detections:
+        """Return the message of the same name, with the masks in the given encoding."""
+        height, width = self.image_size
+        proto = vision_pb2.Detections(
+            width=width,
+            height=height,
+            boxes=self.boxes.ravel().tolist(),
+            scores=self.scores.tolist(),
+            labels=self.labels.tolist(),
+            categories=self.categories,
+            keypoint_names=self.keypoint_names,
+            crops=[crop.to_proto() for crop in self.crops or ()],
+            crop_model=self.crop_model,
+            reused=self.reused,
+        )
+        for counts in self.rles or ():
+            if mask_encoding == vision_pb2.MASK_ENCODING_PNG:
+                proto.masks.add(png=encode_png(Image.fromarray(rle.decode(counts, height, width))))
+            else:
+                proto.masks.add(coco_rle=counts)
+        if self.keypoints is not None and self.keypoint_scores is not None:
+            proto.keypoints.extend(self.keypoints.ravel().tolist())
+            proto.keypoint_scores.extend(self.keypoint_scores.ravel().tolist())
+        if self.track_ids is not None:
+            proto.track_ids.extend(self.track_ids.tolist())
+        if self.counts is not None:
+            proto.counts.CopyFrom(self.counts.to_proto())
+        return proto
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Detections) -> Detections:
+        """Make one from the message of the same name.
+
+        Raises:
+            DataLossError: the fields do not fit together, or a mask is no PNG of the image's size.
+        """
+        count, keypoint_count = len(proto.scores), len(proto.keypoint_names)
+        lengths = (len(proto.boxes), len(proto.labels), len(proto.keypoints), len(proto.keypoint_scores))
+        if lengths != (4 * count, count, 3 * keypoint_count * count, keypoint_count * count):
+            raise DataLossError(f"{count} detections have boxes, labels, keypoints, scores of lengths {lengths}")
+        has_masks = len(proto.masks) > 0
+        if has_masks and len(proto.masks) != count:
+            raise DataLossError(f"{count} detections have {len(proto.masks)} masks")
+        if len(proto.track_ids) not in (0, count):
+            raise DataLossError(f"{count} detections have {len(proto.track_ids)} tracks")
+        if proto.crop_model and len(proto.crops) != count:
+            raise DataLossError(f"{count} detections have {len(proto.crops)} crops")
+        shape = (count, keypoint_count)
+        keypoint_scores = np.array(proto.keypoint_scores, dtype=np.float32).reshape(shape)
+        return cls(
+            image_size=(proto.height, proto.width),
+            boxes=np.array(proto.boxes, dtype=np.float32).reshape(count, 4),
+            scores=np.array(proto.scores, dtype=np.float32),
+            labels=np.array(proto.labels, dtype=np.int64),
+            categories=tuple(proto.categories),
+            rles=tuple(_mask_rle(m, proto.width, proto.height) for m in proto.masks) if has_masks else None,
+            keypoints=np.array(proto.keypoints, dtype=np.float32).reshape(*shape, 3) if keypoint_count else None,
+            keypoint_scores=keypoint_scores if keypoint_count else None,
+            keypoint_names=tuple(proto.keypoint_names),
+            track_ids=np.array(proto.track_ids, dtype=np.int64) if proto.track_ids else None,
+            counts=Counts.from_proto(proto.counts) if proto.HasField("counts") else None,
+            crops=tuple(map(Classification.from_proto, proto.crops)) if proto.crop_model else None,
+            crop_model=proto.crop_model,
+            reused=proto.reused,
+        )
+
+
+def _mask_rle(mask: vision_pb2.Mask, width: int, height: int) -> bytes:
+    if mask.WhichOneof("encoding") == "png":
+        return rle.encode(decode_png(mask.png, width, height, mode="1"))
+    return mask.coco_rle
+
+
+def _record(outcome: Detections) -> dict[str, Any]:
+    fields = {"task": "detect", "image_size": outcome.image_size, "boxes": rounded(outcome.boxes, 2)}
+    fields |= labelled(outcome)
+    if outcome.rles is not None:
+        masks = [{"size": outcome.image_size, "counts": counts.decode("ascii")} for counts in outcome.rles]
+        fields |= {"masks": masks, "areas": [rle.area(counts) for counts in outcome.rles]}
+    if outcome.keypoints is not None and outcome.keypoint_scores is not None:
+        fields["keypoints"] = rounded(outcome.keypoints, 2)
+        fields["keypoint_scores"] = rounded(outcome.keypoint_scores, 4)
+        fields["keypoint_names"] = outcome.keypoint_names
+    if outcome.crops is not None:
+        crops = [labelled(crop) for crop in outcome.crops]
+        fields["crop_model"] = outcome.crop_model
+        fields |= {f"crop_{name}": [crop[name] for crop in crops] for name in ("labels", "categories", "scores")}
+        if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
+            fields["crop_embeddings"] = embeddings
+    if outcome.track_ids is not None:
+        fields["track_ids"] = outcome.track_ids.tolist()
+    if outcome.counts is not None:
+        fields |= asdict(outcome.counts)
+        for event in fields["events"]:
+            if event["picture"] is None:  # only cameras have pictures
+                del event["picture"]
+    if outcome.reused:
+        fields["reused"] = True
+    return fields
+
+
+def _table(outcome: Detections) -> dict[str, Any]:
+    columns = ranked(outcome) | dict(zip(("x0", "y0", "x1", "y1"), outcome.boxes.T, strict=True))
+    if outcome.track_ids is not None:
+        columns["track_id"] = outcome.track_ids
+    if outcome.crops is not None:
+        if all(crop.categories for crop in outcome.crops):  # a model may give only embeddings
+            columns["crop_category"] = np.array([crop.categories[0] for crop in outcome.crops], np.str_)
+            columns["crop_score"] = np.array([crop.scores[0] for crop in outcome.crops], np.float32)
+        if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
+            columns["crop_embedding"] = embeddings
+    if outcome.rles is not None:
+        columns["area"] = np.array([rle.area(counts) for counts in outcome.rles], np.int64)
+    if outcome.keypoints is not None and outcome.keypoint_scores is not None:
+        columns |= {"keypoints": list(outcome.keypoints), "keypoint_scores": list(outcome.keypoint_scores)}
+    return columns
+
+
+def _draw(outcome: Detections, image: Image.Image, legend: Legend | None) -> Image.Image:
+    if legend is not None:
+        legend.colors = colors_by_name(outcome.categories, legend.colors)
+    height, width = outcome.image_size
+    scale = np.array([image.width / max(width, 1), image.height / max(height, 1)], np.float32)
+    rles, keypoints = outcome.rles, None
+    if outcome.keypoints is not None:
+        keypoints = outcome.keypoints * np.append(scale, np.float32(1))
+    return render.draw_detections(
+        image,
+        outcome.boxes * np.tile(scale, 2),
+        outcome.categories,
+        outcome.scores,
+        (lambda index: sampled(rle.decode(rles[index], height, width), image.size)) if rles else None,
+        keypoints,
+        outcome.keypoint_scores,
+        outcome.track_ids,
+        legend.colors if legend else None,
+        [f"{crop.categories[0]} {crop.scores[0]:.0%}" for crop in outcome.crops or () if crop.categories],
+    )
+
+
+def _summary(outcome: Detections) -> str:
+    return ", ".join(f"{count} {name}" for name, count in Counter(outcome.categories).items()) or "no object"
+
+
+KIND: Final = OutcomeKind(
+    Detections,
+    ("detect",),
+    ("image_size", "boxes", "labels", "categories", "scores"),
+    _record,
+    _table,
+    _draw,
+    _summary,
+    encode=lambda outcome, task: outcome.to_proto(task.detect.mask_encoding),
+)

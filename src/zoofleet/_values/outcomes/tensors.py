@@ -1,0 +1,130 @@
+"""The output tensors of a model that Zoofleet does not decode."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+import numpy as np
+
+from zoofleet._values.outcomes.base import (
+    Float32,
+    OutcomeKind,
+    Viewable,
+)
+from zoofleet.errors import DataLossError, InvalidArgumentError
+from zoofleet.v1 import vision_pb2
+
+_PLACEMENT: Final = ("input_size", "content_size", "offset")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Tensors(Viewable):
+    """A model's outputs for one image, and where the image lay in the model's input. Index it by an output's name.
+
+    Attributes:
+        outputs: float32 arrays by name, without the batch axis.
+        image_size: (H, W) of the original image.
+        input_size: (h, w) of the model's input.
+        content_size: the height and width to which the image was resized.
+        offset: the row and column of the input at which the resized image begins. Negative for a crop.
+    """
+
+    field: ClassVar = "tensors"
+
+    outputs: Mapping[str, Float32]
+    image_size: tuple[int, int]
+    input_size: tuple[int, int]
+    content_size: tuple[int, int]
+    offset: tuple[int, int]
+
+    def __getitem__(self, name: str) -> Float32:
+        """Return an output, or raise KeyError."""
+        return self.outputs[name]
+
+    def to_image(self, points: Any) -> Float32:
+        """Map points (..., 2), as x and y in pixels of the input, to pixels of the original image. None is clipped."""
+        scale = np.divide(self.image_size, self.content_size)[::-1]
+        return np.asarray(np.subtract(points, self.offset[::-1]) * scale, np.float32)
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any]) -> Tensors:
+        """Make one from a line of JSON Lines, or from a row of a Parquet file or a Delta table.
+
+        Raises:
+            InvalidArgumentError: the record has no tensors, such as that of a failed item.
+        """
+        if record.get("output_tensors") is None:
+            raise InvalidArgumentError(f"the record has no output_tensors; its error is {record.get('error')!r:.300}")
+        outputs = {
+            each["name"]: np.array(each["values"], np.float32).reshape(tuple(each["shape"]))
+            for each in record["output_tensors"]
+        }
+        return cls(
+            outputs, *map(_pair, [record["image_size"], *(record["image_placement"][key] for key in _PLACEMENT)])
+        )
+
+    def to_proto(self) -> vision_pb2.Tensors:
+        """Return the message of the same name."""
+        proto = vision_pb2.Tensors(**{key: getattr(self, key) for key in ("image_size", *_PLACEMENT)})
+        for name, values in self.outputs.items():
+            proto.outputs.add(name=name, shape=values.shape, data=values.astype("<f4", copy=False).tobytes())
+        return proto
+
+    @classmethod
+    def from_proto(cls, proto: vision_pb2.Tensors) -> Tensors:
+        """Make one from the message of the same name.
+
+        Raises:
+            DataLossError: the data do not fit their shapes.
+        """
+        try:
+            outputs = {
+                each.name: np.frombuffer(each.data, "<f4").reshape(tuple(each.shape)).copy() for each in proto.outputs
+            }
+            return cls(outputs, *(_pair(getattr(proto, key)) for key in ("image_size", *_PLACEMENT)))
+        except ValueError as error:
+            raise DataLossError(f"the tensors do not fit their shapes: {error}") from None
+
+
+def _pair(values: Sequence[int]) -> tuple[int, int]:
+    rows, columns = values
+    return int(rows), int(columns)
+
+
+def _record(outcome: Tensors) -> dict[str, Any]:
+    return {
+        "task": "infer",
+        "image_size": outcome.image_size,
+        "image_placement": {key: getattr(outcome, key) for key in _PLACEMENT},
+        "output_tensors": [
+            {"name": name, "shape": values.shape, "values": values.ravel()} for name, values in outcome.outputs.items()
+        ],
+    }
+
+
+def _columns(pa: Any) -> dict[str, Any]:
+    sides = pa.list_(pa.int32())
+    tensor = pa.struct([("name", pa.string()), ("shape", sides), ("values", pa.list_(pa.float32()))])
+    return {"image_placement": pa.struct([(key, sides) for key in _PLACEMENT]), "output_tensors": pa.list_(tensor)}
+
+
+def _table(outcome: Tensors) -> dict[str, Any]:
+    return {"name": list(outcome.outputs), "tensor": list(outcome.outputs.values())}
+
+
+def _summary(outcome: Tensors) -> str:
+    return ", ".join(f"{name} {list(values.shape)}" for name, values in outcome.outputs.items())
+
+
+KIND: Final = OutcomeKind(
+    Tensors,
+    ("infer",),
+    ("image_size", "image_placement", "output_tensors"),
+    _record,
+    _table,
+    lambda _outcome, image, _legend: image.convert("RGB"),
+    _summary,
+    columns=_columns,
+)

@@ -135,7 +135,7 @@ class Scheduler:
         self._http: WebServer | None = None
         self._unready = "Redis has not answered yet"
         self._stopping = False
-        self._probes = ProbeServer(config.health_address, lambda: "stopping" if self._stopping else self._unready)
+        self._probes = ProbeServer(config.health_address, self._why_unready)
 
     @property
     def address(self) -> str:
@@ -248,7 +248,9 @@ class Scheduler:
             self._http = WebServer(
                 config,
                 config.http_address,
-                HttpApi(config, self._access, self._router, queue.weights, queue.counts.http_requests),
+                HttpApi(
+                    config, self._access, self._router, queue.weights, queue.counts.http_requests, self._why_unready
+                ),
                 "HTTP API",
                 connections=config.max_connections,
                 grace=config.shutdown_grace,
@@ -298,6 +300,9 @@ class Scheduler:
                 await self._set_health(answers)
                 serving = answers
             await asyncio.sleep(self._config.sweep_interval)
+
+    def _why_unready(self) -> str | None:
+        return "stopping" if self._stopping else self._unready
 
     async def _set_health(self, answers: bool) -> None:
         status: Any = health_pb2.HealthCheckResponse

@@ -99,6 +99,7 @@ class WeightsRegistry:
                 if kind_of(model) is TaskKind.CLASSIFY and weights.HasField("onnx"):
                     spec = spec_of(described(CustomWeights.from_proto(weights)))
                     check_embedding(spec, task.model, embed=task.classify.embed)
+                    task.classify.embed |= not spec.categories  # it has nothing else to give
                 labels_of(task.detect.categories, weights.categories, task.model)
                 raise_level(task, weights_level(weights.format))
                 task.model, task.model_name = weights.pinned_model, weights.model or task.model_name

@@ -41,11 +41,11 @@ class Kind:
 # fmt: off
 KINDS: Final = {
     "classify": Kind(("classification", "quantization"), "a classifier", "classification", "Classification", (16, 64),
-                     "onnx_classifier", ("logits", "probabilities", "embedding")),
+                     "onnx_classifier", ("logits", "probabilities", "embedding", "class-token")),
     "segment": Kind(("segmentation",), "a segmentation model", "segmentation", "Segmentation", (4, 16),
-                    "onnx_segmenter", ("label-map",), ("label_map", "label_maps", "png")),
+                    "onnx_segmenter", ("label-map", "final-labels"), ("label_map", "label_maps", "png")),
     "detect": Kind(("detection",), "a detector", "detection", "Detection", (4, 8),
-                   "onnx_detector", ("yolo", "yolo-final", "detr", "detr-sigmoid")),
+                   "onnx_detector", ("yolo", "yolox", "yolo-final", "yolo-rows", "rt-detr", "detr", "detr-sigmoid")),
     "classify_clip": Kind(("video",), "a video model", "clips", "Clips and flow", (2, 8)),
     "estimate_flow": Kind(("optical_flow",), "an optical flow model", "optical flow", "Clips and flow", (2, 4),
                           attachment=("flow", "flows", "flo"), media_count=2),

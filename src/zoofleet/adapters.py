@@ -177,7 +177,8 @@ def _result_keys(task: Task) -> list[str]:
     resolved, model, kind = resolve(task.to_proto())
     own = next(each.keys for each in OUTCOME_KINDS.values() if kind.field in each.tasks)
     keys = ["model", *(["model_name"] if model.is_custom else []), "task", "duration", *own]
-    if resolved.classify.embed or resolved.classify_clip.embed:
+    # An ONNX classifier without classes always gives its embedding.
+    if resolved.classify.embed or resolved.classify_clip.embed or model.builder == "onnx_classifier":
         keys.append("embedding")
     # An ONNX detector's name does not show whether it has masks or keypoints.
     if model.builder.startswith(("maskrcnn", "onnx_detector")):
@@ -186,7 +187,8 @@ def _result_keys(task: Task) -> list[str]:
         keys += ["keypoints", "keypoint_scores", "keypoint_names"]
     if resolved.detect.HasField("crop_task"):
         keys += ["crop_model", "crop_labels", "crop_categories", "crop_scores"]
-        keys += ["crop_embeddings"] if resolved.detect.crop_task.classify.embed else []
+        crop = resolved.detect.crop_task
+        keys += ["crop_embeddings"] if crop.classify.embed or crop.model.startswith("onnx_") else []
     return [*keys, "error"]
 
 

@@ -89,7 +89,8 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
                     notes = added.notes
                 elif model.is_onnx:
                     async with self._converting:
-                        added = await adding.add(folder, model, config, first.spec.category_ids, self._config)
+                        ids, proof_bytes = first.spec.category_ids, first.spec.proof_bytes
+                        added = await adding.add(folder, model, config, ids, self._config, proof_bytes)
                     measured, notes = None, added.notes
                 else:
                     async with self._converting:  # one at a time bounds the memory

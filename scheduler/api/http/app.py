@@ -8,7 +8,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -17,6 +17,7 @@ from google.rpc import code_pb2
 from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Scope, Send
 
+from zoofleet._catalog import RANDOM, ModelName, builders
 from zoofleet._formats.records import attachment_of, record_of
 from zoofleet._serving.auth.access import Access, current_caller
 from zoofleet._serving.auth.roles import Role
@@ -37,7 +38,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.api.http.bodies import Bodies
 from zoofleet.scheduler.api.http.openapi import description
 from zoofleet.scheduler.api.http.query import parse_query
-from zoofleet.scheduler.api.tenancy import worker_metadata
+from zoofleet.scheduler.api.tenancy import tenant_of_job, worker_metadata
 from zoofleet.scheduler.api.vision_proxy import complete, run_item
 from zoofleet.scheduler.api.web_server import PeerCheck, certificate_names
 from zoofleet.scheduler.config import SchedulerConfig
@@ -49,6 +50,8 @@ __all__ = ["HttpApi"]
 
 _PREDICT: Final = re.compile("/v1/models/([^/]+):predict")
 _OPENAPI: Final = "/openapi.json"
+_MODELS: Final = "/v1/models"
+_HEALTH: Final = "/healthz"
 _TRACEPARENT: Final = re.compile("[0-9a-f-]{55}")
 
 _CHUNK_BYTES: Final = 256 * 1024
@@ -78,7 +81,7 @@ class _Answer:
 
 
 class HttpApi:
-    """Serves `POST /v1/models/NAME:predict` and its OpenAPI description.
+    """Serves `POST /v1/models/NAME:predict`, the list of models, a health check and the OpenAPI description.
 
     Args:
         config: the scheduler's settings.
@@ -86,6 +89,7 @@ class HttpApi:
         router: chooses the workers.
         weights: resolves the names of custom weights.
         statuses: counts the requests by their status.
+        unready: returns why the scheduler is not ready, or nothing.
     """
 
     def __init__(
@@ -95,12 +99,14 @@ class HttpApi:
         router: Router,
         weights: WeightsRegistry,
         statuses: Counter[str],
+        unready: Callable[[], str | None],
     ) -> None:
         self._config = config
         self._access = access
         self._router = router
         self._weights = weights
         self._statuses = statuses
+        self._unready = unready
         self._peers = PeerCheck(config, config.http_address or "")
         self._bodies = Bodies(config)
 
@@ -125,16 +131,30 @@ class HttpApi:
         await self._check(request)
         path = request.scope["path"]
         predict = _PREDICT.fullmatch(path)
-        if predict is None and path != _OPENAPI:
-            raise NotFoundError(f"no route {path[:200]!r}; accepted: POST /v1/models/NAME:predict, GET {_OPENAPI}")
-        method, route, role = ("POST", "predict", Role.SUBMIT) if predict else ("GET", _OPENAPI, Role.READ)
+        if path == _HEALTH and request.method in ("GET", "HEAD"):  # load balancers send no credentials
+            return (
+                _Answer(503, _json({"status": "unavailable"}))
+                if self._unready()
+                else _Answer(200, _json({"status": "ok"}))
+            )
+        if predict is None and path not in (_MODELS, _HEALTH, _OPENAPI):
+            accepted = f"POST /v1/models/NAME:predict, GET {_MODELS}, {_HEALTH} or {_OPENAPI}"
+            raise NotFoundError(f"no route {path[:200]!r}; accepted: {accepted}")
+        method, route, role = ("POST", "predict", Role.SUBMIT) if predict else ("GET", path, Role.READ)
         if request.method != method:
             wrong = InvalidArgumentError(f"the method is {request.method[:20]}; accepted: {method}")
             return replace(_failure(wrong), status=405, headers={"allow": method})
         await stack.enter_async_context(self._admitted(request, route, role))
+        if path == _MODELS:
+            return await self._models()
         if predict is None:
             return _Answer(200, _json(description(authenticates=self._access is not None)))
         return await self._predict(request, predict[1], stack)
+
+    async def _models(self) -> _Answer:
+        names = [*sorted(builders()), *sorted(await self._weights.names(tenant_of_job("") or "default"))]
+        tasks = {name: kinds.kind_of(ModelName(name.partition("@")[0], RANDOM)).field for name in names}
+        return _Answer(200, _json({"models": [{"model": name, "task": task} for name, task in tasks.items()]}))
 
     async def _check(self, request: Request) -> None:
         # Any web page can post a form here, and browsers attach client certificates. They send Origin with every POST.

@@ -54,13 +54,24 @@ def description(*, authenticates: bool) -> _Json:
     }
     error = {"type": "object", "required": ["type", "message"], "properties": {"type": _TEXT, "message": _TEXT}}
     failure = {"type": "object", "required": ["error"], "properties": {"item": _TEXT, "model": _TEXT, "error": error}}
+    models = _list({"type": "object", "properties": {"model": _TEXT, "task": _TEXT}})
+    listing = _response("The zoo's builders and the caller's custom weights.", "Models")
+    health = {"200": {"description": "The scheduler is ready."}, "503": {"description": "It is not."}}
     return {
         "openapi": "3.0.3",
         "info": {"title": "Zoofleet", "version": "v1"},
-        "paths": {"/v1/models/{model}:predict": {"post": operation}},
+        "paths": {
+            "/v1/models/{model}:predict": {"post": operation},
+            "/v1/models": {"get": {"operationId": "listModels", "responses": {"200": listing}}},
+            "/healthz": {"get": {"operationId": "checkHealth", "security": [], "responses": health}},
+        },
         "security": [{"token": []}] if authenticates else [],
         "components": {
-            "schemas": {"Record": _record(), "Failure": failure},
+            "schemas": {
+                "Record": _record(),
+                "Failure": failure,
+                "Models": {"type": "object", "properties": {"models": models}},
+            },
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }

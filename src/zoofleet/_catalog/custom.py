@@ -30,11 +30,11 @@ __all__ = [
     "check_format",
 ]
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 """The newest stored format of custom weights. Increase it for any change that an older version would misread.
 
 Formats 1 to 3 hold a state dict: 2 adds INT8 calibration, and 3 further recipes. Format 4 holds an ONNX file as the
-uint8 tensor `graph`.
+uint8 tensor `graph`, and 5 adds conventions, resize modes and interpolations for it.
 """
 
 LINEAR_HEAD: Final = "linear_head"
@@ -63,17 +63,22 @@ _APPLICABLE: Final = {
 _MODES: Final = {"interpolation": ("bilinear", "bicubic"), "resize_mode": ("shorter-side", "squash")}
 _ONNX_APPLICABLE: Final = (*_RESIZING, "resize_size", "max_size", *_COLORS, "bgr", "floor_crop", "stride")
 _ONNX_MODES: Final = {
-    "interpolation": (*_MODES["interpolation"], "bilinear-opencv"),
-    "resize_mode": (*_MODES["resize_mode"], "center-crop", "letterbox"),
+    "interpolation": (*_MODES["interpolation"], "bilinear-opencv", "nearest", "lanczos"),
+    "resize_mode": (*_MODES["resize_mode"], "center-crop", "letterbox", "top-left", "nearest-scale"),
 }
 _ONNX_ONLY_WITH: Final = {
-    "input_width": ("squash", "center-crop", "letterbox"),
+    "input_width": ("squash", "center-crop", "letterbox", "top-left", "nearest-scale"),
     "resize_size": ("squash", "center-crop"),
     "floor_crop": ("squash", "center-crop"),
     "max_size": ("shorter-side",),
-    "stride": ("letterbox",),
+    "stride": ("letterbox", "shorter-side", "nearest-scale"),
 }
 _MAX_STRIDE: Final = 256
+_FORMAT_4: Final = frozenset(
+    "logits probabilities embedding label-map yolo yolo-final detr detr-sigmoid squash center-crop shorter-side "  # noqa: SIM905
+    "letterbox bilinear bicubic bilinear-opencv".split()
+)
+"""The conventions, resize modes and interpolations of format 4."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,20 +93,22 @@ class Preprocessing:
         mean: the mean of R, G and B, or one for all three, for pixel values in [0, 1].
         std: the standard deviation of R, G and B, or one for all three.
         interpolation: `bilinear` or `bicubic`, as in Pillow. An ONNX model also accepts `bilinear-opencv`, which does
-            not antialias.
+            not antialias, `nearest` and `lanczos`.
         anchor_sizes: a detector's anchor sizes in pixels, one group per feature map. A single group is spread over the
             maps if the builder has one size per map, and otherwise used for every map.
         aspect_ratios: a detector's anchor aspect ratios (height / width), for every feature map.
         resize_mode: `shorter-side` keeps the aspect ratio. `squash` resizes to `input_size` x `input_size` without a
             crop, like `Resize((224, 224))`. With `resize_size`, it resizes to that square and then crops. An ONNX model
             also accepts `center-crop` and `letterbox` (centered, gray 114), and never crops with `shorter-side`.
+            Its `top-left` is a letterbox in that corner. Its `nearest-scale` keeps the aspect ratio, and brings the
+            side that needs the smaller change to the input size.
         input_width: in pixels, the width of a squashed input that is not square. `input_size` is then its height.
         grayscale: converts images to grayscale first. Implied by a checkpoint whose first layer has one channel.
         bgr: an ONNX model takes its channels in the order B, G, R. `mean` and `std` are still given as R, G, B.
         floor_crop: an ONNX model's center crop between two pixels begins at the lower one, as in transformers, instead
             of the even one.
         stride: in pixels. An ONNX model's `letterbox` pads each side to a multiple of this, instead of to the whole
-            input size.
+            input size. `shorter-side` rounds each side down to a multiple, and `nearest-scale` to the nearest one.
     """
 
     input_size: int | None = None
@@ -123,6 +130,11 @@ class Preprocessing:
     def from_dict(cls, fields: Mapping[str, Any]) -> Preprocessing:
         """Return the overrides that `given` returned, after a round trip through JSON."""
         return cls(**{name: _tuples(value) for name, value in fields.items()})
+
+    @property
+    def has_dynamic_size(self) -> bool:
+        """Whether the size of an ONNX model's input depends on the image."""
+        return self.resize_mode in ("shorter-side", "nearest-scale") or bool(self.stride)
 
     def given(self) -> dict[str, Any]:
         """Return the fields that are set."""
@@ -278,7 +290,10 @@ class CustomConfig:
     def format(self) -> int:
         """The oldest format that can store this config."""
         if self.onnx is not None:
-            return 4
+            given = self.preprocessing
+            has_new_stride = given.stride and given.resize_mode != "letterbox"
+            words = filter(None, (self.onnx.outputs, given.resize_mode, given.interpolation))
+            return 4 if _FORMAT_4.issuperset(words) and not has_new_stride else 5
         has_new_input = self.preprocessing.resize_mode or self.preprocessing.grayscale
         if self.category_ids or self.activation or has_new_input or LINEAR_HEAD in self.arguments:
             return 3

@@ -10,13 +10,28 @@ from typing import Any, Final
 from zoofleet._kinds import KINDS
 from zoofleet.errors import InvalidArgumentError
 
-__all__ = ["CONVENTIONS", "MAX_TENSORS", "YOLO_CONVENTIONS", "OnnxGraph", "OnnxRecipe", "from_fields"]
+__all__ = [
+    "CONVENTIONS",
+    "MAX_TENSORS",
+    "PROOF_FILE",
+    "WITHOUT_CLASSES",
+    "YOLO_CONVENTIONS",
+    "OnnxGraph",
+    "OnnxRecipe",
+    "from_fields",
+]
 
 CONVENTIONS: Final = {kind.catalog_tasks[0]: kind.conventions for kind in KINDS.values() if kind.onnx_builder}
 """The values of `OnnxRecipe.outputs`, by the builder's task."""
 
 MAX_TENSORS: Final = 64
-YOLO_CONVENTIONS: Final = ("yolo", "yolo-final")
+YOLO_CONVENTIONS: Final = ("yolo", "yolox", "yolo-final", "yolo-rows", "rt-detr")
+"""The conventions that need categories, because their shapes do not show the number of classes."""
+
+WITHOUT_CLASSES: Final = ("embedding", "class-token", "tensors")
+
+PROOF_FILE: Final = "proof.safetensors"
+"""The file next to an exported `model.onnx` that holds its library's inputs and answers."""
 
 _MAX_OUTPUTS: Final = {"detection": 2, "tensors": MAX_TENSORS}
 _MAX_KEYPOINTS: Final = 1000
@@ -27,12 +42,11 @@ _MAX_CHARACTERS: Final = 256
 class OnnxRecipe:
     """What the outputs of an ONNX model mean.
 
-    Shapes: N images, C classes, D features, A anchors, Q queries.
-
     Attributes:
-        outputs: the convention. For `onnx_classifier`: `logits` (N, C), `probabilities` (N, C) or `embedding` (N, D).
-            For `onnx_segmenter`: `label-map` (N, C, h, w). For `onnx_detector`: `yolo` (N, 4 + C, A), `yolo-final`
-            (N, Q, 6), `detr` (N, Q, C + 1) with (N, Q, 4), or `detr-sigmoid` (N, Q, C) with (N, Q, 4).
+        outputs: the convention. For `onnx_classifier`: `logits`, `probabilities`, `embedding` or `class-token`. For
+            `onnx_segmenter`: `label-map` or `final-labels`. For `onnx_detector`: `yolo`, `yolox`, `yolo-final`,
+            `yolo-rows`, `rt-detr`, `detr` or `detr-sigmoid`. For `onnx_tensors`: `tensors`. An added model has the
+            convention of its adapted graph.
         output_names: the outputs to read, if their shapes do not identify them. DETR's logits come before its boxes,
             and YOLO's detections before its mask prototypes.
         embedding_name: the tensor (N, D) that is a classifier's embedding. Empty for the last linear layer's input.

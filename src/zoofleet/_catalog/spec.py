@@ -62,8 +62,6 @@ def check_embedding(spec: ModelSpec, model: str, *, embed: bool) -> None:
     """Raise InvalidArgumentError if a classification task asks for what its model cannot give."""
     if embed and not spec.has_embedding:
         raise InvalidArgumentError(f"{model} has no embedding; add it again with embedding_name", "embed")
-    if not embed and not spec.categories:
-        raise InvalidArgumentError(f"{model} gives only embeddings; set embed (--embed)", "embed")
 
 
 def _of_onnx(model: ModelName) -> ModelSpec:
@@ -72,7 +70,7 @@ def _of_onnx(model: ModelName) -> ModelSpec:
         return ModelSpec("onnx", categories(model), (), False, False, None, 0)
     given = config.preprocessing
     size = None
-    if given.input_size and given.resize_mode != "shorter-side" and not given.stride:
+    if given.input_size and not given.has_dynamic_size:
         size = given.input_size, given.input_width or given.input_size
     return ModelSpec(
         source="onnx",

@@ -16,7 +16,7 @@ from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.options import Address, complete_model, local_path
-from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, print_weights, quantize, remove
+from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, export, print_weights, quantize, remove
 from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
@@ -224,6 +224,7 @@ def _show_onnx_models(builder: str, weights: Sequence[CustomWeights], as_json: b
         print_weights(each)
 
 
+app.command()(export)
 app.command()(add)
 app.command()(quantize)
 app.command("delete")(remove)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
@@ -10,6 +12,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import escape, gib, stderr, stdout
 from zoofleet._cli.options import Address
+from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError, ZoofleetError
 
@@ -101,7 +104,8 @@ def add(
         _override(
             "--resize-mode",
             "MODE",
-            "shorter-side, or squash to resize to --input-size without a crop. ONNX: also center-crop or letterbox.",
+            "shorter-side, or squash to resize to --input-size without a crop. ONNX: also center-crop, letterbox, "
+            "top-left or nearest-scale.",
         ),
     ] = "",
     input_width: Annotated[
@@ -120,7 +124,10 @@ def add(
     mean: Annotated[str, _override("--mean", "R,G,B", "Normalization mean, for pixel values from 0 to 1.")] = "",
     std: Annotated[str, _override("--std", "R,G,B", "Normalization standard deviation.")] = "",
     interpolation: Annotated[
-        str, _override("--interpolation", "MODE", "bilinear or bicubic. For ONNX, also bilinear-opencv.")
+        str,
+        _override(
+            "--interpolation", "MODE", "bilinear or bicubic. For ONNX, also bilinear-opencv, nearest or lanczos."
+        ),
     ] = "",
     anchor_sizes: Annotated[
         list[str] | None,
@@ -132,7 +139,7 @@ def add(
         _override(
             "--outputs",
             "LAYOUT",
-            "logits, probabilities, embedding, label-map, yolo, yolo-final, detr or detr-sigmoid.",
+            f"One of {', '.join(each for kind in KINDS.values() for each in kind.conventions)}.",
             _ONNX,
         ),
     ] = "",
@@ -145,6 +152,9 @@ def add(
     keypoint_shape: Annotated[
         str, _override("--keypoint-shape", "COUNT,VALUES", "The keypoints of a YOLO pose model, such as 17,3.", _ONNX)
     ] = "",
+    no_verify: Annotated[
+        bool, _override("--no-verify", "", "Add an export even if it differs from its library's answers.", _ONNX)
+    ] = False,
     tenant: Tenant = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
@@ -181,10 +191,25 @@ def add(
             select=select,
             drop_unused=drop_unused,
             onnx=None if recipe == OnnxRecipe() else recipe,
+            verify=not no_verify,
             tenant=tenant,
             on_progress=_Stages(bars).show,
         )
     print_weights(weights)
+
+
+def export(
+    source: Annotated[
+        str, typer.Argument(metavar="SOURCE", help="A model of transformers or timm: hf://OWNER/REPO, or a folder.")
+    ],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new or empty folder, or an earlier export.")],
+) -> None:
+    """Export a model to ONNX, with its library's answers for 'models add' to verify. Needs that library and torch."""
+    from zoofleet._export import export_model
+
+    builder = export_model(source, folder)
+    command = f"zoofleet models add {builder}@NAME {shlex.quote(str(folder))}"
+    stdout().print(f"Exported {escape(source)}. Add it with: {escape(command)}", soft_wrap=True)
 
 
 def quantize(
@@ -347,7 +372,11 @@ def _onnx_input(steps: Preprocessing) -> str:
     if steps.resize_mode == "shorter-side":
         size = f"{steps.input_size}" + (f", longer side at most {steps.max_size}" if steps.max_size else "")
     size += f" after resizing to {steps.resize_size}" if steps.resize_size else ""
-    size += f", padded to a multiple of {steps.stride}" if steps.stride else ""
+    size += (
+        f", {'padded' if steps.resize_mode == 'letterbox' else 'rounded'} to a multiple of {steps.stride}"
+        if steps.stride
+        else ""
+    )
     channels = "grayscale" if steps.grayscale else "BGR" if steps.bgr else "RGB"
     mean, std = (
         ",".join(f"{x:.4g}" for x in each[: 1 if len(set(each)) == 1 else 3]) for each in (steps.mean, steps.std)

@@ -107,7 +107,7 @@ def _described(path: Path, repo: str, config: Any) -> Checkpoint:
     unsupported |= {"crop_mode": mode} if mode not in ("center", "squash") else {}
     unsupported |= {"input_size": timm["input_size"]} if height != width and not is_stretched else {}
     labels = Labels()
-    if names := config.get("label_names") or config.get("labels"):
+    if names := config.get("label_names") or config.get("labels") or timm.get("label_names"):
         labels = read_labels({"label_names": names})
     elif repo.startswith("timm/") and "in1k" in repo.rpartition(".")[2] and config.get("num_classes") == 1000:
         # Only timm's own repositories: a fine-tuned copy keeps the tag of the model that it began with.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import shutil
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -73,6 +74,7 @@ class WeightsCalls(Connection):
         select: str = "",
         drop_unused: bool = False,
         onnx: OnnxRecipe | None = None,
+        verify: bool = True,
         tenant: str = "",
         on_progress: _Progress | None = None,
     ) -> CustomWeights:
@@ -83,7 +85,7 @@ class WeightsCalls(Connection):
 
         Args:
             model: a float builder and a lowercase name, such as `resnet18@parts`. The builders of ONNX files are
-                `onnx_classifier`, `onnx_detector` and `onnx_segmenter`.
+                `onnx_classifier`, `onnx_detector`, `onnx_segmenter` and `onnx_tensors`.
             source: a safetensors, `torch.save` or ONNX file: a path, a `file`, `http`, `https`, `s3`, `gs` or `az` URI,
                 or `hf://OWNER/REPO[@REVISION][/FILE]`. This client downloads it. A path may also be a folder with the
                 file and its JSON files, or the index of a sharded checkpoint.
@@ -99,6 +101,8 @@ class WeightsCalls(Connection):
             drop_unused: whether to ignore trained layers that the builder does not have, instead of refusing them.
             onnx: overrides for what an ONNX model's outputs mean. Ultralytics' metadata and the JSON files of
                 transformers and timm give this, the preprocessing and the class names.
+            verify: whether a model from `zoofleet models export` must give the answers in its proof. The notes of an
+                ONNX model say whether it was verified.
             tenant: the owner. Empty for the caller's own tenant, or `default`.
             on_progress: called with the stage (`downloading`, `waiting`, `uploading`, `converting` or `storing`), the
                 bytes done, and the total bytes or None. It may be called from another thread.
@@ -106,7 +110,8 @@ class WeightsCalls(Connection):
         Raises:
             InvalidWeightsError: the file is damaged, has NaN weights, is a pickled model, or does not fit the builder.
             InvalidArgumentError: the name, the categories or the preprocessing are not accepted, the checkpoint
-                needs `select` or `drop_unused`, or an ONNX model needs an option that its files do not give.
+                needs `select` or `drop_unused`, or an ONNX model needs an option that its files do not give, or
+                differs from its proof.
             NotFoundError: there is no such file, builder or `like` weight set.
             ResourceExhaustedError: the tenant's quota for weights is full.
             FailedPreconditionError: the cluster has no blob store, or no worker joined in time.
@@ -142,6 +147,9 @@ class WeightsCalls(Connection):
                 spec.onnx.CopyFrom(recipe_to_proto(found.recipe))
             checked_spec(spec)
             try:
+                if verify and found.proof:
+                    spec.proof_bytes = found.proof.stat().st_size
+                    path = await asyncio.to_thread(_joined, Path(folder) / "with-proof", path, found.proof)
                 with path.open("rb") as file, _needs_scheduler():
                     spec.size_bytes = os.fstat(file.fileno()).st_size
                     added = await self._add_weights(spec, file, report)
@@ -286,6 +294,14 @@ def _fetch_checkpoint(
         labels=given.labels if given.labels.names else checkpoint.labels,
         notes=checkpoint.notes,
     )
+
+
+def _joined(path: Path, *parts: Path) -> Path:
+    with path.open("wb") as whole:
+        for part in parts:
+            with part.open("rb") as file:
+                shutil.copyfileobj(file, whole)
+    return path
 
 
 def _write_images(

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from zoofleet._catalog import RANDOM, ModelName, all_builders
+from zoofleet._catalog import ONNX_BUILDERS, RANDOM, ModelName, all_builders
 from zoofleet._catalog.custom import (
     MAX_CALIBRATION_IMAGES,
     MAX_CATEGORIES,
@@ -18,7 +18,7 @@ from zoofleet._catalog.custom import (
     Preprocessing,
     Quantization,
 )
-from zoofleet._catalog.onnx_recipe import YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe, from_fields
+from zoofleet._catalog.onnx_recipe import WITHOUT_CLASSES, YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe, from_fields
 from zoofleet._wire.levels import check_known
 from zoofleet.errors import InvalidArgumentError, InvalidModelNameError, UnknownWeightsError
 from zoofleet.v1 import models_pb2
@@ -38,6 +38,7 @@ __all__ = [
 ]
 
 _MAX_NAME_CHARACTERS: Final = 256
+_MAX_PROOF_BYTES: Final = 256 * 1024 * 1024
 _CLASSIFIERS: Final = ("classification", "video")
 _BACKBONE_SETS: Final = ("IMAGENET1K_V1", "IMAGENET1K_V2")
 
@@ -189,17 +190,17 @@ def checked_spec(spec: models_pb2.WeightsSpec) -> tuple[ModelName, CustomConfig]
 def _checked_recipe(model: ModelName, spec: models_pb2.WeightsSpec) -> OnnxRecipe | None:
     """Return the recipe of an ONNX file, or None if the upload is a checkpoint or calibration images."""
     if not model.is_onnx or spec.HasField("calibration"):
-        if spec.HasField("onnx"):
+        if spec.HasField("onnx") or spec.proof_bytes:
             raise InvalidArgumentError(
-                f"onnx is set for {model}; accepted: only with the ONNX file of an onnx_classifier, onnx_detector or "
-                "onnx_segmenter",
-                "onnx",
+                f"onnx is set for {model}; accepted: only with an ONNX file, as {', '.join(ONNX_BUILDERS)}", "onnx"
             )
         return None
+    if spec.proof_bytes > (most := min(_MAX_PROOF_BYTES, spec.size_bytes)):
+        raise InvalidArgumentError(f"the proof has {spec.proof_bytes} bytes; accepted: at most {most}", "proof_bytes")
     recipe: OnnxRecipe = _dataclass(OnnxRecipe, spec.onnx)
     recipe.check(model.info.task)
     unused = ["like", "select", "drop_unused", *["activation"] * (recipe.outputs != "logits")]
-    unused += ["categories"] * (recipe.outputs == "embedding") + ["keypoint_names"] * (not recipe.keypoint_shape)
+    unused += ["categories"] * (recipe.outputs in WITHOUT_CLASSES) + ["keypoint_names"] * (not recipe.keypoint_shape)
     for name in unused:
         if getattr(spec, name):
             raise InvalidArgumentError(
@@ -217,7 +218,7 @@ def _onnx_preprocessing(given: Preprocessing, recipe: OnnxRecipe, task: str) -> 
     """Check the preprocessing of an ONNX model, and fill in what its convention implies."""
     given.check_onnx(task)
     is_yolo = recipe.outputs in YOLO_CONVENTIONS
-    if not (is_yolo or (given.mean and given.std)):
+    if not ((is_yolo and recipe.outputs != "yolox") or (given.mean and given.std)):
         raise InvalidArgumentError(
             "an ONNX model needs the mean and std that it was trained with (--mean, --std); for pixel values from 0 to "
             "1, they are 0 and 1",

@@ -543,10 +543,13 @@ class Preprocessing(message.Message):
     max_size: builtins.int
     """In pixels: the maximum longer side after a detector has resized an image."""
     interpolation: builtins.str
-    """`bilinear` or `bicubic`, as in Pillow. An ONNX model also accepts `bilinear-opencv`, which does not antialias."""
+    """`bilinear` or `bicubic`, as in Pillow. An ONNX model also accepts `bilinear-opencv`, which does not antialias,
+    `nearest` and `lanczos`.
+    """
     resize_mode: builtins.str
     """`shorter-side` keeps the aspect ratio. `squash` resizes to a fixed size, and crops only if `resize_size` is set.
-    An ONNX model also accepts `center-crop` and `letterbox`, and never crops with `shorter-side`.
+    An ONNX model also accepts `center-crop`, `letterbox`, `top-left` and `nearest-scale`, and never crops with
+    `shorter-side`.
     """
     input_width: builtins.int
     """In pixels: the width of a squashed input that is not square. `input_size` is then its height."""
@@ -557,7 +560,9 @@ class Preprocessing(message.Message):
     floor_crop: builtins.bool
     """ONNX only: a center crop between two pixels begins at the lower one, as in transformers, instead of the even one."""
     stride: builtins.int
-    """ONNX only, in pixels: `letterbox` pads each side to a multiple of this, instead of to the whole input size."""
+    """ONNX only, in pixels: `letterbox` pads each side to a multiple of this, instead of to the whole input size.
+    `shorter-side` rounds each side down to a multiple, and `nearest-scale` to the nearest one.
+    """
     @builtins.property
     def mean(self) -> containers.RepeatedScalarFieldContainer[builtins.float]:
         """The mean of R, G and B, for pixel values from 0 to 1."""
@@ -621,7 +626,7 @@ class Preprocessing(message.Message):
 
 @typing.final
 class OnnxRecipe(message.Message):
-    """What the outputs of an ONNX model mean. Shapes: N images, C classes, D features, A anchors, Q queries."""
+    """What the outputs of an ONNX model mean."""
 
     DESCRIPTOR: descriptor.Descriptor
 
@@ -631,9 +636,9 @@ class OnnxRecipe(message.Message):
     KEYPOINT_SHAPE_FIELD_NUMBER: builtins.int
     LICENSE_FIELD_NUMBER: builtins.int
     outputs: builtins.str
-    """For `onnx_classifier`: `logits` (N, C), `probabilities` (N, C) or `embedding` (N, D). For `onnx_segmenter`:
-    `label-map` (N, C, h, w). For `onnx_detector`: `yolo` (N, 4 + C, A), `yolo-final` (N, Q, 6), `detr` (N, Q, C + 1)
-    with (N, Q, 4), or `detr-sigmoid` (N, Q, C) with (N, Q, 4).
+    """For `onnx_classifier`: `logits`, `probabilities`, `embedding` or `class-token`. For `onnx_segmenter`: `label-map` or
+    `final-labels`. For `onnx_detector`: `yolo`, `yolox`, `yolo-final`, `yolo-rows`, `rt-detr`, `detr` or
+    `detr-sigmoid`. For `onnx_tensors`: `tensors`. An added model has the convention of its adapted graph.
     """
     embedding_name: builtins.str
     """The tensor (N, D) that is a classifier's embedding. Empty for the last linear layer's input."""
@@ -719,6 +724,7 @@ class WeightsSpec(message.Message):
     DROP_UNUSED_FIELD_NUMBER: builtins.int
     ACTIVATION_FIELD_NUMBER: builtins.int
     ONNX_FIELD_NUMBER: builtins.int
+    PROOF_BYTES_FIELD_NUMBER: builtins.int
     model: builtins.str
     """A float builder and a name of up to 63 of a-z, 0-9, `.`, `_` and `-`, such as `resnet18@parts`."""
     tenant: builtins.str
@@ -735,6 +741,10 @@ class WeightsSpec(message.Message):
     """Allows ignoring layers that the builder does not have. Auxiliary heads are always dropped."""
     activation: builtins.str
     """How a classifier's logits become scores: `softmax`, or `sigmoid` for a multi-label model. Empty to infer it."""
+    proof_bytes: builtins.int
+    """With `onnx`: the upload ends with this many bytes of a `proof.safetensors` from `zoofleet models export`, which
+    count toward `size_bytes`. The model is refused unless it gives the proof's answers. At most 256 MiB.
+    """
     @builtins.property
     def categories(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
         """The class names in label order, with or without the background. Empty to number the classes."""
@@ -759,7 +769,7 @@ class WeightsSpec(message.Message):
 
     @builtins.property
     def onnx(self) -> OnnxRecipe:
-        """Required for the builders `onnx_classifier`, `onnx_detector` and `onnx_segmenter`, which also need
+        """Required for the builders whose names begin with `onnx_`, which also need
         `preprocessing.resize_mode` and, except for YOLO, `mean` and `std`. Label 0 is a class like any other.
         """
 
@@ -779,10 +789,11 @@ class WeightsSpec(message.Message):
         drop_unused: builtins.bool = ...,
         activation: builtins.str = ...,
         onnx: OnnxRecipe | None = ...,
+        proof_bytes: builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["calibration", b"calibration", "onnx", b"onnx", "preprocessing", b"preprocessing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "drop_unused", b"drop_unused", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "onnx", b"onnx", "preprocessing", b"preprocessing", "select", b"select", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["activation", b"activation", "calibration", b"calibration", "categories", b"categories", "category_ids", b"category_ids", "drop_unused", b"drop_unused", "keypoint_names", b"keypoint_names", "like", b"like", "model", b"model", "onnx", b"onnx", "preprocessing", b"preprocessing", "proof_bytes", b"proof_bytes", "select", b"select", "size_bytes", b"size_bytes", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

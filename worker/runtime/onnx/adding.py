@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+import dataclasses
+import os
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -16,7 +18,7 @@ from torch import Tensor
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
-from zoofleet._catalog.onnx_recipe import YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe
+from zoofleet._catalog.onnx_recipe import PROOF_FILE, YOLO_CONVENTIONS, OnnxGraph, OnnxRecipe
 from zoofleet.errors import (
     DeadlineExceededError,
     InternalError,
@@ -28,10 +30,13 @@ from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.cache.weights_cache import FILE, METADATA_KEY
 from zoofleet.worker.runtime.children.child_main import UPLOAD
 from zoofleet.worker.runtime.images.pictures import drawn_pictures
+from zoofleet.worker.runtime.onnx.adaptation import Adaptation
 from zoofleet.worker.runtime.onnx.execution import TRIAL_SIZE, run_batch
 from zoofleet.worker.runtime.onnx.inputs import OnnxInput
-from zoofleet.worker.runtime.onnx.layouts import is_vector, layout_of
+from zoofleet.worker.runtime.onnx.layouts import is_vector, layout_of, numbered
 from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.onnx.proof import verify
+from zoofleet.worker.runtime.onnx.runners import onnx_runner
 from zoofleet.worker.runtime.onnx.stored import CHECKED, copy_graph
 from zoofleet.worker.runtime.weights.conversion import Child
 
@@ -48,6 +53,7 @@ _BATCH_TOLERANCE: Final = 0.05
 """How far an image's outputs may move in a batch, as a share of their distance from another image's."""
 
 _ROUNDING: Final = 1e-4
+_UNVERIFIED: Final = "unverified: the results were not compared with those of the model's library"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +71,9 @@ class Added:
     item_milliseconds: float
 
 
-async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], worker: WorkerConfig) -> Added:
+async def add(
+    folder: Path, model: ModelName, config: CustomConfig, ids: Sequence[int], worker: WorkerConfig, proof_bytes: int = 0
+) -> Added:
     """Convert `folder / UPLOAD` to `folder / FILE`.
 
     Args:
@@ -74,13 +82,15 @@ async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequenc
         config: what the user specified.
         ids: the ids of the config's categories, or empty.
         worker: the worker's settings.
+        proof_bytes: the size of the proof at the end of the upload. 0 if there is none.
 
     Raises:
         InvalidWeightsError: the file is no ONNX model, is not accepted, cannot be loaded, crashes or times out.
-        InvalidArgumentError: the recipe, categories or preprocessing do not fit the model.
+        InvalidArgumentError: the recipe, categories or preprocessing do not fit the model or its proof.
         ResourceExhaustedError: the file or the model's memory exceeds a limit.
     """
     recipe = config.onnx or OnnxRecipe()
+    await asyncio.to_thread(_split_proof, folder, proof_bytes)
     if (size := (folder / UPLOAD).stat().st_size) > _MAX_FILE_BYTES:
         raise ResourceExhaustedError(f"an ONNX file of {size} bytes; accepted: at most {_MAX_FILE_BYTES}")
     request = {
@@ -91,15 +101,46 @@ async def add(folder: Path, model: ModelName, config: CustomConfig, ids: Sequenc
     report = await child.run(folder, request, 5 * size, threads=1)
     if model.info.task != "classification" and list(ids) != list(range(len(ids))):
         config = replace(config, category_ids=tuple(ids))
-    config = replace(config, preprocessing=_with_input(config.preprocessing, report["shape"]))
+    given = config.preprocessing
+    given = replace(given, mean=(0.0,) * 3, std=(1.0,) * 3) if report["takes_bytes"] else given
+    config = replace(config, preprocessing=_with_input(given, report["shape"]))
     config.preprocessing.check_onnx(model.info.task)
-    proving = asyncio.create_task(asyncio.to_thread(_prove, folder, model, config, report, worker))
+    report["trial_size"] = OnnxInput(config.preprocessing).placement(*TRIAL_SIZE[::-1]).input_size
+    found = await _in_thread(_try, folder, model, config, report, worker, None)
+    if isinstance(found, Adaptation):
+        steps = dataclasses.asdict(found.steps)
+        await child.run(folder, request | {"steps": steps}, 5 * size, threads=1)
+        found = await _in_thread(_try, folder, model, config, report, worker, found)
+    added, config = found
+    note = _UNVERIFIED
+    if proof_bytes:
+        note = await _in_thread(_verify, folder, replace(model, custom=config), worker)
+    return replace(added, notes=[*report["notes"], *added.notes, note])
+
+
+def _split_proof(folder: Path, size: int) -> None:
+    if size:
+        with (folder / UPLOAD).open("r+b") as file:
+            end = file.seek(-size, os.SEEK_END)
+            (folder / PROOF_FILE).write_bytes(file.read())
+            file.truncate(end)
+
+
+async def _in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
+    running = asyncio.create_task(asyncio.to_thread(work, *arguments))
     try:
-        return await asyncio.shield(proving)
+        return await asyncio.shield(running)
     except (DeadlineExceededError, InternalError) as error:  # their codes would blame the call or the worker
         raise InvalidWeightsError(f"the model fails on a test picture: {error}") from None
     finally:
-        await asyncio.gather(proving, return_exceptions=True)  # or cancelled calls could pile up processes
+        await asyncio.gather(running, return_exceptions=True)  # or cancelled calls could pile up processes
+
+
+def _verify(folder: Path, model: ModelName, worker: WorkerConfig) -> str:
+    with contextlib.closing(
+        onnx_runner(model, folder / FILE, torch.device("cpu"), replace(worker, threads=1))
+    ) as runner:
+        return verify(folder / PROOF_FILE, runner)
 
 
 def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
@@ -108,9 +149,10 @@ def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
     if batch > _MAX_FIXED_BATCH:
         raise InvalidArgumentError(f"the model takes batches of {batch}; accepted: at most {_MAX_FIXED_BATCH}")
     fixed = f"the model takes only {width or 'any'} x {height or 'any'} pixels"
-    if (height or width) and (given.resize_mode == "shorter-side" or given.stride):
+    if (height or width) and given.has_dynamic_size:
+        cause = "stride" if given.resize_mode == "letterbox" else given.resize_mode
         raise InvalidArgumentError(
-            f"{fixed}, but {'stride' if given.stride else 'shorter-side'} gives other sizes; accepted: resize_mode "
+            f"{fixed}, but {cause} gives other sizes; accepted: resize_mode "
             "squash, center-crop, or letterbox without stride, or an export with a dynamic size",
             "resize_mode",
         )
@@ -119,7 +161,7 @@ def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
     columns = given.input_width or (width if height != width else 0) or rows
     if height not in (0, rows) or width not in (0, columns):
         raise InvalidArgumentError(f"the input size is {columns} x {rows}, but {fixed}", "input_size")
-    if given.stride and (rows % given.stride or columns % given.stride):
+    if given.resize_mode == "letterbox" and given.stride and (rows % given.stride or columns % given.stride):
         raise InvalidArgumentError(
             f"the input size (--input-size) is {columns} x {rows}; accepted: multiples of the stride, {given.stride}",
             "input_size",
@@ -133,7 +175,10 @@ def _with_input(given: Preprocessing, shape: Sequence[int]) -> Preprocessing:
     return replace(given, input_size=rows, input_width=input_width, grayscale=given.grayscale or channels == 1)
 
 
-def _prove(folder: Path, model: ModelName, config: CustomConfig, report: Any, worker: WorkerConfig) -> Added:
+def _try(
+    folder: Path, model: ModelName, config: CustomConfig, report: Any, worker: WorkerConfig, applied: Adaptation | None
+) -> tuple[Added, CustomConfig] | Adaptation:
+    """Run the checked graph and store it, unless it first needs the steps of the adaptation that is returned."""
     try:
         process = ModelProcess(str(model), folder / CHECKED, torch.device("cpu"), replace(worker, threads=1))
     except InvalidWeightsError as error:
@@ -142,11 +187,14 @@ def _prove(folder: Path, model: ModelName, config: CustomConfig, report: Any, wo
         ) from None
     with contextlib.closing(process):
         trial = _Trial(process, config, report)
-        config = trial.verified()
+        adaptation = applied or trial.adaptation()
+        if adaptation.steps.nodes and not applied:
+            return adaptation
+        config = trial.verified(adaptation)
     if worker.on_cuda and not process.has_cuda:
         trial.notes.append("this GPU worker runs ONNX models on its CPU, because it lacks the package onnxruntime-gpu")
     copy_graph(folder / CHECKED, folder / FILE, {METADATA_KEY: config.to_json()})
-    return Added(trial.notes, trial.memory_bytes, 1000 * trial.seconds)
+    return Added([*adaptation.notes, *trial.notes], trial.memory_bytes, 1000 * trial.seconds), config
 
 
 class _Trial:
@@ -162,17 +210,26 @@ class _Trial:
         self._input = OnnxInput(config.preprocessing)
         self._fixed_batch: int = report["shape"][0]
 
-    def verified(self) -> CustomConfig:
-        """Return the config with all that the runs have shown."""
-        config, recipe = self._config, self._config.onnx or OnnxRecipe()
-        pictures = list(islice(drawn_pictures(1, TRIAL_SIZE), 2))
-        own, embeddings = self._report["outputs"], self._report["embeddings"]
+    def adaptation(self) -> Adaptation:
+        """Return the changes that the graph's outputs need."""
+        outputs = self._run([next(drawn_pictures(1, TRIAL_SIZE))], self._names(self._config.onnx or OnnxRecipe()))
+        return Adaptation(outputs, self._config, self._report)
+
+    def _names(self, recipe: OnnxRecipe) -> list[str]:
+        own: list[str] = self._report["outputs"]
         names = [name for name in own if name in recipe.output_names]
-        names = names if len(names) == len(recipe.output_names) > 0 else own
+        return names if len(names) == len(recipe.output_names) > 0 else own
+
+    def verified(self, adaptation: Adaptation) -> CustomConfig:
+        """Return the config with all that the runs have shown."""
+        config, recipe = adaptation.config, adaptation.config.onnx or OnnxRecipe()
+        self._fixed_batch = 1 if adaptation.is_single else self._fixed_batch
+        pictures = list(islice(drawn_pictures(1, TRIAL_SIZE), 2))
+        names, embeddings = self._names(recipe), self._report["embeddings"]
         first = self._run(pictures[:1], [*dict.fromkeys([*names, *embeddings.values()])])
         self.memory_bytes = self._process.host_bytes
         outputs = {name: first[name] for name in names}
-        if config.category_ids and recipe.outputs not in YOLO_CONVENTIONS:
+        if config.category_ids and recipe.outputs not in (*YOLO_CONVENTIONS, "final-labels"):
             config = self._with_ids_as_labels(
                 config, layout_of(outputs, recipe, replace(config, categories=())).classes
             )
@@ -186,14 +243,14 @@ class _Trial:
                     "its first axis"
                 )
         batch_size = self._batch_size(pictures, first, names)
-        if config.preprocessing.resize_mode == "shorter-side" or config.preprocessing.stride:
+        if config.preprocessing.has_dynamic_size:
             self._check_other_size(names)
         if layout.classes and not config.categories:
             self.notes.append("no categories were given, so the classes are numbered")
         shape, report = self._report["shape"], self._report
         return replace(
             config,
-            categories=config.categories or tuple(f"class_{label}" for label in range(layout.classes)),
+            categories=config.categories or numbered(layout.classes),
             keypoint_names=_keypoint_names(config.keypoint_names, recipe),
             activation="sigmoid" if config.activation == "sigmoid" else "",
             onnx=replace(recipe, output_names=layout.names, embedding_name=embedding),

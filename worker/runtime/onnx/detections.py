@@ -1,4 +1,4 @@
-"""Decodes one image's detections from the outputs of the four detector conventions.
+"""Decodes one image's detections from the outputs of the stored detector conventions.
 
 Shapes: C classes, A anchors, Q queries, K detections, E further values of a detection, h x w pixels of the input.
 """
@@ -62,7 +62,7 @@ def decode(convention: str, outputs: Sequence[Tensor], classes: int, size: tuple
         is_wanted &= torch.isin(found.labels, torch.tensor(limits.labels))
     found = found[is_wanted]
     found = found[found.scores.argsort(descending=True, stable=True)[:_MAX_CANDIDATES]]
-    if threshold := limits.nms_threshold or (_NMS_THRESHOLD if convention == "yolo" else None):
+    if threshold := limits.nms_threshold or (_NMS_THRESHOLD if convention in ("yolo", "yolo-rows") else None):
         found = found[batched_nms(found.boxes, found.scores, found.labels, threshold)]
     found = found[torch.arange(min(len(found.scores), limits.max_detections))]
     if len(unknown := found.labels[(found.labels < 0) | (found.labels >= classes)]):
@@ -110,6 +110,7 @@ def _in_pixels(boxes: Tensor, size: tuple[int, int]) -> Tensor:
 _DECODERS: Final[dict[str, Callable[[Sequence[Tensor], int, tuple[int, int], Limits], Found]]] = {
     "yolo": _yolo,
     "yolo-final": _yolo_final,
+    "yolo-rows": _yolo_final,
     "detr": _detr,
     "detr-sigmoid": _detr_sigmoid,
 }

@@ -1,4 +1,4 @@
-"""Checks that an uploaded ONNX file only computes on tensors, and describes its input.
+"""Checks that an uploaded ONNX file only computes on tensors, and adapts its interface.
 
 The file is untrusted, so this module runs as a child process with limited memory and time. It imports no torch.
 """
@@ -15,6 +15,9 @@ from onnx import AttributeProto, TensorProto
 
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
 from zoofleet.worker.runtime.children.child_main import UPLOAD, child_main
+from zoofleet.worker.runtime.onnx.endings import endings_of
+from zoofleet.worker.runtime.onnx.interface import adapt_inputs, adapt_outputs, opset_of
+from zoofleet.worker.runtime.onnx.steps import Steps
 from zoofleet.worker.runtime.onnx.stored import CHECKED, write_graph
 
 __all__ = ["OPERATORS", "checked_graph"]
@@ -38,7 +41,6 @@ OPERATORS: Final = frozenset(
 """The accepted operators of the default domain. None has a subgraph, reads a file, parses text or is random."""
 
 _DEFAULT_DOMAINS: Final = ("", "ai.onnx")
-_FLOATS: Final = (TensorProto.FLOAT, TensorProto.FLOAT16)
 _LINEAR: Final = ("Gemm", "MatMul")
 _AFTER_LINEAR: Final = frozenset(
     ("Add", "Cast", "DequantizeLinear", "Flatten", "Identity", "QuantizeLinear", "Reshape", "Sigmoid", "Softmax")
@@ -59,15 +61,27 @@ def checked_graph(data: bytes) -> onnx.ModelProto:
     graph = model.graph
     if not (model.ir_version and graph.node and graph.output):
         raise InvalidWeightsError("the file is not an ONNX model, or is truncated; export the model to ONNX")
+    _check_parts(model)
+    return model
+
+
+def _check_parts(model: onnx.ModelProto) -> None:
+    graph = model.graph
     others = {
         node.op_type if node.domain in _DEFAULT_DOMAINS else f"{node.domain}.{node.op_type}"
         for node in graph.node
         if node.domain not in _DEFAULT_DOMAINS or node.op_type not in OPERATORS
     }
     if others:
+        advice = "Export it without runtime optimizations"
+        if others & {"If", "Loop"}:
+            advice = (
+                "Add a torchvision detector as a checkpoint instead, such as fasterrcnn_resnet50_fpn@NAME. Other "
+                "models may export without control flow if all their sizes are fixed"
+            )
         raise InvalidWeightsError(
             f"the model uses the operators {_listed(sorted(others))}; accepted: the standard tensor operators, without "
-            "control flow or custom domains. Export it with a fixed image size, and without runtime optimizations"
+            f"control flow or custom domains. {advice}"
         )
     attributes = [attribute for node in graph.node for attribute in node.attribute]
     refused = {
@@ -86,7 +100,6 @@ def checked_graph(data: bytes) -> onnx.ModelProto:
                 f"the tensor {tensor.name[:80]!r} refers to another file; accepted: one self-contained file, as "
                 "'zoofleet models add' makes of a model and its external data"
             )
-    return model
 
 
 def _tensors(graph: onnx.GraphProto) -> Iterable[TensorProto]:
@@ -100,27 +113,6 @@ def _tensors(graph: onnx.GraphProto) -> Iterable[TensorProto]:
 def _listed(names: Iterable[str]) -> str:
     shown = [f"{name[:80]!r}" for name in names]
     return ", ".join(shown[:_LISTED]) + (f" and {len(shown) - _LISTED} more" if len(shown) > _LISTED else "")
-
-
-def _image_input(graph: onnx.GraphProto) -> list[int]:
-    """Return the shape (N, C, h, w) of the only input, with 0 for each dynamic axis."""
-    constants = {tensor.name for tensor in graph.initializer}
-    inputs = [value for value in graph.input if value.name not in constants]
-    if len(inputs) != 1:
-        raise InvalidArgumentError(
-            f"the model has {len(inputs)} inputs ({_listed(value.name for value in inputs)}); accepted: one, the "
-            "images. Export it with the images as its only argument"
-        )
-    tensor = inputs[0].type.tensor_type
-    shape = [max(axis.dim_value, 0) for axis in tensor.shape.dim] if tensor.HasField("shape") else [0] * 4
-    if len(shape) != 4 or shape[1] not in (0, 1, 3) or tensor.elem_type not in _FLOATS:
-        layout = ", with the channels last" if shape[3:] == [3] else ""
-        kind = TensorProto.DataType.Name(tensor.elem_type) if tensor.elem_type in TensorProto.DataType.values() else "?"
-        raise InvalidArgumentError(
-            f"the model's input is {kind.lower()} {tuple(size or 'any' for size in shape[:8])}{layout}; accepted: "
-            "float32 or float16 (N, 3, height, width) or (N, 1, height, width)"
-        )
-    return shape
 
 
 def _last_linear_input(graph: onnx.GraphProto, output: str) -> str:
@@ -138,10 +130,11 @@ def _last_linear_input(graph: onnx.GraphProto, output: str) -> str:
 
 
 def _check(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
-    """Check the upload, and write it with the possible embeddings as further outputs."""
+    """Check the upload, and write it adapted, with the possible embeddings as further outputs."""
     model = checked_graph((folder / UPLOAD).read_bytes())
     graph = model.graph
-    shape = _image_input(graph)
+    inputs = adapt_inputs(model)
+    endings = endings_of(model)
     outputs = [value.name for value in graph.output]
     embeddings = {}
     if given := request["embedding_name"]:
@@ -152,14 +145,20 @@ def _check(folder: Path, request: dict[str, Any]) -> dict[str, Any]:
         embeddings = {name: found for name in outputs[:_LISTED] if (found := _last_linear_input(graph, name))}
     for name in sorted(set(embeddings.values()).difference(outputs)):
         graph.output.add(name=name)
+    if steps := request.get("steps"):
+        adapt_outputs(model, Steps(**steps))
+    if steps or inputs["notes"]:
+        _check_parts(model)
     write_graph(folder / CHECKED, model.SerializeToString())
     return {
-        "shape": shape,
+        **inputs,
+        "endings": endings,
+        "has_top_k": any(node.op_type == "TopK" for node in graph.node),
         "outputs": outputs,
         "embeddings": embeddings,
         "has_nms": any(node.op_type == "NonMaxSuppression" for node in graph.node),
         "parameter_count": min(sum(math.prod(map(abs, tensor.dims[:8])) for tensor in _tensors(graph)), 1 << 62),
-        "opset": max((each.version for each in model.opset_import if each.domain in _DEFAULT_DOMAINS), default=0),
+        "opset": opset_of(model),
         "ir_version": model.ir_version,
     }
 

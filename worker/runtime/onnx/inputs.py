@@ -5,6 +5,8 @@ Shapes: H x W pixels of the original image, h x w of the input.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -80,7 +82,16 @@ class OnnxInput:
         size = side, given.input_width or side
         if given.resize_mode == "shorter-side":
             content = _by_shorter_side(height, width, side, given.max_size)
+            if given.stride:
+                content = _multiples(content, given.stride, math.floor)
             return Placement(image, content, content)
+        if given.resize_mode == "nearest-scale":
+            scale = min(size[0] / height, size[1] / width, key=lambda each: abs(1 - each))
+            content = _multiples((height * scale, width * scale), given.stride or 1, round)
+            return Placement(image, content, content)
+        if given.resize_mode == "top-left":
+            scale = min(size[0] / height, size[1] / width)
+            return Placement(image, size, _multiples((height * scale, width * scale), 1, math.floor))
         if given.resize_mode == "letterbox":
             scale = min(size[0] / height, size[1] / width)
             content = max(round(height * scale), 1), max(round(width * scale), 1)
@@ -121,10 +132,20 @@ class OnnxInput:
         if self.takes_yuv and (shrunk := resized_from_yuv(image, size, like_opencv=True)) is not None:
             return shrunk[:, crop[0] : crop[0] + crop[2], crop[1] : crop[1] + crop[3]]
         pixels, interpolation = pixels_of(image), self.preprocessing.interpolation
-        if interpolation != "bilinear-opencv":
+        if interpolation in ("bilinear", "bicubic"):
             return resize_bytes(pixels, size, crop, bicubic=interpolation == "bicubic")
         top, left, height, width = crop
-        return resize_like_opencv(pixels, size)[:, top : top + height, left : left + width]
+        if interpolation == "bilinear-opencv":
+            resized = resize_like_opencv(pixels, size)
+        else:
+            whole = Image.fromarray(pixels).resize(size[::-1], Image.Resampling[interpolation.upper()])
+            resized = torch.from_numpy(np.array(whole)).permute(2, 0, 1)
+        return resized[:, top : top + height, left : left + width]
+
+
+def _multiples(size: tuple[float, float], stride: int, rounded: Callable[[float], int]) -> tuple[int, int]:
+    height, width = (max(rounded(side / stride), 1) * stride for side in size)
+    return height, width
 
 
 def _by_shorter_side(height: int, width: int, side: int, max_size: int | None) -> tuple[int, int]:

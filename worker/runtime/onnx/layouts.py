@@ -17,15 +17,28 @@ from zoofleet._catalog.onnx_recipe import MAX_TENSORS, OnnxRecipe
 from zoofleet._wire.limits import MAX_TENSOR_BYTES
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 
-__all__ = ["Layout", "is_vector", "layout_of"]
+__all__ = [
+    "MAX_LABELS",
+    "Layout",
+    "check_tensor_bytes",
+    "chosen",
+    "detr_names",
+    "is_vector",
+    "layout_of",
+    "numbered",
+    "only",
+    "refusal",
+    "scores_name",
+    "within",
+    "yolo_parts",
+]
 
 _Outputs: TypeAlias = Mapping[str, Tensor]
 
-_MAX_LABELS: Final = 256
+MAX_LABELS: Final = 256
 """A label map has one byte per pixel."""
 
 _ROUNDING: Final = 0.01
-_COCO_POSE_VALUES: Final = 17 * 3
 _LISTED: Final = 8
 
 
@@ -50,16 +63,27 @@ def layout_of(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> La
     Raises:
         InvalidArgumentError: their shapes or values do not fit it, or several fit.
     """
+    outputs = chosen(outputs, recipe)
+    layout = _CHECKS[recipe.outputs](outputs, recipe, config)
+    if layout.classes > MAX_CATEGORIES:
+        raise refusal(outputs, recipe, f"that is {layout.classes} classes, and at most {MAX_CATEGORIES} are accepted")
+    return layout
+
+
+def chosen(outputs: _Outputs, recipe: OnnxRecipe) -> _Outputs:
+    """Return the outputs that a recipe names, or else all. Raise InvalidArgumentError if one is missing or has NaN."""
     if unknown := [name for name in recipe.output_names if name not in outputs]:
         raise InvalidArgumentError(f"the model has no output {unknown[0]!r}; it has {_listed(outputs)}", "output_names")
     outputs = {name: outputs[name] for name in recipe.output_names or outputs}
     for name, output in outputs.items():
         if output.isnan().any():
             raise InvalidArgumentError(f"the model gives NaN in {name[:80]!r} for a test picture; check mean and std")
-    layout = _CHECKS[recipe.outputs](outputs, recipe, config)
-    if layout.classes > MAX_CATEGORIES:
-        raise _refusal(outputs, recipe, f"that is {layout.classes} classes, and at most {MAX_CATEGORIES} are accepted")
-    return layout
+    return outputs
+
+
+def numbered(classes: int) -> tuple[str, ...]:
+    """Return names for classes that have none."""
+    return tuple(f"class_{label}" for label in range(classes))
 
 
 def is_vector(output: Tensor) -> bool:
@@ -72,126 +96,145 @@ def _listed(outputs: _Outputs) -> str:
     return ", ".join(shapes[:_LISTED]) + (", ..." if len(shapes) > _LISTED else "")
 
 
-def _refusal(outputs: _Outputs, recipe: OnnxRecipe, reason: str) -> InvalidArgumentError:
+def refusal(outputs: _Outputs, recipe: OnnxRecipe, reason: str) -> InvalidArgumentError:
+    """Return the error for outputs that do not fit a recipe."""
     return InvalidArgumentError(f"the outputs {_listed(outputs)} do not fit {recipe.outputs}: {reason}", "outputs")
 
 
-def _only(outputs: _Outputs, recipe: OnnxRecipe, fits: Callable[[Tensor], bool], shape: str, *hints: str) -> str:
+def only(outputs: _Outputs, recipe: OnnxRecipe, fits: Callable[[Tensor], bool], shape: str, *hints: str) -> str:
     """Return the name of the one output that fits. Of several, it is the one whose name contains a hint."""
     names = [name for name, output in outputs.items() if fits(output)]
     if not names:
-        raise _refusal(outputs, recipe, f"none is {shape}")
+        raise refusal(outputs, recipe, f"none is {shape}")
     if len(names) > 1:
         names = [name for name in names if any(hint in name.lower() for hint in hints)]
     if len(names) != 1:
-        raise _refusal(outputs, recipe, f"several are {shape}; choose by name (output_names)")
+        raise refusal(outputs, recipe, f"several are {shape}; choose by name (output_names)")
     return names[0]
 
 
-def _within(values: Tensor, low: float, high: float) -> bool:
+def within(values: Tensor, low: float, high: float) -> bool:
+    """Return whether all values lie in a range, within rounding."""
     return bool(((values >= low - _ROUNDING) & (values <= high + _ROUNDING)).all())
 
 
-def _counted(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig, classes: int, hint: str = "") -> int:
+def _counted(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig, classes: int) -> int:
     if len(config.categories) not in (0, classes):
-        raise _refusal(outputs, recipe, f"that is {classes} classes, but {len(config.categories)} are named{hint}")
+        raise refusal(outputs, recipe, f"that is {classes} classes, but {len(config.categories)} are named")
     return classes
 
 
+def scores_name(outputs: _Outputs, recipe: OnnxRecipe) -> str:
+    """Return the name of a classifier's scores."""
+    return only(outputs, recipe, is_vector, "(N, C)", "logit", "prob")
+
+
 def _scores(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
-    name = _only(outputs, recipe, is_vector, "(N, C)", "logit", "prob")
+    name = scores_name(outputs, recipe)
     scores = outputs[name].flatten(1)
-    is_softmax = _within(scores, 0, 1) and _within(scores.sum(dim=1), 1, 1)
-    if recipe.outputs == "probabilities" and not _within(scores, 0, 1):
-        raise _refusal(outputs, recipe, "its values are not from 0 to 1; use logits")
+    is_softmax = within(scores, 0, 1) and within(scores.sum(dim=1), 1, 1)
+    if recipe.outputs == "probabilities" and not within(scores, 0, 1):
+        raise refusal(outputs, recipe, "its values are not from 0 to 1; use logits")
     if recipe.outputs == "logits" and is_softmax and scores.shape[1] > 1:
-        raise _refusal(outputs, recipe, "its values are from 0 to 1 and sum to 1; use probabilities")
+        raise refusal(outputs, recipe, "its values are from 0 to 1 and sum to 1; use probabilities")
     if recipe.outputs == "logits" and scores.shape[1] == 1 and config.activation != "sigmoid":
-        raise _refusal(outputs, recipe, "the softmax of one logit is always 1; set activation to sigmoid")
+        raise refusal(
+            outputs,
+            recipe,
+            "the softmax of one value is always 1. If it is a logit, set activation to sigmoid; "
+            "if it is a probability, use probabilities",
+        )
     return Layout((name,), _counted(outputs, recipe, config, scores.shape[1]))
 
 
 def _embedding(outputs: _Outputs, recipe: OnnxRecipe, _config: CustomConfig) -> Layout:
-    return Layout((_only(outputs, recipe, is_vector, "(N, D)"),), 0)
+    shape = "(N, D)"
+    if any(output.ndim == 3 for output in outputs.values()) and not any(map(is_vector, outputs.values())):
+        shape += "; if the model's first token is a class token, use class-token"
+    return Layout((only(outputs, recipe, is_vector, shape),), 0)
 
 
 def _label_map(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
-    name = _only(outputs, recipe, lambda output: output.ndim == 4 and output.numel() > 0, "(N, C, h, w)", "logit")
+    name = only(outputs, recipe, lambda output: output.ndim == 4 and output.numel() > 0, "(N, C, h, w)", "logit")
     classes = outputs[name].shape[1]
-    if classes == 1:
-        raise _refusal(outputs, recipe, "a single map, such as a matte, depths or final labels, is not supported")
-    if classes > _MAX_LABELS:
-        raise _refusal(outputs, recipe, f"that is {classes} classes, and at most {_MAX_LABELS} are accepted")
+    if recipe.outputs == "final-labels":
+        labels, count = outputs[name], len(config.categories)
+        if classes != 1 or not (within(labels, 0, count - 1) and labels.equal(labels.round())):
+            raise refusal(outputs, recipe, f"it is not one map of labels from 0 to {count - 1}")
+        return Layout((name,), count)
+    if classes > MAX_LABELS:
+        raise refusal(outputs, recipe, f"that is {classes} classes, and at most {MAX_LABELS} are accepted")
     return Layout((name,), _counted(outputs, recipe, config, classes))
 
 
-def _yolo_parts(outputs: _Outputs, recipe: OnnxRecipe, shape: str) -> tuple[tuple[str, ...], int]:
+def yolo_parts(outputs: _Outputs, recipe: OnnxRecipe, shape: str) -> tuple[tuple[str, ...], int]:
     """Return the names of the detections and any mask prototypes, and the number of further values per detection."""
-    name = _only(outputs, recipe, lambda output: output.ndim == 3, shape)
+    name = only(outputs, recipe, lambda output: output.ndim == 3, shape)
     if recipe.keypoint_shape or not any(output.ndim == 4 for output in outputs.values()):
         return (name,), math.prod(recipe.keypoint_shape) if recipe.keypoint_shape else 0
-    prototypes = _only(outputs, recipe, lambda output: output.ndim == 4, "mask prototypes (N, M, h, w)")
+    prototypes = only(outputs, recipe, lambda output: output.ndim == 4, "mask prototypes (N, M, h, w)")
     return (name, prototypes), outputs[prototypes].shape[1]
 
 
-def _other_yolo(shape: tuple[int, ...], classes: int, extras: int, expected: str) -> str:
-    """Return what a YOLO output (N, rows, columns) of another layout seems to be."""
-    rows, columns = shape[1] - extras, shape[2] - extras
-    known = (
-        (rows == 4 + classes, "this is the layout yolo"),
-        (rows == 5 + classes or columns == 7, "rotated boxes (or YOLOv7's final rows) are not supported"),
-        (columns == 5 + classes, "the layout of YOLOv5 and YOLOX, (N, A, 5 + C) with objectness, is not supported"),
-        (columns == 6, "this is the layout yolo-final"),
-        (columns == 4 + classes, "the transposed layout (N, A, 4 + C) is not supported"),
-        (_COCO_POSE_VALUES in (rows - 4 - classes, columns - 6), "a pose model needs its keypoint_shape"),
+def _needs(classes: int, extras: int, expected: str) -> str:
+    return (
+        f"{classes} categories and {extras} mask or keypoint values need {expected}. A pose model needs its "
+        "keypoint_shape. Add other layouts, such as rotated boxes, as onnx_tensors"
     )
-    general = f"{classes} categories and {extras} mask or keypoint values need {expected}"
-    return next((f"{general}; {reason}" for fits, reason in known if fits), general)
 
 
 def _yolo(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
-    names, extras = _yolo_parts(outputs, recipe, "(N, 4 + C, A)")
+    names, extras = yolo_parts(outputs, recipe, "(N, 4 + C, A)")
     output, classes = outputs[names[0]], len(config.categories)
     if output.shape[1] != 4 + classes + extras or not output.shape[2]:
-        raise _refusal(outputs, recipe, _other_yolo(output.shape, classes, extras, f"(N, {4 + classes + extras}, A)"))
-    if not _within(output[:, 4 : 4 + classes], 0, 1):
-        raise _refusal(outputs, recipe, "its class scores are not from 0 to 1")
-    if _within(output[:, :4], -2, 2):
-        raise _refusal(outputs, recipe, "its boxes are normalized, and only boxes in pixels are supported")
+        raise refusal(
+            outputs,
+            recipe,
+            _needs(classes, extras, f"(N, {4 + classes + extras}, A) or (N, A, {5 + classes + extras})"),
+        )
+    if not within(output[:, 4 : 4 + classes], 0, 1):
+        raise refusal(outputs, recipe, "its class scores are not from 0 to 1")
+    if within(output[:, :4], -2, 2):
+        raise refusal(outputs, recipe, "its boxes are normalized, and only boxes in pixels are supported")
     return Layout(names, classes, len(names) == 2)
 
 
 def _yolo_final(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
-    names, extras = _yolo_parts(outputs, recipe, "(N, Q, 6)")
+    names, extras = yolo_parts(outputs, recipe, "(N, Q, 6)")
     output, classes = outputs[names[0]], len(config.categories)
     if output.shape[2] != 6 + extras:
-        raise _refusal(outputs, recipe, _other_yolo(output.shape, classes, extras, f"(N, Q, {6 + extras})"))
+        raise refusal(outputs, recipe, _needs(classes, extras, f"(N, Q, {6 + extras})"))
     labels = output[..., 5]
-    if not (_within(output[..., 4], 0, 1) and _within(labels, 0, classes - 1) and labels.equal(labels.round())):
+    if not (within(output[..., 4], 0, 1) and within(labels, 0, classes - 1) and labels.equal(labels.round())):
         reason = f"its rows are not corners, a score from 0 to 1 and a label from 0 to {classes - 1}"
-        raise _refusal(outputs, recipe, reason)
-    if output[..., :4].any() and _within(output[..., :4], -2, 2):
-        raise _refusal(outputs, recipe, "its boxes are normalized, and only boxes in pixels are supported")
+        raise refusal(outputs, recipe, reason)
+    if output[..., :4].any() and within(output[..., :4], -2, 2):
+        raise refusal(outputs, recipe, "its boxes are normalized, and only boxes in pixels are supported")
     return Layout(names, classes, len(names) == 2)
 
 
-def _detr(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
+def detr_names(outputs: _Outputs, recipe: OnnxRecipe) -> tuple[str, str]:
+    """Return the names of DETR's logits (N, Q, C) and boxes (N, Q, 4)."""
     if len(recipe.output_names) == 2:
         logits, boxes = recipe.output_names
     else:
-        boxes = _only(outputs, recipe, lambda output: output.shape[2:] == (4,), "boxes (N, Q, 4)", "box", "dets")
+        boxes = only(outputs, recipe, lambda output: output.shape[2:] == (4,), "boxes (N, Q, 4)", "box", "dets")
         others = {name: output for name, output in outputs.items() if name != boxes}
-        logits = _only(others or outputs, recipe, lambda output: output.ndim == 3, "(N, Q, C)", "logit", "label")
+        logits = only(others or outputs, recipe, lambda output: output.ndim == 3, "(N, Q, C)", "logit", "label")
     shape, is_softmax = outputs[logits].shape, recipe.outputs == "detr"
     if logits == boxes or len(shape) != 3 or outputs[boxes].shape != (*shape[:2], 4) or shape[2] <= is_softmax:
-        raise _refusal(outputs, recipe, "it needs logits (N, Q, C) and then boxes (N, Q, 4)")
-    if not _within(outputs[boxes], -1, 2):
-        raise _refusal(outputs, recipe, "its boxes are not centers and sizes from 0 to 1")
+        raise refusal(outputs, recipe, "it needs logits (N, Q, C) and then boxes (N, Q, 4)")
+    return logits, boxes
+
+
+def _detr(outputs: _Outputs, recipe: OnnxRecipe, config: CustomConfig) -> Layout:
+    logits, boxes = detr_names(outputs, recipe)
+    shape, is_softmax = outputs[logits].shape, recipe.outputs == "detr"
+    if not within(outputs[boxes], -1, 2):
+        raise refusal(outputs, recipe, "its boxes are not centers and sizes from 0 to 1")
     if any(output.shape[:2] == shape[:2] and output.ndim == 4 for output in outputs.values()):
-        raise _refusal(outputs, recipe, "DETR's masks are not supported; to ignore them, set output_names")
-    other = "detr-sigmoid" if is_softmax else "detr"
-    hint = f"; {other} would fit" if len(config.categories) == shape[2] - (not is_softmax) else ""
-    return Layout((logits, boxes), _counted(outputs, recipe, config, shape[2] - is_softmax, hint))
+        raise refusal(outputs, recipe, "DETR's masks and keypoints are not supported; to ignore them, set output_names")
+    return Layout((logits, boxes), _counted(outputs, recipe, config, shape[2] - is_softmax))
 
 
 def check_tensor_bytes(outputs: Iterable[Tensor]) -> None:
@@ -205,7 +248,7 @@ def check_tensor_bytes(outputs: Iterable[Tensor]) -> None:
 
 def _tensors(outputs: _Outputs, recipe: OnnxRecipe, _config: CustomConfig) -> Layout:
     if len(outputs) > MAX_TENSORS:
-        raise _refusal(outputs, recipe, f"at most {MAX_TENSORS} are accepted; choose by name (output_names)")
+        raise refusal(outputs, recipe, f"at most {MAX_TENSORS} are accepted; choose by name (output_names)")
     check_tensor_bytes(output[:1] for output in outputs.values())
     return Layout(tuple(outputs), 0)
 
@@ -215,8 +258,10 @@ _CHECKS: Final[dict[str, Callable[[_Outputs, OnnxRecipe, CustomConfig], Layout]]
     "probabilities": _scores,
     "embedding": _embedding,
     "label-map": _label_map,
+    "final-labels": _label_map,
     "yolo": _yolo,
     "yolo-final": _yolo_final,
+    "yolo-rows": _yolo_final,
     "tensors": _tensors,
     "detr": _detr,
     "detr-sigmoid": _detr,

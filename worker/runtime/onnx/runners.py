@@ -18,10 +18,12 @@ from zoofleet._catalog import ModelName
 from zoofleet._catalog.spec import check_embedding
 from zoofleet._values.results import Detections, Outcome, Tensors, categories_of
 from zoofleet._wire.kinds import TaskKind, kind_of
+from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import upsampled_argmax
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.onnx.detections import decode
 from zoofleet.worker.runtime.onnx.execution import _OnnxRunner, start_runner
+from zoofleet.worker.runtime.onnx.inputs import Placement
 from zoofleet.worker.runtime.onnx.layouts import check_tensor_bytes
 from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
 from zoofleet.worker.runtime.runners.plan import Plan
@@ -56,11 +58,27 @@ class _Segmenter(_OnnxRunner, _SegmentRunner):
 
     def _label_map(self, logits: Tensor, prepared: Prepared) -> Tensor:
         placed = self._placement(prepared)
+        if self._recipe.outputs == "final-labels":
+            return self._final_labels(logits[0], placed, prepared.reduced_size or prepared.image_size)
         if placed.content_size != placed.input_size:
             (top, left), (height, width) = placed.offset, placed.content_size
             logits = functional.interpolate(logits[None], placed.input_size, mode="bilinear")[0]
             logits = logits[:, top : top + height, left : left + width]
         return upsampled_argmax(logits, prepared.reduced_size or prepared.image_size)
+
+    def _final_labels(self, labels: Tensor, placed: Placement, size: tuple[int, int]) -> Tensor:
+        """Return the nearest label for each pixel of an image of `size`."""
+        if labels.min() < 0 or labels.max() >= len(self.categories):
+            raise InvalidArgumentError(
+                f"the model gives labels from {labels.min():g} to {labels.max():g}, but has {len(self.categories)} "
+                "categories; add it with all its categories"
+            )
+        labels = labels.to(torch.uint8)
+        for axis, count in enumerate(size):
+            centers = (torch.arange(count, dtype=torch.float64) + 0.5) * placed.content_size[axis] / count
+            cells = (centers + placed.offset[axis]) * labels.shape[axis] / placed.input_size[axis]
+            labels = labels.index_select(axis, cells.long())
+        return labels
 
 
 class _Detector(_OnnxRunner, _DetectRunner):

@@ -13,10 +13,12 @@ from typing import Any, Final
 
 from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._catalog.custom import Preprocessing
-from zoofleet._catalog.onnx_recipe import CONVENTIONS, YOLO_CONVENTIONS
+from zoofleet._catalog.onnx_recipe import CONVENTIONS, PROOF_FILE, WITHOUT_CLASSES, YOLO_CONVENTIONS, OnnxRecipe
 from zoofleet._client.checkpoints import Source, open_source
+from zoofleet._client.label_files import Labels
 from zoofleet._client.onnx_models.class_names import class_names
 from zoofleet._client.onnx_models.description import Description
+from zoofleet._client.onnx_models.detectors import from_outputs
 from zoofleet._client.onnx_models.graph import Graph, read_graph, shown
 from zoofleet._client.onnx_models.timm import from_timm
 from zoofleet._client.onnx_models.transformers import from_transformers
@@ -58,7 +60,7 @@ def fetch_onnx(
                 raise LookupError(f"it has no file {name!r:.200}")
             parent = posixpath.dirname(name)
             graph = read_graph(path, name, lambda each: source.fetch(posixpath.join(parent, each)), folder)
-            found = _found(graph, source, name)
+            found = _found(graph, source, name, given.recipe.outputs)
         except ZoofleetError:
             raise
         except (PermissionError, IsADirectoryError) as error:
@@ -76,11 +78,13 @@ def _only_file(source: Source) -> str:
     return found[0]
 
 
-def _found(graph: Graph, source: Source, name: str) -> Description:
-    """Return what the metadata or the JSON files say."""
+def _found(graph: Graph, source: Source, name: str, convention: str) -> Description:
+    """Return what the metadata, the JSON files or the names of the outputs say."""
     has_metadata = is_ultralytics(graph)
     try:
         found = from_ultralytics(graph) if has_metadata else _from_json_files(graph, source, name)
+        if not found.recipe.outputs and not found.preprocessing.given():
+            found = from_outputs(graph, convention) or found
         licence = graph.metadata.get("license") or graph.metadata.get("licence") or found.recipe.license
         licence = " ".join("".join(c if c.isprintable() else " " for c in licence).split())
     except ZoofleetError:
@@ -102,6 +106,8 @@ def _from_json_files(graph: Graph, source: Source, name: str) -> Description:
         note = f"config.json was not read, because it may describe another file than {name}; add the folder to use it"
         return Description(notes=(note,) if source.files() and fetch("config.json") else ())
     paths = {file: fetch(file) for file in ("config.json", "preprocessor_config.json")}
+    is_export = posixpath.basename(name) == _USUAL_FILES[0]
+    proof = source.fetch(posixpath.join(parent, PROOF_FILE)) if is_export else None
     config, processor = (_json(file, path) for file, path in paths.items())
     if "pretrained_cfg" in config or "architecture" in config:
         found, read = (
@@ -112,13 +118,16 @@ def _from_json_files(graph: Graph, source: Source, name: str) -> Description:
         if not processor and (combined := fetch("processor_config.json")):
             paths["processor_config.json"] = combined
             processor = _json("processor_config.json", combined).get("image_processor", {})
-        found, read = from_transformers(graph, config, processor), " and ".join(filter(paths.get, paths))
+        found, read = (
+            from_transformers(graph, config, processor, has_proof=proof is not None),
+            " and ".join(filter(paths.get, paths)),
+        )
     else:
-        return Description()
+        return Description(proof=proof)
     card = None if found.recipe.license else fetch("README.md")
     if card and (match := _CARD_LICENSE.match(card.read_text("utf-8-sig", "replace"))):
         found = replace(found, recipe=replace(found.recipe, license=match[1]))
-    return replace(found, notes=(f"read {read}",))
+    return replace(found, notes=(f"read {read}", *found.notes), proof=proof)
 
 
 def _json(name: str, path: Path | None) -> dict[str, Any]:
@@ -133,20 +142,25 @@ def _json(name: str, path: Path | None) -> dict[str, Any]:
 
 def _completed(model: ModelName, graph: Graph, found: Description, given: Description) -> Description:
     """Apply the user's options, and ask for everything that is still unknown."""
-    if len(only := CONVENTIONS[model.info.task]) == 1 and not (given.recipe.outputs or found.recipe.outputs):
-        found = replace(found, recipe=replace(found.recipe, outputs=only[0]))
+    if model.info.task == "tensors":  # it takes any model, and decodes nothing
+        recipe = OnnxRecipe("tensors", license=found.recipe.license)
+        doubts = {name: why for name, why in found.doubts.items() if name != "categories"}
+        found = replace(found, recipe=recipe, labels=Labels(), doubts=doubts)
+    elif found.recipe.outputs == "tensors":
+        raise InvalidWeightsError(f"{found.doubts['outputs']}; add it as onnx_tensors@{model.weights}")
     options = {name: value for name, value in dataclasses.asdict(given.recipe).items() if value}
     is_reread = given.recipe.outputs not in ("", found.recipe.outputs)
     recipe = replace(replace(found.recipe, output_names=()) if is_reread else found.recipe, **options)
     _check_builder(model, recipe.outputs)
-    if recipe.outputs == "yolo":
-        _check_orientation(graph, recipe.output_names)
     preprocessing = _overridden(found.preprocessing, given.preprocessing)
-    labels = given.labels if recipe.outputs == "embedding" else class_names(found.labels, given.labels, recipe.outputs)
+    preprocessing = replace(preprocessing, mean=(0.0,), std=(1.0,)) if graph.takes_bytes else preprocessing
+    labels = (
+        given.labels if recipe.outputs in WITHOUT_CLASSES else class_names(found.labels, given.labels, recipe.outputs)
+    )
     keypoint_names = given.labels.keypoint_names or found.labels.keypoint_names
     labels = replace(labels, keypoint_names=keypoint_names if recipe.keypoint_shape else ())
     activation = given.activation or (found.activation if recipe.outputs == "logits" else "")
-    complete = Description(recipe, preprocessing, labels, activation, found.doubts, found.notes)
+    complete = Description(recipe, preprocessing, labels, activation, found.doubts, found.notes, found.proof)
     _check_complete(model, graph, complete)
     return complete
 
@@ -169,18 +183,9 @@ def _check_builder(model: ModelName, outputs: str) -> None:
         )
 
 
-def _check_orientation(graph: Graph, names: tuple[str, ...]) -> None:
-    shape = graph.outputs.get(names[0], ()) if names else next(iter(graph.outputs.values()))
-    if len(shape) == 3 and shape[1] and shape[2] and shape[1] > 4 * shape[2]:
-        raise InvalidWeightsError(
-            f"the output {shown(shape)} has a row per box, as in YOLOv5, YOLOv7 and YOLOX, which is not supported; "
-            "accepted: yolo [N, 4 + classes, anchors], or yolo-final [N, boxes, 6]"
-        )
-
-
 def _check_complete(model: ModelName, graph: Graph, found: Description) -> None:
     known = {*found.preprocessing.given(), *["outputs"] * bool(found.recipe.outputs)}
-    known |= {"categories"} if found.labels.names or found.recipe.outputs == "embedding" else set()
+    known |= {"categories"} if found.labels.names or found.recipe.outputs in WITHOUT_CLASSES else set()
     is_yolo = found.recipe.outputs in YOLO_CONVENTIONS
     needed = ["outputs", "resize_mode", *(["categories"] if is_yolo else ["mean", "std"]), *found.doubts]
     needed += ["input_size"] if None in graph.input_shape[2:] else []
@@ -188,10 +193,10 @@ def _check_complete(model: ModelName, graph: Graph, found: Description) -> None:
         return
     choices = {
         "outputs": f" ({', '.join(CONVENTIONS[model.info.task])})",
-        "resize_mode": " (squash, center-crop, shorter-side, letterbox)",
+        "resize_mode": " (squash, center-crop, shorter-side, letterbox, top-left, nearest-scale)",
     }
     options = ", ".join(f"--{name.replace('_', '-')}{choices.get(name, '')}" for name in missing)
-    reasons = [found.doubts[name] for name in missing if name in found.doubts] or found.notes
+    reasons = [*dict.fromkeys(found.doubts[name] for name in missing if name in found.doubts)] or found.notes
     reason = "; ".join(reasons) or "the file has no metadata from Ultralytics, and no JSON files describe it"
     raise InvalidArgumentError(
         f"cannot infer how to run this model ({reason}); give {options}. Its input is {shown(graph.input_shape)}, and "

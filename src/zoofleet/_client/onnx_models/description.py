@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import OnnxRecipe
@@ -24,6 +25,7 @@ class Description:
         doubts: why the files do not determine a field of the recipe or the preprocessing, by the field's name. The
             user must give these fields.
         notes: for the user, which files were read.
+        proof: the file with the answers of the library that exported it. None if there is none.
     """
 
     recipe: OnnxRecipe = field(default_factory=OnnxRecipe)
@@ -32,3 +34,4 @@ class Description:
     activation: str = ""
     doubts: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    proof: Path | None = None

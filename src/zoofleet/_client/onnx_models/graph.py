@@ -31,7 +31,8 @@ class Graph:
     Attributes:
         path: the file.
         metadata: its `metadata_props`.
-        input_shape: the shape of its first input.
+        input_shape: the shape of its image input, with the channels second.
+        takes_bytes: whether that input is uint8.
         outputs: the shapes of its outputs, by name.
         normalized: the outputs that come from a softmax or a sigmoid.
     """
@@ -39,6 +40,7 @@ class Graph:
     path: Path
     metadata: Mapping[str, str]
     input_shape: Shape
+    takes_bytes: bool
     outputs: Mapping[str, Shape]
     normalized: frozenset[str]
 
@@ -78,7 +80,9 @@ def read_graph(path: Path, name: str, neighbor: Callable[[str], Path | None], fo
     graph = model.graph
     constants = {tensor.name for tensor in graph.initializer}
     inputs = [value for value in graph.input if value.name not in constants]
-    if not inputs or not graph.output:
+    if inputs and not graph.output:
+        raise InvalidWeightsError(f"{name} is an ONNX graph without outputs; export it with at least one")
+    if not inputs:
         raise InvalidWeightsError(f"{name} {_what_else(path)}")
     tensors = [*graph.initializer, *(each.t for node in graph.node for each in node.attribute)]
     if external := [tensor for tensor in tensors if tensor.data_location == onnx.TensorProto.EXTERNAL]:
@@ -86,10 +90,14 @@ def read_graph(path: Path, name: str, neighbor: Callable[[str], Path | None], fo
         for tensor in external:
             size += _inline(tensor, name, neighbor, size)
         (path := folder / "inlined.onnx").write_bytes(model.SerializeToString())
+    image = next((value for value in inputs if len(_shape(value)) == 4), inputs[0])
+    if len(shape := _shape(image)) == 4 and shape[3] in (1, 3) and shape[1] not in (1, 3):
+        shape = shape[0], shape[3], shape[1], shape[2]
     return Graph(
         path,
         {each.key: each.value for each in model.metadata_props},
-        _shape(inputs[0]),
+        shape,
+        image.type.tensor_type.elem_type == onnx.TensorProto.UINT8,
         {value.name: _shape(value) for value in graph.output},
         frozenset(each for node in graph.node if node.op_type in ("Softmax", "Sigmoid") for each in node.output),
     )

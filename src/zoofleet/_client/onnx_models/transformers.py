@@ -7,8 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+import numpy as np
+
 from zoofleet._catalog.custom import Preprocessing
-from zoofleet._catalog.onnx_recipe import OnnxRecipe
+from zoofleet._catalog.onnx_recipe import WITHOUT_CLASSES, OnnxRecipe
 from zoofleet._client.label_files import Labels
 from zoofleet._client.onnx_models.description import Description
 from zoofleet._client.onnx_models.graph import Graph
@@ -17,7 +19,8 @@ __all__ = ["from_transformers"]
 
 _BILINEAR: Final = 2
 _BICUBIC: Final = 3
-_FILTERS: Final = {_BILINEAR: "bilinear", _BICUBIC: "bicubic"}
+_FILTERS: Final = {0: "nearest", 1: "lanczos", _BILINEAR: "bilinear", _BICUBIC: "bicubic"}
+_YOLOS_STRIDE: Final = 16
 _CONVNEXT_SQUASH_SIZE: Final = 384
 """ConvNeXt's processor crops below this size, and squashes from it on."""
 
@@ -38,17 +41,39 @@ class _Defaults:
 
 
 _PROCESSORS: Final = {
-    **dict.fromkeys(("vit", "dinov3vit", "segformer"), _Defaults(_BILINEAR, is_square=True)),
-    **dict.fromkeys(("siglip", "beit"), _Defaults(_BICUBIC, is_square=True)),
+    **dict.fromkeys(("vit", "dinov3vit", "segformer", "pvt"), _Defaults(_BILINEAR, is_square=True)),
+    **dict.fromkeys(("siglip", "beit", "efficientnet", "dpt"), _Defaults(_BICUBIC, is_square=True)),
     "deit": _Defaults(_BICUBIC, is_square=True, do_center_crop=True),
-    **dict.fromkeys(("bit", "clip"), _Defaults(_BICUBIC, is_square=False, do_center_crop=True)),
+    **dict.fromkeys(
+        ("bit", "clip", "levit", "poolformer", "mobilevit"), _Defaults(_BICUBIC, is_square=False, do_center_crop=True)
+    ),
     **dict.fromkeys(("mobilenetv1", "mobilenetv2"), _Defaults(_BILINEAR, is_square=False, do_center_crop=True)),
     "convnext": _Defaults(_BICUBIC, is_square=False),
-    **dict.fromkeys(("detr", "conditionaldetr", "deformabledetr"), _Defaults(_BILINEAR, is_square=False)),
+    **dict.fromkeys(("detr", "conditionaldetr", "deformabledetr", "yolos"), _Defaults(_BILINEAR, is_square=False)),
     "rfdetr": _Defaults(_BILINEAR, is_square=False, antialias=False),
     "rtdetr": _Defaults(_BILINEAR, is_square=True, do_normalize=False),
 }
 """The image processors whose steps are known. Others have steps that their files do not show."""
+
+_FOLLOWED: Final = frozenset(
+    "crop_size do_center_crop do_normalize do_rescale do_resize image_mean image_std max_size pad_size resample "  # noqa: SIM905
+    "rescale_factor size".split()
+)
+_ALSO_FOLLOWED: Final = {
+    "convnext": ("crop_pct",),
+    "poolformer": ("crop_pct",),
+    "mobilevit": ("do_flip_channel_order",),
+    "efficientnet": ("include_top", "rescale_offset"),
+    "dpt": ("keep_aspect_ratio", "ensure_multiple_of"),
+    **dict.fromkeys(("detr", "conditionaldetr", "deformabledetr", "yolos", "rfdetr"), ("do_pad",)),  # only in batches
+}
+_HARMLESS: Final = re.compile(
+    r"_.*|.*(_type|_class|_version|format|reduce_labels|annotations)|do_convert_rgb|default_to_square|return_tensors"
+)
+"""The settings of image processors that do not change a model's input."""
+
+_CLASS_TOKENS: Final = ("vit", "deit", "vit_mae", "vit_msn", "dinov2", "dinov2_with_registers", "dinov3_vit")
+"""The values of `model_type` whose first token is the image's embedding."""
 
 _DETECTORS: Final = {
     **dict.fromkeys(("detr", "table-transformer", "yolos"), "detr"),
@@ -58,16 +83,41 @@ _DETECTORS: Final = {
 """The conventions of detectors, by `model_type`."""
 
 
-def from_transformers(graph: Graph, config: Mapping[str, Any], processor: Mapping[str, Any]) -> Description:
-    """Describe a model from its two files, either of which may be empty."""
+def from_transformers(
+    graph: Graph, config: Mapping[str, Any], processor: Mapping[str, Any], *, has_proof: bool = False
+) -> Description:
+    """Describe a model from its two files, either of which may be empty.
+
+    With a proof, an unknown image processor is read like the known ones, because the proof shows whether that is right.
+    """
     recipe, doubts = _recipe(graph, config)
-    preprocessing, more_doubts = _preprocessing(processor, config.get("model_type", ""))
-    by_label = {} if recipe.outputs == "embedding" else config.get("id2label") or {}
+    name = (
+        processor.get("image_processor_type") or processor.get("feature_extractor_type") or config.get("model_type", "")
+    )
+    kind = re.sub("(ImageProcessor|FeatureExtractor).*|_", "", name).lower()
+    defaults = _PROCESSORS.get(kind, _PROCESSORS["vit"] if has_proof else None)
+    followed = _FOLLOWED.union(_ALSO_FOLLOWED.get(kind, ())) if defaults else ()
+    ignored = [
+        f"{key:.40}={value!r:.60}"
+        for key, value in processor.items()
+        if key not in followed and not _HARMLESS.fullmatch(key) and (value or (not defaults and value is not None))
+    ]
+    notes = (f"did not follow the image processor's {', '.join(ignored):.1000}",) if ignored and not has_proof else ()
+    if not processor:
+        preprocessing, doubts["resize_mode"] = Preprocessing(), "there is no preprocessor_config.json"
+    elif defaults is None:
+        preprocessing = Preprocessing()
+        reason = "; ".join([f"the steps of the image processor {name!r:.80} are not known", *notes])
+        doubts |= dict.fromkeys(("resize_mode", "interpolation"), f"{reason}; 'zoofleet models export' can verify them")
+    else:
+        preprocessing, more_doubts = _preprocessing(processor, kind, defaults)
+        doubts |= more_doubts
+    by_label = {} if recipe.outputs in WITHOUT_CLASSES else config.get("id2label") or {}
     names = tuple(by_label.get(str(label)) for label in range(len(by_label)))
     if not all(isinstance(name, str) for name in names):
         names, doubts["categories"] = (), f"id2label lacks a name for a label from 0 to {len(names) - 1}"
     activation = "sigmoid" if config.get("problem_type") == "multi_label_classification" else ""
-    return Description(recipe, preprocessing, Labels(tuple(map(str, names))), activation, doubts | more_doubts)
+    return Description(recipe, preprocessing, Labels(tuple(map(str, names))), activation, doubts, notes)
 
 
 def _recipe(graph: Graph, config: Mapping[str, Any]) -> tuple[OnnxRecipe, dict[str, str]]:
@@ -88,17 +138,16 @@ def _recipe(graph: Graph, config: Mapping[str, Any]) -> tuple[OnnxRecipe, dict[s
     if not config:
         return OnnxRecipe(), {"outputs": "there is no config.json"}
     if not head and "last_hidden_state" in graph.outputs:
+        if config.get("model_type") in _CLASS_TOKENS:
+            return OnnxRecipe("class-token", ("last_hidden_state",)), {}
         return OnnxRecipe(), {"outputs": "last_hidden_state has a vector per token; export pooler_output instead"}
-    return OnnxRecipe(), {"outputs": f"the outputs of {architecture or 'this model'!r:.80} are not a known layout"}
+    model = f"{architecture or 'this model'!r:.80}"
+    return OnnxRecipe(), {"outputs": f"the outputs of {model} are not a known layout; onnx_tensors returns any outputs"}
 
 
-def _preprocessing(processor: Mapping[str, Any], model_type: str) -> tuple[Preprocessing, dict[str, str]]:
-    if not processor:
-        return Preprocessing(), {"resize_mode": "there is no preprocessor_config.json"}
-    name = processor.get("image_processor_type") or processor.get("feature_extractor_type") or model_type
-    kind = re.sub("(ImageProcessor|FeatureExtractor).*|_", "", name).lower()
-    if (defaults := _PROCESSORS.get(kind)) is None:
-        return Preprocessing(), {"resize_mode": f"the steps of the image processor {name!r:.80} are not known"}
+def _preprocessing(
+    processor: Mapping[str, Any], kind: str, defaults: _Defaults
+) -> tuple[Preprocessing, dict[str, str]]:
     doubts = {}
     if (found := _resizing(processor, kind, defaults)) is None:
         keys = ("do_resize", "size", "do_center_crop", "crop_size", "pad_size")
@@ -108,9 +157,17 @@ def _preprocessing(processor: Mapping[str, Any], model_type: str) -> tuple[Prepr
     if (resample := processor.get("resample", defaults.resample)) not in filters:
         doubts["interpolation"] = f"resample {resample!r:.40} is not supported"
     scale = 255 * (processor.get("rescale_factor", 1 / 255) if _flag(processor, "do_rescale", True) else 1)
-    is_normalized = _flag(processor, "do_normalize", defaults.do_normalize)
+    is_normalized = kind != "mobilevit" and _flag(processor, "do_normalize", defaults.do_normalize)
     mean, std = (processor.get("image_mean"), processor.get("image_std")) if is_normalized else (0, 1)
     found = replace(found, mean=_scaled(mean, scale), std=_scaled(std, scale))
+    if kind == "mobilevit":
+        found = replace(found, bgr=_flag(processor, "do_flip_channel_order", True))
+    elif kind == "efficientnet":
+        if _flag(processor, "rescale_offset", False) and _flag(processor, "do_rescale", True):
+            found = replace(found, mean=tuple(each + 1 / scale for each in found.mean))
+        if _flag(processor, "include_top", True):  # divides by the standard deviation once more
+            again = _scaled(processor.get("image_std"), 1)
+            found = replace(found, std=tuple((np.array(found.std) * again).tolist()))
     return replace(found, interpolation=filters.get(resample, "")), doubts
 
 
@@ -137,6 +194,15 @@ def _resizing(processor: Mapping[str, Any], kind: str, defaults: _Defaults) -> P
     crop = _sizes(processor.get("crop_size"), is_square=True) if has_crop else {}
     if not _flag(processor, "do_resize", True) or processor.get("pad_size") or (has_crop and "height" not in crop):
         return None
+    if kind == "dpt" and size.keys() == {"height", "width"}:
+        stride = processor.get("ensure_multiple_of") or 1
+        if _flag(processor, "keep_aspect_ratio", False):
+            return replace(_sized("nearest-scale", size), stride=stride)
+        size = {name: round(side / stride) * stride for name, side in size.items()}
+    if kind == "poolformer" and len(sides := set(size.values())) == 1:
+        size = {"shortest_edge": int(sides.pop() / (processor.get("crop_pct") or 0.9))}
+    if kind == "levit" and "shortest_edge" in size:
+        size = {"shortest_edge": int(256 / 224 * size["shortest_edge"])}
     if size.keys() == {"height", "width"}:
         if not crop or crop == size:
             return _sized("squash", size)
@@ -149,7 +215,8 @@ def _resizing(processor: Mapping[str, Any], kind: str, defaults: _Defaults) -> P
             return Preprocessing(resize_mode="squash", input_size=side)
         crop, side = {"height": side, "width": side}, int(side / (processor.get("crop_pct") or 224 / 256))
     if not crop:
-        return Preprocessing(resize_mode="shorter-side", input_size=side, max_size=size.get("longest_edge"))
+        stride = _YOLOS_STRIDE if kind == "yolos" else None
+        return Preprocessing(side, max_size=size.get("longest_edge"), resize_mode="shorter-side", stride=stride)
     return None if "longest_edge" in size else replace(_sized("center-crop", crop), resize_size=side, floor_crop=True)
 
 

@@ -13,24 +13,26 @@ from zoofleet._catalog.onnx_recipe import OnnxRecipe
 from zoofleet._client.label_files import Labels, read_labels
 from zoofleet._client.onnx_models.description import Description
 from zoofleet._client.onnx_models.graph import Graph
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError
+from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["from_ultralytics", "is_ultralytics"]
 
 
 def is_ultralytics(graph: Graph) -> bool:
     """Return whether a file has Ultralytics' metadata."""
-    return {"task", "imgsz", "stride"} <= graph.metadata.keys()
+    keys = graph.metadata.keys()
+    return {"task", "imgsz", "stride"} <= keys or ({"stride", "names"} <= keys and "task" not in keys)
 
 
 def from_ultralytics(graph: Graph) -> Description:
-    """Describe an export as Ultralytics' `predict` runs it.
-
-    Raises:
-        InvalidWeightsError: its task or its head is not supported.
-    """
+    """Describe an export as Ultralytics' `predict`, or YOLOv5's `detect.py`, runs it."""
+    labels, doubts = _names(graph)
+    if "task" not in graph.metadata:
+        recipe = OnnxRecipe("yolo" if len(next(iter(graph.outputs.values()))) == 3 else "")
+        preprocessing = Preprocessing(resize_mode="letterbox" if recipe.outputs else "")
+        return Description(recipe, preprocessing, labels, doubts=doubts, notes=("read YOLOv5's metadata",))
     task = graph.metadata["task"]
-    _check_supported(graph, task)
+    head = graph.metadata.get("head") or graph.metadata.get("description", "").partition(" model")[0]
     height, width = _literal(graph, "imgsz")
     preprocessing = Preprocessing(
         input_size=height,
@@ -39,36 +41,34 @@ def from_ultralytics(graph: Graph) -> Description:
         std=(1.0,),
         grayscale=graph.input_shape[1:2] == (1,),
     )
-    doubts = {}
     if task == "classify":
         recipe = OnnxRecipe("probabilities")
         preprocessing = replace(preprocessing, resize_mode="center-crop" if width == height else "squash")
+    elif re.search("rt-?detr", head, re.IGNORECASE):
+        recipe = OnnxRecipe("rt-detr")
+        preprocessing = replace(preprocessing, resize_mode="squash", interpolation="bilinear-opencv")
     else:
         recipe = OnnxRecipe(_convention(graph), keypoint_shape=tuple(_literal(graph, "kpt_shape") or ()))
         stride = int(graph.metadata["stride"]) if None in graph.input_shape[2:] else None
         preprocessing = replace(preprocessing, resize_mode="letterbox", interpolation="bilinear-opencv", stride=stride)
-        if not recipe.outputs:
+        if task == "semantic":
+            recipe = OnnxRecipe("label-map")
+        elif task not in ("detect", "segment", "pose"):
+            what = "rotated boxes (obb)" if task == "obb" else f"the results of Ultralytics' task {task!r:.40}"
+            recipe, doubts["outputs"] = OnnxRecipe("tensors"), f"{what} are returned only as tensors"
+        elif not recipe.outputs:
             doubts["outputs"] = "the metadata does not say whether the rows are final detections (yolo-final)"
-    try:
-        labels = read_labels({"names": _literal(graph, "names")})
-    except (InvalidArgumentError, ValueError):
-        labels, doubts["categories"] = Labels(), "the metadata has no readable class names"
     by_class = {tuple(map(str, names)) for names in (_literal(graph, "kpt_names") or {}).values()}
     labels = replace(labels, keypoint_names=by_class.pop() if len(by_class) == 1 else ())
     return Description(recipe, preprocessing, labels, doubts=doubts, notes=("read Ultralytics' metadata",))
 
 
-def _check_supported(graph: Graph, task: str) -> None:
-    head = graph.metadata.get("head") or graph.metadata.get("description", "").partition(" model")[0]
-    if re.search("rt-?detr", head, re.IGNORECASE):
-        what = "Ultralytics' RT-DETR, whose boxes have a layout of their own"
-    elif task == "obb":
-        what = "a model of rotated boxes (obb)"
-    elif task not in ("detect", "segment", "pose", "classify"):
-        what = f"a model for Ultralytics' task {task!r:.40}"
-    else:
-        return
-    raise InvalidWeightsError(f"this is {what}; accepted from Ultralytics: YOLO's detect, segment, pose and classify")
+def _names(graph: Graph) -> tuple[Labels, dict[str, str]]:
+    """Return the class names, and a doubt if they cannot be read."""
+    try:
+        return read_labels({"names": _literal(graph, "names")}), {}
+    except (InvalidArgumentError, ValueError):
+        return Labels(), {"categories": "the metadata has no readable class names"}
 
 
 def _convention(graph: Graph) -> str:

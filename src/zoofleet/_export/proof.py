@@ -1,0 +1,102 @@
+"""Writes a loaded model's graph, and its proof: the library's inputs and answers for two test images.
+
+The proof is a safetensors file whose metadata has the `library`. For the images `0/` and `1/`, it holds `image`, uint8
+(H, W, 3), `input` (C, h, w), and one of these answers: `scores` (C,); `embedding` (D,); `label_map` (H, W); `boxes`
+(K, 4) with `scores` and `labels` (K,); or `tensors/NAME`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import torch
+from PIL import Image
+from safetensors.numpy import save_file
+from torch import Tensor, nn
+
+from zoofleet.errors import InvalidWeightsError
+
+__all__ = ["Model", "write_graph", "write_proof"]
+
+_SIZES: Final = ((701, 397), (263, 346))
+"""Widths and heights: a wide and a tall image, so that most models reduce one and some enlarge the other."""
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A model as its library runs it.
+
+    Attributes:
+        library: the library's name and version.
+        builder: the ONNX builder that serves it.
+        module: holds its parameters.
+        preprocess: returns the input (1, C, h, w) for an image.
+        forward: returns the outputs of the graph for a batch.
+        answer: returns the final answer, given an image's input and the image.
+    """
+
+    library: str
+    builder: str
+    module: nn.Module
+    preprocess: Callable[[Image.Image], Tensor]
+    forward: Callable[[Tensor], Mapping[str, Tensor]]
+    answer: Callable[[Tensor, Image.Image], Mapping[str, Tensor]]
+
+
+def _test_image(size: tuple[int, int]) -> Image.Image:
+    """Return colored noise at several scales, on which every filter, crop and channel order gives another input."""
+    random, total = np.random.default_rng(size), np.zeros((size[1], size[0], 3))
+    for cell in (1, 3, 9, 27, 81):
+        noise = random.integers(0, 256, (size[1] // cell, size[0] // cell, 3), np.uint8)
+        total += np.asarray(Image.fromarray(noise).resize(size, Image.Resampling.NEAREST))
+    return Image.fromarray((total / 5).astype(np.uint8))
+
+
+@torch.no_grad()
+def write_proof(model: Model, path: Path) -> list[Tensor]:
+    """Write the proof, and return the inputs of its images."""
+    arrays, inputs = {}, []
+    for number, image in enumerate(map(_test_image, _SIZES)):
+        if (pixels := model.preprocess(image)).ndim != 4 or len(pixels) != 1:
+            raise InvalidWeightsError(f"the model takes an image as {tuple(pixels.shape)}; accepted: (1, C, h, w)")
+        inputs.append(pixels.float())
+        tensors = {"input": inputs[-1][0], **model.answer(inputs[-1], image)}
+        arrays[f"{number}/image"] = np.asarray(image)
+        arrays |= {f"{number}/{name}": each.contiguous().numpy() for name, each in tensors.items()}
+    save_file(arrays, path, {"library": model.library})
+    return inputs
+
+
+class _Graph(nn.Module):
+    def __init__(self, model: Model) -> None:
+        super().__init__()
+        self.module = model.module
+        self._forward = model.forward
+
+    def forward(self, pixel_values: Tensor) -> tuple[Tensor, ...]:
+        return tuple(self._forward(pixel_values).values())
+
+
+@torch.no_grad()
+def write_graph(model: Model, inputs: Sequence[Tensor], path: Path) -> None:
+    """Write the ONNX file. Its size is dynamic if the inputs differ in size, and so is its batch if it can be."""
+    logging.getLogger("torch.onnx").setLevel(logging.ERROR)
+    names, sides = list(model.forward(inputs[0])), (2, 3) if inputs[0].shape != inputs[1].shape else ()
+
+    def export(example: Tensor, axes: Sequence[int]) -> None:
+        shapes = [dict.fromkeys(axes, torch.export.Dim.AUTO)]
+        program = torch.onnx.export(
+            _Graph(model).eval(), (example,), output_names=names, dynamic_shapes=shapes, dynamo=True, verbose=False
+        )
+        assert program is not None  # noqa: S101 - only the older exporter returns none
+        program.save(path, external_data=False)
+
+    try:
+        export(torch.cat([inputs[0]] * 2), (0, *sides))
+    except torch.onnx.OnnxExporterError:
+        export(inputs[0], sides)

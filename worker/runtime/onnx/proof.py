@@ -1,0 +1,160 @@
+"""Compares a new model with its proof: the inputs and answers of the library that exported it.
+
+The proof is untrusted. `zoofleet._export.proof` writes it and describes its tensors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import torch
+from PIL import Image
+from safetensors import SafetensorError, safe_open
+
+from zoofleet._catalog.onnx_recipe import PROOF_FILE
+from zoofleet._values.results import Classification, Detections, Outcome, Segmentation, Tensors
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ZoofleetError
+from zoofleet.worker.runtime.runners.plan import EXACT
+from zoofleet.worker.runtime.runners.runner import Prepared, Runner
+
+__all__ = ["verify"]
+
+_Arrays = Mapping[str, Any]
+
+_IMAGES: Final = 2
+_MAX_SIDE: Final = 1024
+_MEAN_LEVELS: Final = 0.5
+_MAX_LEVELS: Final = 3.0
+"""The mean and the maximum difference of inputs, in steps of a byte. Libraries round differently when they resize."""
+
+_RELATIVE: Final = 0.002
+_PIXELS: Final = 0.995
+_SCORE: Final = 0.002
+_BOX_PIXELS: Final = 0.5
+_BOXES: Final = 50
+
+
+def verify(path: Path, runner: Runner[Any]) -> str:
+    """Run a proof's images as any item is run, and return a note for the user.
+
+    Raises:
+        InvalidArgumentError: an input or an answer differs from the library's.
+        InvalidWeightsError: the proof is damaged.
+    """
+    try:
+        with safe_open(path, "np") as file:
+            library, names = file.metadata()["library"][:80], file.keys()
+            if not library.isprintable():
+                raise ValueError("the library's name is not printable")
+            for number in range(_IMAGES):
+                prefix = f"{number}/"
+                arrays = {name.removeprefix(prefix): file.get_tensor(name) for name in names if name.startswith(prefix)}
+                if difference := _difference(arrays, runner):
+                    raise InvalidArgumentError(
+                        f"the model does not give the answers of {library}: {difference}. Check the options, or add "
+                        "it unverified (--no-verify)"
+                    )
+    except ZoofleetError:
+        raise
+    except (SafetensorError, LookupError, RuntimeError, TypeError, ValueError) as error:
+        raise InvalidWeightsError(f"{PROOF_FILE} is damaged ({error!r:.200}); export the model again") from None
+    return f"verified against {library}"
+
+
+def _difference(arrays: _Arrays, runner: Runner[Any]) -> str:
+    """Return the first stage that differs for one image, or nothing."""
+    pixels, theirs = arrays["image"], torch.from_numpy(arrays["input"]).float()
+    if (
+        pixels.dtype != np.uint8
+        or pixels.shape[2:] != (3,)
+        or not 0 < min(pixels.shape) <= max(pixels.shape) <= _MAX_SIDE
+    ):
+        raise ValueError(f"an image is {pixels.dtype} {pixels.shape}")
+    wanted = {"top_k": len(runner.categories), "embed": not runner.categories}
+    wanted |= {"score_threshold": 0, "max_detections": 1000}
+    options = runner.default_options(
+        **{key: wanted[key] for key in runner.options.__dataclass_fields__ if key in wanted}
+    )
+    prepared = runner.prepare([Image.fromarray(pixels)], options)
+    if difference := _input_difference(prepared, theirs, runner):
+        return difference
+
+    def answer_difference(item: Prepared) -> str:
+        return _answer_difference(runner.finish(prepared, runner.forward([item], EXACT)[0], options), arrays)
+
+    # A model may amplify the rounding that the inputs differ by. The library's own input shows whether that is all.
+    exact = replace(prepared, inputs=(theirs.expand(3, -1, -1),), table=None)
+    return answer_difference(prepared) and answer_difference(exact)
+
+
+def _input_difference(prepared: Prepared, theirs: torch.Tensor, runner: Runner[Any]) -> str:
+    table, custom = prepared.table, runner.name.custom
+    assert table is not None and custom is not None  # noqa: S101, PT018 - it is a stored model's image
+    ours = torch.stack([levels[channel.long()] for levels, channel in zip(table, prepared.inputs[0], strict=True)])
+    step = (table[:, 1] - table[:, 0]).abs()[:, None, None]
+    if custom.preprocessing.bgr:
+        ours, step = ours.flip(0), step.flip(0)
+    ours, step = ours[: len(theirs)], step[: len(theirs)]
+    if ours.shape != theirs.shape:
+        height, width = prepared.image_size
+        return f"the input size differs: {tuple(ours.shape)}, not {tuple(theirs.shape)}, for {width} x {height} pixels"
+    levels = (ours - theirs).abs() / step
+    if levels.mean() <= _MEAN_LEVELS and levels.max() <= _MAX_LEVELS:
+        return ""
+
+    def is_alike(other: torch.Tensor) -> bool:
+        """Return whether each channel differs only by a factor and an offset."""
+        pairs = zip(other.flatten(1), theirs.flatten(1), strict=True)
+        return all(torch.stack(pair).corrcoef()[0, 1] > 0.9995 for pair in pairs)
+
+    is_normalization = is_alike(ours) and ((ours - theirs) / step).mean(dim=(1, 2)).abs().max() > _MEAN_LEVELS
+    stage = "normalization (mean, std)" if is_normalization else "resizing (mode, crop or interpolation)"
+    stage = "channel order" if len(ours) == 3 and is_alike(ours.flip(0)) else stage
+    return f"the {stage} differs, by {levels.mean():.1f} of 255 levels on average"
+
+
+def _answer_difference(ours: Outcome, theirs: _Arrays) -> str:
+    if isinstance(ours, Classification) and ours.embedding is not None and "embedding" in theirs:
+        return _values_difference("embedding", ours.embedding, theirs["embedding"])
+    if isinstance(ours, Classification) and "scores" in theirs and "boxes" not in theirs:
+        scores = ours.scores[np.argsort(ours.labels)]
+        return _values_difference("scores", scores, theirs["scores"], theirs["scores"].mean() * (len(scores) > 1))
+    if isinstance(ours, Segmentation) and "label_map" in theirs:
+        share = (ours.label_map == theirs["label_map"]).mean()
+        return "" if share >= _PIXELS else f"the inputs agree, but {1 - share:.1%} of the label map differs"
+    if isinstance(ours, Detections) and "boxes" in theirs:
+        return _boxes_difference(ours, theirs)
+    if isinstance(ours, Tensors) and all(f"tensors/{name}" in theirs for name in ours.outputs):
+        found = (_values_difference(repr(name), each, theirs[f"tensors/{name}"]) for name, each in ours.outputs.items())
+        return next(filter(None, found), "")
+    answers = ", ".join(sorted(theirs.keys() - {"image", "input"}))
+    return f"the kind of result differs: the library's has {answers:.200}"
+
+
+def _values_difference(what: str, ours: Any, theirs: Any, center: float = 0.0) -> str:
+    if ours.shape != theirs.shape:
+        return f"the inputs agree, but the shape of the {what} is {ours.shape}, not {theirs.shape}"
+    ours, theirs = np.nan_to_num(ours).astype(np.float64), np.nan_to_num(theirs).astype(np.float64)
+    error, scale = np.linalg.norm(ours - theirs), np.linalg.norm(theirs - center)
+    if math.isfinite(error) and error <= _RELATIVE * scale + 1e-6 * np.linalg.norm(theirs):
+        return ""
+    return f"the inputs agree, but the values of the {what} differ by up to {np.abs(ours - theirs).max():.3g}"
+
+
+def _boxes_difference(ours: Detections, theirs: _Arrays) -> str:
+    """Match the best boxes of each side with the other's. The worse half is left out, where ties decide what is cut."""
+    best = np.argsort(-theirs["scores"], kind="stable")[:1000]
+    boxes = theirs["boxes"][best].clip(0, ours.image_size[::-1] * 2)
+    matches = (
+        (ours.labels[:, None] == theirs["labels"][best])
+        & (np.abs(ours.scores[:, None] - theirs["scores"][best]) <= _SCORE)
+        & (np.abs(ours.boxes[:, None] - boxes).max(axis=2) <= _BOX_PIXELS)
+    )  # (ours, theirs)
+    count = min(-(-len(best) // 2), _BOXES)
+    same = min(matches[:, :count].any(axis=0).sum(), matches[:count].any(axis=1).sum())
+    return "" if same == count > 0 else f"the inputs agree, but only {same} of the {count} best detections do"

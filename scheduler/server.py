@@ -301,7 +301,7 @@ class Scheduler:
                 serving = answers
             await asyncio.sleep(self._config.sweep_interval)
 
-    def _why_unready(self) -> str | None:
+    def _why_unready(self) -> str:
         return "stopping" if self._stopping else self._unready
 
     async def _set_health(self, answers: bool) -> None:

@@ -47,7 +47,7 @@ async def run(client: AsyncClient, name: str, arguments: argparse.Namespace) -> 
     expected = references(folder.with_suffix(".npz"), "full-size" * name.endswith("-full-size"))
     model = f"onnx_{'classifier' if name in CLASSIFIERS else 'detector'}@{name}"
     size = Preprocessing(input_size=384, max_size=640) if name == "detr" else None
-    await client.add_weights(model, folder, preprocessing=size)
+    await client.add_weights(model, folder, preprocessing=size, verify=size is None)
     task: Classify | Detect = Detect(model, score_threshold=THRESHOLD, max_detections=300)
     if name in CLASSIFIERS:
         task = Classify(model, embed="embedding" in next(iter(expected.values())))

@@ -3,15 +3,14 @@
 Usage: export_peer.py NAME FOLDER PHOTO...
 
 Writes FOLDER/NAME/ with the ONNX file, and FOLDER/NAME.npz with arrays named `PHOTO/FIELD`. Models of transformers and
-timm are exported by the scripts in docs/onnx.md, so the guide's recipes are what is measured.
+timm are exported as by `zoofleet models export`.
 """
 
 from __future__ import annotations
 
-import re
-import runpy
+import os
+import site
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,6 @@ import numpy as np
 import torch
 from PIL import Image, ImageOps
 
-GUIDE = Path(__file__).parents[2] / "docs" / "onnx.md"
 HUB = {
     "detr": "facebook/detr-resnet-50",
     "dinov2": "facebook/dinov2-small",
@@ -35,12 +33,11 @@ BOXES_PER_PHOTO = 40
 Results = Iterator[tuple[str, dict[str, Any]]]
 
 
-def run_recipe(title: str, *arguments: str) -> None:
-    (code,) = re.findall(rf'```python title="{title}"\n(.*?)```', GUIDE.read_text(), re.DOTALL)
-    with tempfile.TemporaryDirectory() as folder:
-        (script := Path(folder, title)).write_text(code)
-        sys.argv = [title, *arguments]
-        runpy.run_path(str(script), run_name="__main__")
+def export(name: str, folder: Path) -> None:
+    site.addsitedir(os.environ["BENCH_SITE_PACKAGES"])  # after the peers' own packages
+    from zoofleet._export import export_model
+
+    export_model(HUB[name], folder)
 
 
 def rgb(photo: Path) -> Image.Image:
@@ -50,7 +47,7 @@ def rgb(photo: Path) -> Image.Image:
 def from_transformers(name: str, folder: Path, photos: list[Path]) -> Results:
     import transformers
 
-    run_recipe("export_transformers.py", HUB[name], str(folder))
+    export(name, folder)
     architecture = transformers.AutoConfig.from_pretrained(HUB[name]).architectures[0]
     model = getattr(transformers, architecture).from_pretrained(HUB[name])
     processor = transformers.AutoImageProcessor.from_pretrained(HUB[name])
@@ -74,7 +71,7 @@ def from_transformers(name: str, folder: Path, photos: list[Path]) -> Results:
 def from_timm(name: str, folder: Path, photos: list[Path]) -> Results:
     import timm
 
-    run_recipe("export_timm.py", f"hf-hub:{HUB[name]}", str(folder))
+    export(name, folder)
     model = timm.create_model(f"hf-hub:{HUB[name]}", pretrained=True).eval()
     transform = timm.data.create_transform(**timm.data.resolve_model_data_config(model))
     torch.set_grad_enabled(False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import subprocess
+import sysconfig
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ OFFLINE: Final = ("unshare", "--map-root-user", "--net")
 
 ENVIRONMENT: Final = {
     **os.environ,
+    "BENCH_SITE_PACKAGES": sysconfig.get_path("purelib"),
     "DO_NOT_TRACK": "true",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "ORT_DISABLE_TELEMETRY": "1",

@@ -154,8 +154,6 @@ def test_an_ultralytics_classifier(fetch, tmp_path):
     [
         ("detector", {"task": "obb"}, [1, 7, 5040], InvalidWeightsError, "rotated boxes"),
         ("detector", {"task": "depth"}, [1, 1, 8, 8], InvalidWeightsError, "task 'depth'"),
-        ("detector", {"head": "RTDETRDecoder", "end2end": "True"}, [1, 300, 6], InvalidWeightsError, "RT-DETR"),
-        ("detector", {}, [1, 25200, 7], InvalidWeightsError, "YOLOv5"),
         ("detector", {}, [1, 300, 6], InvalidArgumentError, "give --outputs"),
         ("detector", {"names": "{0: "}, [1, 6, 5040], InvalidArgumentError, "give --categories"),
         ("detector", {"imgsz": "print(1)"}, [1, 6, 5040], InvalidArgumentError, "imgsz is 'print"),
@@ -210,6 +208,38 @@ def test_image_processors(fetch, tmp_path, processor, expected):
     assert (found.recipe.outputs, found.labels.names) == ("logits", ("a", "b"))
 
 
+@pytest.mark.parametrize(
+    ("kind", "settings", "expected"),
+    [
+        ("MobileViT", {"size": 288, "crop_size": 256}, {"bgr": True, "mean": (0,), "std": (1,), "resize_size": 288}),
+        ("EfficientNet", {"size": 64, "resample": 0, "image_std": 0.5}, {"interpolation": "nearest", "std": (0.25,)}),
+        ("Yolos", {"size": 512, "max_size": 864}, {"resize_mode": "shorter-side", "stride": 16}),
+        ("DPT", {"size": 518, "keep_aspect_ratio": True, "ensure_multiple_of": 14}, {"resize_mode": "nearest-scale"}),
+    ],
+)
+def test_steps_of_single_processors(fetch, tmp_path, kind, settings, expected):
+    processor = COLORS | settings | {"image_processor_type": f"{kind}ImageProcessor", "do_sharpen": True}
+    found = fetch("classifier", repository(tmp_path, {"logits": [1, 2]}, VIT, processor))[1]
+    assert found.preprocessing.given().items() >= expected.items()
+    assert found.notes[-1] == "did not follow the image processor's do_sharpen=True"
+
+
+def test_exports_without_json_files(fetch, tmp_path):
+    found = fetch("detector", save(tmp_path / "rf.onnx", {"dets": [1, 300, 4], "labels": [1, 300, 4]}))[1]
+    assert (found.recipe.outputs, found.preprocessing.interpolation) == ("detr-sigmoid", "bilinear-opencv")
+    found = fetch("detector", save(tmp_path / "v5.onnx", {"y": [1, 99, 6]}, {"stride": "32", "names": "{0: 'a'}"}))[1]
+    assert (found.recipe.outputs, found.preprocessing.resize_mode, found.labels.names) == ("yolo", "letterbox", ("a",))
+    found = fetch("tensors", save(tmp_path / "obb.onnx", {"y": [1, 7, 99]}, YOLO | {"task": "obb"}))[1]
+    assert (found.recipe.outputs, found.preprocessing.resize_mode, found.labels.names) == ("tensors", "letterbox", ())
+    with pytest.raises(InvalidWeightsError, match="graph without outputs"):
+        fetch("tensors", save(tmp_path / "empty.onnx", {}))
+
+
+def test_names_that_timm_has_moved(fetch, tmp_path):
+    config = TIMM | {"label_names": None, "pretrained_cfg": TIMM["pretrained_cfg"] | {"label_names": ["c", "d"]}}
+    assert fetch("classifier", repository(tmp_path, {"y": [1, 2]}, config))[1].labels.names == ("c", "d")
+
+
 def test_pixel_values_up_to_255(fetch, tmp_path):
     processor = {"size": 224, "do_rescale": False, "image_mean": 127.5, "image_std": [51, 51, 51]}
     found = fetch("classifier", repository(tmp_path, {"logits": [1, 2]}, VIT, processor))[1].preprocessing
@@ -219,10 +249,10 @@ def test_pixel_values_up_to_255(fetch, tmp_path):
 @pytest.mark.parametrize(
     ("processor", "words"),
     [
-        ({"image_processor_type": "MobileViTImageProcessor", "size": 224}, "MobileViT.* not known.*--mean"),
+        ({"image_processor_type": "Own", "size": 224, "do_flip": False}, "Own.* not known.*do_flip=False.*--mean"),
         ({"size": {"max_height": 64, "max_width": 64}}, "no resize mode matches"),
         ({"size": 224, "do_resize": False}, "no resize mode matches"),
-        ({"size": 224, "resample": 1}, r"resample 1 .*give --interpolation\."),
+        ({"size": 224, "resample": 5}, r"resample 5 .*give --interpolation\."),
         ({"size": 224, "image_std": None}, r"give --std\."),
         ({"size": "224"}, "cannot read the JSON files"),
         ({"size": 224, "do_normalize": "false"}, "neither true nor false"),
@@ -258,8 +288,10 @@ def test_embeddings_and_multiple_labels(fetch, tmp_path):
     outputs = {"last_hidden_state": [1, 5, 8], "pooler_output": [1, 8]}
     found = fetch("classifier", repository(tmp_path, outputs, config, processor))[1]
     assert (found.recipe, found.labels) == (OnnxRecipe("embedding", ("pooler_output",)), Labels())
+    tokens = {"last_hidden_state": [1, 5, 8]}
+    assert fetch("classifier", repository(tmp_path, tokens, config))[1].recipe.outputs == "class-token"
     with pytest.raises(InvalidArgumentError, match="export pooler_output"):
-        fetch("classifier", repository(tmp_path, {"last_hidden_state": [1, 5, 8]}, config))
+        fetch("classifier", repository(tmp_path, tokens, config | {"model_type": "swin"}))
     config = VIT | {"problem_type": "multi_label_classification"}
     assert fetch("classifier", repository(tmp_path, {"logits": [1, 2]}, config))[1].activation == "sigmoid"
 

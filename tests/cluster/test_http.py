@@ -58,8 +58,10 @@ def test_curl_gets_the_record_of_a_job(cluster, media, tmp_path):
 
     lines = [line for block in programs("docs/http.md", "sh") for line in block.code.splitlines()]
     answers = [run(line.replace("localhost:50081", host).replace("resnet50", MODEL)) for line in lines]
-    assert [status for status, _ in answers] == [200] * 3
-    posted, raw, document = (record for _, record in answers)
+    assert [status for status, _ in answers] == [200] * 5
+    posted, raw, document, listing, health = (record for _, record in answers)
+    assert {"model": "onnx_classifier@colors", "task": "classify"} in listing["models"]
+    assert {"model": "raft_small", "task": "estimate_flow"} in listing["models"] and health == {"status": "ok"}
     assert (posted["item"], len(posted["labels"])) == ("cat.jpg", 5)
     assert (raw["model"], raw["labels"], tuple(raw["categories"])) == (
         MODEL,

@@ -165,8 +165,7 @@ def test_a_model_that_gives_only_embeddings(up, client, add, detector):
     model = add("onnx_classifier@features", graphs.classifier(), "embedding", crop).model
     (found,) = job(client, [picture((300, 100), red=(60, 0, 240, 100))], Classify(model, embed=True, normalize=True))
     assert found.embedding == pytest.approx([1, 0, 0]) and not found.categories
-    with pytest.raises(InvalidArgumentError, match="gives only embeddings"):
-        client.create_job([SCENE], [Classify(model)])
+    assert job(client, [SCENE], Classify(model))[0].embedding.shape == (3,)
     assert found.to_pandas()["embedding"][0] is found.embedding and found.draw(SCENE).width == 200
 
     (found,) = job(client, [SCENE], Detect(detector, crop_task=Classify(model, embed=True)))

@@ -12,6 +12,7 @@ import onnx
 import onnx.parser
 import pytest
 from onnx import numpy_helper
+from PIL import Image
 from tests.support import onnx_graphs as graphs
 from tests.support.client.up import Up
 from tests.support.docs import programs
@@ -35,6 +36,18 @@ def exported_detector():
     return model
 
 
+def write_exports(home):
+    """Write a model whose depth is the red channel, and an image encoder whose embedding is the mean color."""
+    depth = "zero = Constant<value_int = 0>() predicted_depth = Gather<axis = 1>(x, zero)"
+    encoder = "means = GlobalAveragePool(x) image_embeds = Flatten(means)"
+    for folder, output, body in (("depth", "predicted_depth", depth), ("clip", "image_embeds", encoder)):
+        (home / folder).mkdir()
+        (home / folder / "model.onnx").write_bytes(graphs.model(output, body))
+        (home / folder / "config.json").write_text('{"model_type": "vit"}')
+        (home / folder / "preprocessor_config.json").write_text('{"size": 64, "do_normalize": false}')
+    np.save(home / "prompts.npy", np.array([[0, 2, 0], [2, 0, 0]], np.float32))
+
+
 @pytest.fixture(scope="module")
 def home(redis_installed, tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
@@ -44,6 +57,7 @@ def home(redis_installed, tmp_path_factory):
     onnx.save(exported_detector(), home / "best.onnx", save_as_external_data=True, size_threshold=0)
     (home / "own.onnx").write_bytes(graphs.yolo())
     (home / "labels.txt").write_text("bolt\nnut\n")
+    write_exports(home)
     up = Up(tmp_path_factory.mktemp("up"), ZOOFLEET_WEIGHTS_CACHE=str(home / "cache"))
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home)
@@ -78,6 +92,12 @@ def test_the_guide(home):
     records = [json.loads(line) for line in (home / "out" / "results.jsonl").read_text().splitlines()]
     assert sorted(tuple(record["boxes"][0]) for record in records) == BOXES
     assert "onnx_detector@parts-int8" in shell("zoofleet models show onnx_detector")
+
+    depth = Image.open(home / "depth.png")
+    assert (depth.size, depth.point(lambda level: 255 * (level > 127)).getbbox()) == ((128, 96), BOXES[0])
+    with Client() as client:
+        found = client.classify("photos/0.png", model="onnx_classifier@prompts")
+    assert found.categories == ("nut", "bolt") and found.scores[0] == pytest.approx(0.881, abs=1e-3)
 
     (home / "labels").mkdir()
     for number, (x0, y0, x1, y1) in enumerate(BOXES):

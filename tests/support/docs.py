@@ -23,7 +23,7 @@ NOT_RUN: Final = {
     "dataset = ray.data": "Ray and a bucket; tests/cluster/test_ecosystem.py calls the Predictor directly",
     "import json\nimport fiftyone": "FiftyOne; tests/scheduler/outputs reads the same file with pycocotools",
     **dict.fromkeys(
-        ("yolo export", "import sys\n\nimport torch", "import sys\n\nimport timm", "python export_"),
+        ("yolo export", "zoofleet models export", "import numpy as np\nimport transformers"),
         "Ultralytics, transformers or timm, which need torchvision; scripts/bench onnx-agreement runs these exports",
     ),
     "$ zoofleet models add onnx_detector@detr": "an export of DETR; scripts/bench onnx-agreement adds and runs one",

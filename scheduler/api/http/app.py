@@ -99,7 +99,7 @@ class HttpApi:
         router: Router,
         weights: WeightsRegistry,
         statuses: Counter[str],
-        unready: Callable[[], str | None],
+        unready: Callable[[], str],
     ) -> None:
         self._config = config
         self._access = access

@@ -55,6 +55,7 @@ EXAMPLES: Final = {
     "models list": "models list --task detect\nmodels list 'resnet*' --json",
     "models add": "models add resnet18@parts parts.pth --categories classes.txt\n"
     "models add onnx_detector@parts best.onnx",
+    "models export": "models export hf://facebook/detr-resnet-50 detr/",
     "models quantize": "models quantize resnet18@parts parts-int8 photos/",
     "models delete": "models delete resnet18@parts",
     "models pull": "models pull resnet50 --dir mirror/",

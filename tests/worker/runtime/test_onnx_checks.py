@@ -1,6 +1,7 @@
 """What a worker accepts of ONNX files: their graphs, the layouts of their outputs, and their preprocessing."""
 
 import itertools
+from dataclasses import replace
 
 import numpy as np
 import onnx
@@ -77,8 +78,8 @@ def test_the_listed_operators_exist_and_have_no_subgraphs():
     ("options", "message"),
     [
         ({"more_inputs": ", int64[N, 16, 16] pixel_mask"}, "2 inputs .'x', 'pixel_mask'"),
-        ({"shape": "1, 16, 16, 3"}, "channels last"),
-        ({"kind": "uint8"}, "input is uint8"),
+        ({"shape": "1, 16, 16, 4"}, "1 or 3 channels"),
+        ({"kind": "int32"}, "input is int32"),
         ({"shape": "1, 3, 4, 16, 16"}, r"\(1, 3, 4, 16, 16\)"),
     ],
 )
@@ -111,26 +112,24 @@ def layout(convention, shapes, classes=80, value=0.5, **recipe):
     ("convention", "shapes", "message"),
     [
         ("yolo", {"a": (85, 840)}, "rotated boxes"),
-        ("yolo", {"a": (2520, 85)}, "YOLOv5"),
-        ("yolo", {"a": (300, 84)}, "transposed"),
-        ("yolo", {"a": (300, 6)}, "layout yolo-final"),
+        ("yolo", {"a": (300, 84)}, r"or \(N, A, 85\)"),
         ("yolo", {"a": (135, 840)}, "keypoint_shape"),
         ("yolo", {"a": (116, 840)}, r"need \(N, 84, A\)"),
         ("yolo", {"a": (84, 840)}, "normalized"),
-        ("yolo-final", {"a": (84, 840)}, "layout yolo$"),
+        ("yolo-final", {"a": (84, 840)}, r"need \(N, Q, 6\)"),
         ("yolo-final", {"a": (300, 7)}, "rotated boxes"),
         ("yolo-final", {"a": (300, 6)}, "a label from 0 to 79"),
-        ("detr", {"a": (100, 80), "b": (100, 4)}, "79 classes, but 80 are named; detr-sigmoid would fit"),
-        ("detr-sigmoid", {"a": (100, 81), "b": (100, 4)}, "; detr would fit"),
+        ("detr", {"a": (100, 80), "b": (100, 4)}, "79 classes, but 80 are named$"),
+        ("detr-sigmoid", {"a": (100, 81), "b": (100, 4)}, "81 classes, but 80 are named$"),
         ("detr", {"a": (100, 4), "b": (100, 4)}, "choose by name"),
         ("detr", {"a": (100, 4)}, "needs logits"),
-        ("detr", {"a": (100, 81), "b": (100, 4), "c": (100, 8, 8)}, "masks are not supported"),
+        ("detr", {"a": (100, 81), "b": (100, 4), "c": (100, 8, 8)}, "masks and keypoints are not supported"),
         ("logits", {"a": (1000,)}, "1000 classes, but 80 are named"),
         ("logits", {"a": (2,)}, "use probabilities"),
         ("logits", {"a": (1,)}, "sigmoid"),
         ("embedding", {"a": (257, 384)}, r"'a' \(1, 257, 384\).* none is \(N, D\)"),
         ("embedding", {"a": (512,), "b": (768,)}, "choose by name"),
-        ("label-map", {"a": (1, 8, 8)}, "a single map"),
+        ("final-labels", {"a": (1, 8, 8)}, "not one map of labels"),
         ("label-map", {"a": (300, 8, 8)}, "at most 256"),
     ],
 )
@@ -165,6 +164,9 @@ def test_a_label_without_a_category_is_an_error():
         ({"resize_mode": "shorter-side", "max_size": 40}, (40, 26), (0, 0, 40, 26)),
         ({"resize_mode": "letterbox"}, (32, 21), (0, -5, 32, 27)),
         ({"resize_mode": "letterbox", "stride": 8}, (32, 21), (0, -1, 32, 23)),
+        ({"resize_mode": "top-left"}, (32, 21), (0, 0, 32, 32)),
+        ({"resize_mode": "shorter-side", "stride": 10}, (40, 30), (0, 0, 40, 30)),
+        ({"resize_mode": "nearest-scale", "stride": 10}, (50, 30), (0, 0, 50, 30)),
     ],
 )
 def test_resize_modes_equal_pillow(options, resized, box):
@@ -233,3 +235,9 @@ def test_the_stored_config_survives_and_needs_level_4():
     config = CustomConfig("acme", "", ("a",), onnx=recipe, graph=OnnxGraph(1, True, False, 7, 18))
     assert CustomConfig.from_json(config.to_json()) == config and config.format == 4
     assert weights_level(config.format) == level_of(vision_pb2.Task(model="onnx_detector@a")) == 4
+    for new in (
+        replace(config, onnx=OnnxRecipe("yolo-rows")),
+        replace(config, preprocessing=Preprocessing(interpolation="nearest")),
+        replace(config, preprocessing=Preprocessing(resize_mode="shorter-side", stride=16)),
+    ):
+        assert weights_level(new.format) == LEVEL

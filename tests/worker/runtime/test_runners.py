@@ -16,6 +16,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._values.results import Detections, Flow, Segmentation
 from zoofleet.models import get_model, transforms
 from zoofleet.models.optical_flow import raft
+from zoofleet.ops import box_iou
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.runtime.runners.plan import EXACT
 from zoofleet.worker.runtime.runners.runner import Prepared, Runner
@@ -114,6 +115,21 @@ def test_detections_of_a_batch_of_one_padded_size_equal_those_of_an_image_alone(
     assert any(len({item.image_size for item in items}) > 1 for items in shared)
     for items in shared:
         alone_and_together(runner, items)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("builder", ["fasterrcnn_mobilenet_v3_large_320_fpn", "ssdlite320_mobilenet_v3_large"])
+def test_the_nms_threshold_replaces_the_detectors_own(builder: str) -> None:
+    runner = runner_of(builder, weights_backbone=None, num_classes=2)
+    overlaps, keys = [], set()
+    for threshold in (0.1, 0.9):
+        options = runner.options(score_threshold=0.0, max_detections=1000, nms_threshold=threshold)
+        prepared = runner.prepare([picture(96, 96, seed=0)], options)
+        with torch.inference_mode():
+            boxes = torch.from_numpy(runner.finish(prepared, runner.forward([prepared], EXACT)[0], options).boxes)
+        overlaps.append(box_iou(boxes, boxes).nan_to_num().triu(1).max())
+        keys.add(prepared.key)
+    assert overlaps[0] <= 0.101 < 0.6 < overlaps[1] <= 0.901 and len(keys) == 2
 
 
 def test_strips_whose_scales_would_be_rounded_otherwise_have_keys_of_their_own() -> None:

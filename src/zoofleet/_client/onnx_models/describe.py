@@ -7,6 +7,7 @@ import json
 import os
 import posixpath
 import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -24,7 +25,7 @@ from zoofleet._client.onnx_models.timm import from_timm
 from zoofleet._client.onnx_models.transformers import from_transformers
 from zoofleet._client.onnx_models.ultralytics import from_ultralytics, is_ultralytics
 from zoofleet._client.timm_config import described
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, WeightsUnavailableError, ZoofleetError
 
 __all__ = ["fetch_onnx"]
 
@@ -106,8 +107,10 @@ def _from_json_files(graph: Graph, source: Source, name: str) -> Description:
         note = f"config.json was not read, because it may describe another file than {name}; add the folder to use it"
         return Description(notes=(note,) if source.files() and fetch("config.json") else ())
     paths = {file: fetch(file) for file in ("config.json", "preprocessor_config.json")}
-    is_export = posixpath.basename(name) == _USUAL_FILES[0]
-    proof = source.fetch(posixpath.join(parent, PROOF_FILE)) if is_export else None
+    proof = None
+    if posixpath.basename(name) == _USUAL_FILES[0]:  # a proof says nothing about variants of the graph
+        with suppress(WeightsUnavailableError):  # offline, the Hub's cache cannot tell that there is none
+            proof = source.fetch(posixpath.join(parent, PROOF_FILE))
     config, processor = (_json(file, path) for file, path in paths.items())
     if "pretrained_cfg" in config or "architecture" in config:
         found, read = (

@@ -28,7 +28,7 @@ YOLO = {
     "license": "AGPL-3.0\nLicense",
 }
 COLORS = {"image_mean": [0.4, 0.5, 0.6], "image_std": [0.1, 0.2, 0.3]}
-VIT = {"architectures": ["ViTForImageClassification"], "model_type": "vit", "id2label": {"1": "b", "0": "a"}}
+VIT = {"architectures": ["PoolFormerForImageClassification"], "model_type": "vit", "id2label": {"1": "b", "0": "a"}}
 TIMM = {
     "architecture": "vit_small_patch16_224",
     "num_classes": 2,

@@ -225,7 +225,7 @@ def test_tensors_in_calls_jobs_and_videos(client, add, home):
 
     for kind in (OutputFormat.JSONL, OutputFormat.PARQUET, OutputFormat.DELTA):
         output = Output((home / kind.name).as_uri(), kind)
-        client.wait_job(client.create_job(images, [Infer(model)], output=output).name)
+        client.wait_output(client.create_job(images, [Infer(model)], output=output).name)
         records = sorted(read_output(output.uri).to_pylist(), key=lambda record: record["item"])
         for record, wanted in zip(records, expected, strict=True):
             assert Tensors.from_record(record).to_proto() == wanted.to_proto()

@@ -121,7 +121,7 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
             if _wanted(model.name.removeprefix("models/"), patterns):
                 places += model.loaded_models
                 for place in model.loaded_models:
-                    task = _Kind[model.task.name].value
+                    task = model.task.field.replace("_", "-")
                     pinned = "pinned" if place.pinned else ""
                     fast = "\n".join(dict.fromkeys(_plan(plan) for plan in place.plans))
                     listing.add_row(

@@ -84,6 +84,9 @@ class Connection:
         service_config = ("grpc.service_config", _service_config(retries=retry_timeout > 0))
         self._channel = credentials.channel(self.address, (*CHANNEL_OPTIONS, service_config), pool_metadata(pool))
 
+    def _end_idle_streams(self) -> None:
+        """End the streams that are kept open for further calls. They keep the weights that they began with."""
+
     async def close(self) -> None:
         """End all calls and close the connection."""
         await self._channel.close()

@@ -46,6 +46,9 @@ class VisionCalls(Connection):
         self._vision: vision_pb2_grpc.VisionAsyncStub = vision_pb2_grpc.VisionStub(self._channel)
         self._single_calls = SingleCalls(self._vision, self._retry_timeout)
 
+    def _end_idle_streams(self) -> None:
+        self._single_calls.close()
+
     async def close(self) -> None:
         """End all calls and close the connection."""
         self._single_calls.close()

@@ -225,6 +225,7 @@ class WeightsCalls(Connection):
                     await call.write(models_pb2.AddWeightsRequest(**field_for("spec", spec)))
                 async for response in call:
                     if response.HasField("weights"):
+                        self._end_idle_streams()
                         return CustomWeights.from_proto(response.weights)
                     if response.stage == _Response.STAGE_UPLOADING:
                         await _send(call, file, spec.size_bytes, report)
@@ -276,6 +277,7 @@ class WeightsCalls(Connection):
         """
         with _needs_scheduler():
             await self._call(self._weights.DeleteWeights, models_pb2.DeleteWeightsRequest(model=model, tenant=tenant))
+        self._end_idle_streams()
 
 
 def _fetch_checkpoint(

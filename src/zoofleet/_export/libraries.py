@@ -12,6 +12,7 @@ from PIL import Image
 from torch import Tensor
 
 from zoofleet._client.checkpoints import Source
+from zoofleet._client.onnx_models.transformers import head_of
 from zoofleet._client.timm_config import described
 from zoofleet._export.proof import Model
 from zoofleet.errors import InvalidWeightsError
@@ -53,10 +54,9 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
     import transformers
 
     architecture = str((config.get("architectures") or [""])[0])
-    kind = getattr(transformers, architecture, None)
-    if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)) or "AutoModel" in str(
-        config.get("auto_map", "")
-    ):
+    kind: Any = getattr(transformers, architecture, None)
+    is_own = transformers.PreTrainedModel in getattr(kind, "__mro__", ())
+    if not is_own or "AutoModel" in str(config.get("auto_map", "")):
         raise InvalidWeightsError(
             f"the architecture {architecture!r:.80} is not part of transformers {transformers.__version__}, and a "
             "repository's own code is never run"
@@ -70,7 +70,7 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
     processor = transformers.AutoImageProcessor.from_pretrained(files.origin, **options)
     module.config.save_pretrained(folder)
     processor.save_pretrained(folder)
-    head = architecture.partition("For")[2]
+    head = head_of(architecture)
     is_encoder = not head and hasattr(module, "get_image_features")
     if missing := sorted(key for key in loading["missing_keys"] if not key.endswith("num_batches_tracked")):
         raise InvalidWeightsError(
@@ -123,7 +123,7 @@ def _outputs(head: str, outputs: Mapping[str, Any]) -> tuple[str, list[str]]:
     if head.startswith("ImageClassification"):
         return "onnx_classifier", ["logits"]
     if embeddings := [name for name in ("image_embeds", "pooler_output") if name in names and not head]:
-        return "onnx_classifier", embeddings[:1]
+        return "onnx_classifier", [embeddings[0]]
     if not names:
         raise InvalidWeightsError("the model returns no tensor")
     return "onnx_tensors", [name for name in names if "hidden_state" not in name] or names

@@ -111,6 +111,7 @@ async def add(
         steps = dataclasses.asdict(found.steps)
         await child.run(folder, request | {"steps": steps}, 5 * size, threads=1)
         found = await _in_thread(_try, folder, model, config, report, worker, found)
+    added: Added
     added, config = found
     note = _UNVERIFIED
     if proof_bytes:

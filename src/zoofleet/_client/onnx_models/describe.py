@@ -25,7 +25,7 @@ from zoofleet._client.onnx_models.timm import from_timm
 from zoofleet._client.onnx_models.transformers import from_transformers
 from zoofleet._client.onnx_models.ultralytics import from_ultralytics, is_ultralytics
 from zoofleet._client.timm_config import described
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, WeightsUnavailableError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ZoofleetError
 
 __all__ = ["fetch_onnx"]
 
@@ -109,7 +109,7 @@ def _from_json_files(graph: Graph, source: Source, name: str) -> Description:
     paths = {file: fetch(file) for file in ("config.json", "preprocessor_config.json")}
     proof = None
     if posixpath.basename(name) == _USUAL_FILES[0]:  # a proof says nothing about variants of the graph
-        with suppress(WeightsUnavailableError):  # offline, the Hub's cache cannot tell that there is none
+        with suppress(FileNotFoundError):  # offline, the Hub's cache cannot tell that there is none
             proof = source.fetch(posixpath.join(parent, PROOF_FILE))
     config, processor = (_json(file, path) for file, path in paths.items())
     if "pretrained_cfg" in config or "architecture" in config:

@@ -15,7 +15,7 @@ from zoofleet._client.label_files import Labels
 from zoofleet._client.onnx_models.description import Description
 from zoofleet._client.onnx_models.graph import Graph
 
-__all__ = ["from_transformers"]
+__all__ = ["from_transformers", "head_of"]
 
 _BILINEAR: Final = 2
 _BICUBIC: Final = 3
@@ -120,9 +120,14 @@ def from_transformers(
     return Description(recipe, preprocessing, Labels(tuple(map(str, names))), activation, doubts, notes)
 
 
+def head_of(architecture: str) -> str:
+    """Return the task in the name of a class, such as `ImageClassification`. Empty for a model without a head."""
+    return "".join(re.split("For(?=[A-Z])", architecture, maxsplit=1)[1:])
+
+
 def _recipe(graph: Graph, config: Mapping[str, Any]) -> tuple[OnnxRecipe, dict[str, str]]:
     architecture = (config.get("architectures") or [""])[0]
-    head = architecture.partition("For")[2]
+    head = head_of(architecture)
     logits = ("logits",) if "logits" in graph.outputs else ()
     embeddings = tuple(name for name in ("image_embeds", "pooler_output") if name in graph.outputs)[:1]
     if head == "ObjectDetection" and config.get("model_type") in _DETECTORS and config.get("use_focal_loss", True):

@@ -3,6 +3,7 @@
 from typing import Final, TypeAlias
 
 from zoofleet._values.outcomes import classification, detections, flow, segmentation, tensors
+from zoofleet._values.outcomes.base import OutcomeKind
 
 __all__ = ["OUTCOME_KINDS", "Outcome"]
 
@@ -11,7 +12,7 @@ Outcome: TypeAlias = (
 )
 """What a model says of an item, by the kind of its task."""
 
-OUTCOME_KINDS: Final = {
+OUTCOME_KINDS: Final[dict[str, OutcomeKind]] = {
     module.KIND.type.field: module.KIND for module in (classification, segmentation, detections, flow, tensors)
 }
 """The kinds by the `field` of their class."""

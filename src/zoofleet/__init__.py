@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
-    from zoofleet._values.recordings import Recording
     from zoofleet._values.outcomes.tensors import Tensors
+    from zoofleet._values.recordings import Recording
     from zoofleet._values.resources import (
         DeadLetter,
         Job,

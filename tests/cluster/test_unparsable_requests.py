@@ -84,7 +84,7 @@ def fuzz(channel: grpc.Channel, method: MethodDescriptor, rng: random.Random) ->
     for _ in range(INPUTS):
         data = odd_bytes(message_class, rng)
         check(call(channel, method, [data]), method, message_class, data)
-        if method.client_streaming:
+        if method.client_streaming and method.name != "Infer":  # it serves only added models
             check(call(channel, method, [FIRST[method.name].SerializeToString(), data]), method, message_class, data)
 
 

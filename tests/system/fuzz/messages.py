@@ -24,6 +24,7 @@ FIRST: Final[dict[str, Message]] = {
     "Detect": vision_pb2.DetectRequest(task=vision_pb2.Task(model="ssdlite320_mobilenet_v3_large@random")),
     "ClassifyClip": vision_pb2.ClassifyClipRequest(task=vision_pb2.Task(model="r3d_18@random")),
     "EstimateFlow": vision_pb2.EstimateFlowRequest(task=vision_pb2.Task(model="raft_small@random")),
+    "Infer": vision_pb2.InferRequest(task=vision_pb2.Task(model="onnx_tensors@none")),
     "AnalyzeVideo": vision_pb2.AnalyzeVideoRequest(
         header=vision_pb2.VideoHeader(tasks=[vision_pb2.Task(model="squeezenet1_1@random")])
     ),

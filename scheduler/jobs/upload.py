@@ -13,6 +13,7 @@ from zoofleet._serving.manifests.formats.choices import Choices
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.recordings import check_recording
+from zoofleet._values.segment_items import CUTTING_LEVEL, mark_sampling
 from zoofleet._wire.kinds import precision_of, resolve_all
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet._wire.names import check_pool
@@ -109,7 +110,8 @@ class Upload:
             self._spec.output.CopyFrom(
                 checked_output(spec.job.output, [kind for _, _, kind in tasks], self._spec.tenant, config)
             )
-            if self._spec.output.format == DELTA and self._spec.output.uri not in self._spec.skip_done:
+            skips = self._spec.output.format == DELTA and not self._spec.tasks[0].video.recording.joined
+            if skips and self._spec.output.uri not in self._spec.skip_done:  # one recording needs all of its files
                 self._spec.skip_done.append(self._spec.output.uri)
         if amended is not None:
             self._spec.MergeFrom(amended)
@@ -231,6 +233,8 @@ class Upload:
         await self._pin(self._spec)
         if self._spec.output.format == DELTA:  # 0.4 lets errors replace successes, and refuses other columns
             self._spec.feature_level = max(self._spec.feature_level, _TABLE_LEVEL)
+        if self._spec.manifest_uri and self._spec.feature_level >= CUTTING_LEVEL:  # uploads are cut by their client
+            mark_sampling(self._spec.tasks)
         if not self._known and not self._spec.manifest_uri:
             await self._skipped.store_inventory(self._job_id)
         self._spec.skipped.update(self._skipped.counts)

@@ -1,6 +1,7 @@
 """A recording in several files is counted as the whole, also when servers die.
 
-`ZOOFLEET_TEST_VIDEO` names another video to cut, and `ZOOFLEET_TEST_DETECTOR` an ONNX file to count its objects with.
+`ZOOFLEET_TEST_VIDEO` names another video to cut, of which every fourth frame is analyzed. `ZOOFLEET_TEST_DETECTOR` has
+the arguments of `models add` for an ONNX detector to count its objects with.
 """
 
 import csv
@@ -21,7 +22,20 @@ from pyarrow import parquet
 from tests.support.forked import PYTHON
 from tests.support.waiting import block_until
 
-from zoofleet import Client, Detect, Line, Manifest, Output, OutputFormat, Recording, Videos, VideoTask, Zone
+from zoofleet import (
+    Classify,
+    Client,
+    Detect,
+    Line,
+    Manifest,
+    Output,
+    OutputFormat,
+    Recording,
+    Videos,
+    VideoTask,
+    Zone,
+    read_output,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -88,10 +102,16 @@ def test_files_are_counted_as_the_whole(cluster, tmp_path):
         block_until(lambda: len(list(client.list_workers())) == 2, "the cluster is ready")
         model = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
         if detector := os.environ.get("ZOOFLEET_TEST_DETECTOR"):
-            zoofleet("weights", "add", "people", detector)
-            model = "onnx@people"
+            model = "onnx_detector@people"
+            zoofleet("models", "add", model, *detector.split())
+        step = 4 if "ZOOFLEET_TEST_VIDEO" in os.environ else 1
+        taken = range(0, len(frames), step)
         regions = {"lines": [Line.parse(LINE)], "zones": [Zone.parse(ZONE)]}
-        tasks = [VideoTask(Detect(model), recording=Recording(start_time=START), **regions)]
+        tasks = [
+            VideoTask(
+                Detect(model), frames_per_second=float(rate / step), recording=Recording(start_time=START), **regions
+            )
+        ]
         output = Output((tmp_path / "table").as_uri(), OutputFormat.PARQUET)
         job = client.create_job(Manifest((tmp_path / "list.txt").as_uri()), tasks, output=output)
         block_until(lambda: client.get_job(job.name).committed_count > 0, "a segment is done")
@@ -103,7 +123,7 @@ def test_files_are_counted_as_the_whole(cluster, tmp_path):
         found = counted(client.read_video_results(job.name))
         whole = counted(client.read_video_results(client.create_job(Videos([tmp_path / "whole.mp4"]), tasks).name))
         assert found == whole
-        assert [time for time, _ in whole] == [START + timedelta(seconds=float(at / rate)) for at in range(len(frames))]
+        assert [time for time, _ in whole] == [START + timedelta(seconds=float(at / rate)) for at in taken]
         totals = whole[-1][1]
         crossings = sum(line.in_count + line.out_count for line in totals.lines)
         assert crossings >= 6
@@ -119,7 +139,7 @@ def test_files_are_counted_as_the_whole(cluster, tmp_path):
     assert [row["start"] for row in minutes[:4:2]] == ["2027-03-01T07:59:00+00:00", "2027-03-01T08:00:00+00:00"]
     for name, expected in (("mid", crossings), ("left", sum(z.enter_count + z.exit_count for z in totals.zones))):
         assert sum(int(row["in"]) + int(row["out"]) for row in minutes if row["name"] == name) == expected
-    assert sum(float(row["observed_seconds"]) for row in minutes) == pytest.approx(2 * (len(frames) - 1) / rate)
+    assert sum(float(row["observed_seconds"]) for row in minutes) == pytest.approx(2 * taken[-1] / rate)
 
     # Uploaded files are sorted, and a missing one is an outage.
     for at, path in zip(cuts, parts[:2], strict=False):
@@ -130,3 +150,31 @@ def test_files_are_counted_as_the_whole(cluster, tmp_path):
     records = [json.loads(line) for line in (tmp_path / "out/results.jsonl").read_text().splitlines()]
     assert [at for at, record in enumerate(records) if "gap_seconds" in record] == [cuts[1]]
     assert records[0]["time"] == "2027-03-01T07:59:55.000000Z"
+
+
+def test_a_table_gains_the_time_of_a_recording(cluster, tmp_path):
+    frames, rate = frames_and_rate()
+    parts = [tmp_path / f"20270301_0800{second:02}.mp4" for second in (0, 1)]
+    for number, path in enumerate(parts):
+        write(path, frames[5 * number : 5 * number + 5], rate)
+    allowed = ("--uri-prefix", tmp_path.as_uri())
+    cluster.start_scheduler(*allowed, "--output-prefix", tmp_path.as_uri())
+    cluster.start_worker(*allowed)
+    uploaded, listed = Videos(parts), Manifest(f"{tmp_path.as_uri()}/*.mp4")
+
+    def run(videos, recording, table="table"):
+        """Return the number of skipped videos, and the table's seconds and frames."""
+        task = VideoTask(Classify("mobilenet_v3_small@random"), frames_per_second=2.5, recording=recording)
+        job = client.create_job(videos, [task], output=Output((tmp_path / table).as_uri(), OutputFormat.DELTA))
+        client.wait_output(job.name)
+        rows = sorted(read_output(tmp_path / table).to_pylist(), key=lambda row: (row["video"][-6:], row["frame"]))
+        seconds = [(row["time"] - START).total_seconds() - 5 for row in rows if row.get("time")]
+        return sum(client.get_job(job.name).skipped.values()), pytest.approx(seconds), [row["frame"] for row in rows]
+
+    with Client(cluster.address) as client:
+        assert run(uploaded, None) == (0, [], [0, 2, 4, 0, 2, 4])
+        assert run(listed, None) == (2, [], [0, 2, 4, 0, 2, 4])
+        for skipped in (0, 2):
+            assert run(listed, Recording(joined=False)) == (skipped, [0, 0.4, 0.8, 1, 1.4, 1.8], [0, 2, 4, 0, 2, 4])
+        for videos, table in ((uploaded, "table"), (listed, "table"), (listed, "new")):
+            assert run(videos, Recording(), table) == (0, [0, 0.4, 0.8, 1.2, 1.6], [0, 2, 4, 1, 3])

@@ -14,7 +14,7 @@ import redis
 import torch
 from PIL import Image
 from tests.compatibility.releases import build_kernels
-from tests.compatibility.unfinished_jobs import UnfinishedJobs
+from tests.compatibility.unfinished_jobs import UnfinishedJobs, UnfinishedVideos
 from tests.support import onnx_graphs
 from tests.support.drawn_cameras import MjpegCamera, pictures
 from tests.system.rolling.run import PATIENCE, Programs, Server
@@ -118,6 +118,8 @@ def check(folder, tree):
         onnx_model = _add_onnx_model(fleet)
         unfinished = UnfinishedJobs(folder, fleet.old)
         unfinished.begin(fleet.old)
+        videos = UnfinishedVideos(folder, fleet.old)
+        videos.begin(fleet.old)
 
         _check_old_servers_leave_new_work(fleet)
         _check_onnx_model(fleet, onnx_model)
@@ -131,6 +133,8 @@ def check(folder, tree):
             server.kill()
         unfinished.resume(fleet.new)
         unfinished.check(fleet.new)
+        _until(lambda: len(list(fleet.new.list_workers())) == 1, "the release's worker has timed out")
+        videos.check(fleet.new)
         _check_same(fleet.use("new", "new", "run", "last"), first)
         again = fleet.use("new", "new", "run", "again", "first")
         assert (again["results"], again["skipped"]) == ({}, _PHOTOS), f"the release's output was not read: {again}"

@@ -1,14 +1,17 @@
-"""Manifest jobs from a list and from tar shards, to Parquet and to Delta, which an upgrade interrupts."""
+"""Jobs of lists, tar shards and videos, which an upgrade interrupts."""
 
 import itertools
 import tarfile
+import tempfile
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
+from tests.support.video_files import video
 from tests.system.rolling.run import PATIENCE
 
-from zoofleet import Classify, JobState, Manifest, Output, OutputFormat, read_output
+from zoofleet import Classify, JobState, Manifest, Output, OutputFormat, Videos, VideoTask, read_output
 from zoofleet.errors import FailedPreconditionError
 
 _TASK = Classify("mobilenet_v3_small@SHAPES_V1", top_k=3)
@@ -75,9 +78,57 @@ class UnfinishedJobs:
                 assert row["scores"] == pytest.approx(self._scores[photos[row["item"]]], abs=1e-4), row
 
 
-def _wait_for_results(client, name):
-    """Wait until a job has enough results for a part of its output."""
+class UnfinishedVideos:
+    """Video jobs, at a rate at which 0.4 takes other frames than later versions."""
+
+    def __init__(self, folder, client):
+        self._folder, self._jobs = folder, {}
+        self._tasks = [VideoTask(_TASK, frames_per_second=0.11)]
+        self._paths = [folder / f"videos/{number}.mkv" for number in range(12)]
+        (folder / "videos").mkdir()
+        data = video("matroska", "libx264", options={"preset": "ultrafast", "g": "250"}, count=2000, size=(16, 16))
+        for path in self._paths:
+            path.write_bytes(data)
+        self._first, name = self._submit(client, Videos(self._paths[:1]))
+        self._frames = [frame.frame_index for frame in client.read_video_results(name)]
+        client.wait_output(name, timeout=PATIENCE)
+
+    def _submit(self, client, videos, **options):
+        output = Path(tempfile.mkdtemp(dir=self._folder / "outputs"))
+        job = client.create_job(videos, self._tasks, output=Output(output.as_uri(), OutputFormat.PARQUET), **options)
+        return output, job.name
+
+    def begin(self, client):
+        """Pause a job whose manifest is only partly cut, and one of uploaded segments."""
+        for videos, count in ((Manifest(f"{self._folder.as_uri()}/videos/*.mkv"), 12), (Videos(self._paths[:3]), 3)):
+            job = None
+            while job is None or job.expanding != isinstance(videos, Manifest):  # it may have outrun the pause
+                output, name = self._submit(client, videos)
+                _wait_for_results(client, name, 2)
+                with suppress(FailedPreconditionError):
+                    job = client.pause_job(name)
+            self._jobs[name] = output, count
+
+    def check(self, client):
+        """The jobs must end with each frame once. A second run must not keep the frames that 0.4 has chosen."""
+        for name, (output, count) in self._jobs.items():
+            client.resume_job(name)
+            client.wait_output(name, timeout=PATIENCE)
+            rows = read_output(output, columns=["video", "frame", "error"]).to_pylist()
+            found = sorted((Path(row["video"]).name, row["frame"], row["error"]) for row in rows)
+            assert found == sorted((path.name, at, None) for path in self._paths[:count] for at in self._frames)
+        for videos in (Videos(self._paths[:1]), Manifest(self._paths[0].as_uri())):
+            output, name = self._submit(client, videos, skip_done=[self._first])
+            frames = [frame.frame_index for frame in client.read_video_results(name)]
+            assert frames == [round(25 * at / 0.11) for at in range(9)] != self._frames
+            client.wait_output(name, timeout=PATIENCE)
+        _, name = self._submit(client, Videos(self._paths[:1]), skip_done=[output])
+        assert client.get_job(name).skipped == {"done": 1}
+
+
+def _wait_for_results(client, name, count=16):
+    """Wait until a job has results, by default enough for a part of its output."""
     deadline = time.monotonic() + PATIENCE
-    while client.get_job(name).committed_count < 16:
+    while client.get_job(name).committed_count < count:
         assert time.monotonic() < deadline, f"{name} has no results"
         time.sleep(0.02)

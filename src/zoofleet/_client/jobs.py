@@ -27,7 +27,7 @@ from zoofleet._values.count_history import CountHistory
 from zoofleet._values.recordings import check_recording
 from zoofleet._values.resources import Job, Output, UploadLimits
 from zoofleet._values.results import Result
-from zoofleet._values.segment_items import CUTTING_LEVEL
+from zoofleet._values.segment_items import CUTTING_LEVEL, mark_sampling
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import FrameResults, VideoTask
 from zoofleet._wire import time_zones
@@ -173,6 +173,7 @@ class JobsCalls(Connection):
                 limits = await self._call(self._jobs.GetUploadLimits, jobs_pb2.GetUploadLimitsRequest())
                 if limits.fleet_feature_level >= CUTTING_LEVEL or level_of(job) >= CUTTING_LEVEL:
                     job.feature_level = CUTTING_LEVEL  # older workers would misread the segments
+                    mark_sampling(job.tasks)
         extended = level_of(*job.tasks) >= EXTENDED
         is_strict = (job.pool or extended) and level_of(job) <= EXTENDED
         field = {"strict_job": job} if is_strict else field_for("job", job)

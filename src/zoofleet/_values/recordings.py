@@ -94,8 +94,6 @@ def check_recording(job: jobs_pb2.Job, *, skips_done: bool = False) -> None:
         raise InvalidArgumentError(
             "one recording needs all of its files, so skip_done is not accepted; to analyze a part, use since and until"
         )
-    if first.HasField("recording") and job.output.format == jobs_pb2.Output.FORMAT_DELTA:
-        raise InvalidArgumentError("a Delta table cannot hold a recording; accepted: JSON Lines, Parquet or COCO")
     if first.HasField("recording") and any(column.name.lower() == "time" for column in job.columns):
         raise InvalidArgumentError("the frames of a recording have a time, so a column of that name is not accepted")
     for name, value in options.ListFields():

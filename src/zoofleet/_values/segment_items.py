@@ -3,19 +3,38 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
+from zoofleet._wire.levels import raise_level
 from zoofleet._wire.sources import Identity
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["CUTTING_LEVEL", "failed_segment", "number_of", "numbered", "segment_item", "set_source", "span_of"]
+__all__ = [
+    "CUTTING_LEVEL",
+    "failed_segment",
+    "mark_sampling",
+    "number_of",
+    "numbered",
+    "segment_item",
+    "set_source",
+    "span_of",
+]
 
 CUTTING_LEVEL: Final = 5
 """Videos of jobs below this feature level are cut exactly as by 0.4, because resuming compares a segment's digest."""
 
 _SEGMENT: Final = re.compile(r"(.*)#(\d{1,15})-(\d{1,15})(?:@(\d{1,11}))?", re.DOTALL | re.ASCII)
+
+
+def mark_sampling(tasks: Iterable[vision_pb2.Task]) -> None:
+    """Change the digest of tasks that sample by rate, so that 0.4's results, which may lack frames, are not fresh."""
+    for task in tasks:
+        if task.video.frames_per_second:
+            task.extended = True  # as `resolve` sets it, so that uploads and manifests agree
+            raise_level(task, CUTTING_LEVEL)
 
 
 def span_of(item_id: str) -> tuple[str, int, int]:

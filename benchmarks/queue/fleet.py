@@ -86,16 +86,14 @@ class Rig:
 
     def start_simulated(self, count: int, item_seconds: float, per_shard: int = _SHARD_IMAGES) -> None:
         arguments = json.dumps([self.addresses, count, item_seconds * self.slowdown, per_shard, self.slowdown])
-        self._wait_for(
-            count, self.start("workers", sys.executable, "-m", f"{__package__}.simulated_workers", arguments)
-        )
+        self.wait_for(count, self.start("workers", sys.executable, "-m", f"{__package__}.simulated_workers", arguments))
 
     def start_real(self) -> None:
         settings = {"schedulers": self.addresses, "seconds": 0, "max_inflight_items": 256}
         settings |= {"uri_prefixes": [f"{self.folder.as_uri()}/"], "address": f"127.0.0.1:{free_port()}"}
-        self._wait_for(1, self.start("workers", sys.executable, "-c", _WORKER, json.dumps(settings)))
+        self.wait_for(1, self.start("workers", sys.executable, "-c", _WORKER, json.dumps(settings)))
 
-    def _wait_for(self, count: int, process: psutil.Popen) -> None:
+    def wait_for(self, count: int, process: psutil.Popen) -> None:
         while process.poll() is None:
             with suppress(redis.ConnectionError):
                 if self.redis.scard("{zoofleet}:workers") == count:

@@ -127,9 +127,12 @@ class SimulatedWorker(ranges_pb2_grpc.RangesServicer):
             for response in _responses(step):
                 yield response
 
+    def add_to(self, server: grpc.aio.Server) -> None:
+        ranges_pb2_grpc.add_RangesServicer_to_server(self, server)
+
     async def run(self, scheduler: str) -> None:
         server = grpc.aio.server(options=SERVER_OPTIONS)
-        ranges_pb2_grpc.add_RangesServicer_to_server(self, server)
+        self.add_to(server)
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         worker = fleet_pb2.Worker(

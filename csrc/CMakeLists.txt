@@ -1,9 +1,22 @@
 cmake_minimum_required(VERSION 3.24...4.0)
-project(zoofleet_ops LANGUAGES CXX)
+project(zoofleet_ops LANGUAGES NONE)
 
 set(ZOOFLEET_CUDA AUTO CACHE STRING
     "CUDA kernels: ON builds them ahead, OFF never, AUTO where nvcc and a GPU are found; what is not built ahead is compiled on first use")
 set_property(CACHE ZOOFLEET_CUDA PROPERTY STRINGS AUTO ON OFF)
+
+# A client installs without a compiler. A worker refuses to start without the kernels (models/ops/_library.py).
+if(SKBUILD_STATE STREQUAL "wheel" AND NOT ZOOFLEET_CUDA STREQUAL "ON")
+    include(CheckLanguage)
+    check_language(CXX)
+    if(NOT CMAKE_CXX_COMPILER)
+        unset(CMAKE_CXX_COMPILER CACHE)  # so that the next build looks again
+        message(WARNING "There is no C++ compiler: this installation has no kernels and cannot run workers")
+        install(CODE "")
+        return()
+    endif()
+endif()
+enable_language(CXX)
 
 if(NOT CMAKE_BUILD_TYPE)
     set(CMAKE_BUILD_TYPE Release)

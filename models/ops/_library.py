@@ -276,7 +276,10 @@ def _load() -> ctypes.CDLL:
             continue
         return library
     lines = "".join(f"\n  - {cause}" for cause in causes)
-    hint = f"reinstall zoofleet, run scripts/build-ops in a source tree, or name the library in {OVERRIDE}"
+    hint = (
+        "it is built only on Linux with a C++ compiler. Install one, such as g++, and reinstall zoofleet with "
+        f"pip's --no-cache-dir; or run scripts/build-ops in a source tree, or name the library in {OVERRIDE}"
+    )
     raise KernelLibraryError(f"{_NAME} could not be loaded; {hint}. Tried:{lines}")
 
 

@@ -2,7 +2,7 @@
 
 - It imports from its parent's path, but never from the current folder or that of the parent's script.
 - It inherits only listed variables, because the others may hold credentials.
-- Its memory is limited, it writes no core dump, and the kernel kills it before its parent if memory runs out.
+- On Linux, its memory is limited, it writes no core dump, and the kernel kills it before its parent if memory runs out.
 
 The servers of `zoofleet up` follow only the first rule. This file is also the script that applies the limits in the
 child, so it imports only the standard library.
@@ -21,6 +21,7 @@ from typing import Final
 _INHERITED: Final = (
     *("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "XDG_CACHE_HOME", "LD_LIBRARY_PATH", "LD_PRELOAD", "GLIBC_"),
     *("PYTHONHOME", "PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE", "PYTHONUTF8"),
+    *("SYSTEMROOT", "TEMP", "TMP", "USERPROFILE"),  # of Windows
 )
 """The variables that every child gets. A name that ends with an underscore is a prefix."""
 
@@ -80,28 +81,29 @@ def was_interrupted(code: int) -> bool:
 
 def data_bytes() -> int:
     """Return how much of this process's memory counts against its limit. 0 if the system does not say."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, AttributeError):
         return int(Path("/proc/self/statm").read_text("ascii").split()[5]) * os.sysconf("SC_PAGE_SIZE")
     return 0
 
 
 def limit_memory(size: int) -> None:
     """Limit this process's private writable memory to `size` bytes. A child may call it to set a limit per request."""
-    import resource  # clients import this module, also on Windows
+    if sys.platform == "linux":  # macOS counts all that is mapped, and Windows has no such limit
+        import resource
 
-    hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    resource.setrlimit(resource.RLIMIT_DATA, (min(size, sys.maxsize if hard < 0 else hard), hard))
+        hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
+        resource.setrlimit(resource.RLIMIT_DATA, (min(size, sys.maxsize if hard < 0 else hard), hard))
 
 
 def _main() -> None:
-    import resource
-
     _, memory, *sys.argv = sys.argv
-    with contextlib.suppress(ValueError):  # macOS refuses a limit below what is already mapped
-        limit_memory(int(memory))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    limit_memory(int(memory))
+    if sys.platform == "linux":
+        import resource
+
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        with contextlib.suppress(OSError):
+            Path("/proc/self/oom_score_adj").write_text("1000")
     if sys.argv[0].endswith(".py"):
         runpy.run_path(sys.argv[0], run_name="__main__")
     else:

@@ -66,6 +66,12 @@ def test_appended_records_start_on_a_new_line_and_are_flushed(tmp_path, notices)
     assert "Appending to" in notices.getvalue()
 
 
+def test_names_differ_in_more_than_case_where_the_file_system_ignores_it():
+    names = FileNames(["Dog-s3d"], ignore_case=True)
+    made = [names.new(item_id, "s3d") for item_id in ("Cat.jpg", "cat.png", "CAT.gif", "dog.jpg")]
+    assert made == ["Cat-s3d", "cat-s3d-2", "CAT-s3d-3", "dog-s3d-2"]
+
+
 def test_names_are_ascii_until_they_collide():
     names = FileNames()
     ids = [

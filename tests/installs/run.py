@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from packaging.requirements import Requirement
+from tests.installs import clients
 from tests.installs.scenario import ROOT, TIMEOUT, Scenario
 
 from zoofleet._local.conda_forge import program
@@ -174,20 +175,34 @@ def check(how: Install, folder: Path) -> None:
         run_minimum_tests(venv)
 
 
+def check_clients(check_client: Callable[[Path, dict[str, str]], None], folder: Path) -> None:
+    """Check an installation of only the client against a cluster of .venv."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "ZOOFLEET_"))}
+    servers = {"ZOOFLEET_WEIGHTS_MIRROR": str(ROOT / "demo/weights"), "TORCH_HOME": str(folder / "torch")}
+    with cluster(Path(sys.executable).with_name("zoofleet"), folder, environment | servers) as address:
+        check_client(folder, environment | {"ZOOFLEET_ADDRESS": address})
+
+
+CHECKS = {name: functools.partial(check, how) for name, how in INSTALLS.items()} | {
+    "client": functools.partial(check_clients, clients.check_without_compiler),
+    "windows": functools.partial(check_clients, clients.check_windows),
+}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/test-installs", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(INSTALLS)}; default: all")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(CHECKS)}; default: all")
     parser.add_argument("--keep", action="store_true", help="keep environments that pass, in build/installs")
     options = parser.parse_args()
-    if unknown := set(options.names) - INSTALLS.keys():
-        parser.error(f"unknown environment {', '.join(sorted(unknown))}; accepted: {', '.join(INSTALLS)}")
-    for name in options.names or INSTALLS:
+    if unknown := set(options.names) - CHECKS.keys():
+        parser.error(f"unknown environment {', '.join(sorted(unknown))}; accepted: {', '.join(CHECKS)}")
+    for name in options.names or CHECKS:
         print(f"==> {name}", flush=True)
         started, folder = time.monotonic(), WORK / name
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         try:
-            check(INSTALLS[name], folder)
+            CHECKS[name](folder)
         except (AssertionError, subprocess.SubprocessError) as error:
             error.add_note(f"The environment is in {folder}")
             raise

@@ -9,7 +9,6 @@ where they are in the checkout that the package runs from.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import http.client
 import os
@@ -19,12 +18,12 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Final, TypeAlias
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
+from zoofleet._portable import locked, path_of
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, WeightsUnavailableError
 
 __all__ = ["HASH_PREFIX", "MIRROR", "Report", "cache_dir", "fetch", "file_name", "in_repository", "locked"]
@@ -147,14 +146,6 @@ def _fetch_into(path: Path, source: str | Path, *, check_hash: bool, report: Rep
         partial.replace(path)
 
 
-@contextmanager
-def locked(path: Path) -> Iterator[None]:
-    """Keep other processes out of blocks with the same lock file, which is made where it is missing."""
-    with path.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)  # released when the file is closed, also by a killed process
-        yield
-
-
 def _check_hash(path: Path, name: str, advice: str) -> None:
     match = HASH_PREFIX.search(name)
     if match is None:
@@ -187,7 +178,7 @@ def _source(url: str, name: str) -> str | Path:
         return Path(url)
     parts = urlsplit(url)
     if parts.scheme == "file" and parts.netloc in ("", "localhost"):
-        return Path(unquote(parts.path))
+        return Path(path_of(f"file://{parts.path}"))
     if parts.scheme not in ("http", "https"):
         raise InvalidArgumentError(f"unsupported weights URL {url[:200]!r}; accepted: http, https or file")
     return url

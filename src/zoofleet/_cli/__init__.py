@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import os
 import sys
 from typing import Annotated
@@ -160,8 +161,15 @@ def app() -> None:
 
     Exit codes: 0 for success, 1 for an error, which is printed in one line, 2 for wrong usage, 130 for Ctrl-C.
     """
+    arguments = None
+    if sys.platform == "win32":
+        # Typer would expand patterns in all arguments, also in `--manifest *.tar`. Commands expand their own.
+        arguments = [os.path.expanduser(each) for each in sys.argv[1:]]  # noqa: PTH111
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):  # pipes and files would get the code page, such as cp1252
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
     try:
-        _needed(sys.argv[1:2])()
+        _needed(sys.argv[1:2])(arguments)
     except (ZoofleetError, OSError) as error:
         fail(str(error))
         sys.exit(1)

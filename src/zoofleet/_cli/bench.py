@@ -19,6 +19,7 @@ from zoofleet._cli.console import escape, printable, stderr, stdout, table
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import Address, complete_model, local_path, warn_unused
 from zoofleet._cli.tasks import takes_task_options, tasks_of
+from zoofleet._portable import WINDOWS
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS
 from zoofleet.errors import UnavailableError
@@ -188,8 +189,11 @@ async def _run(address: str, task: Task, media: list[ItemSource], load: Load) ->
     from zoofleet import AsyncClient
     from zoofleet._bench.load import run, sender_of
 
-    stop = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
+    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    if WINDOWS:
+        signal.signal(signal.SIGINT, lambda *_: loop.call_soon_threadsafe(stop.set))
+    else:
+        loop.add_signal_handler(signal.SIGINT, stop.set)
 
     def began() -> None:
         stderr().print(f"Sending for {load.warmup + load.duration:g} s, including {load.warmup:g} s of warm-up …")

@@ -6,6 +6,7 @@ import os
 import platform
 import re
 import shutil
+import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ import typer
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import counted, escape, stdout
 from zoofleet._cli.options import Address, local_path
+from zoofleet._portable import require_linux
 from zoofleet._serving.findings import Finding, Verdict
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, PermissionDeniedError, WeightsUnavailableError, ZoofleetError
@@ -86,6 +88,7 @@ def doctor(
 def _gpu_findings(device: str, report: Path) -> Iterator[Finding]:
     if not re.fullmatch(r"cuda(:[0-9]{1,2})?", device):
         raise typer.BadParameter(f"--device {device!r}; accepted: cuda:0, cuda:1 and so on")
+    require_linux("--gpu")
     try:
         from zoofleet._gpu_check.report import check_gpu
     except ModuleNotFoundError as error:
@@ -99,6 +102,18 @@ def _findings(address: str, redis_url: str | None) -> Iterator[Finding]:
     packages = ("zoofleet", "grpcio", "protobuf", "numpy")
     versions = ", ".join(f"{name} {metadata.version(name)}" for name in packages)
     yield Finding("versions", Verdict.GOOD, f"{versions}, Python {platform.python_version()}")
+    if sys.platform == "linux":
+        yield from _worker()
+        yield from _disks()
+    else:
+        yield Finding("worker", Verdict.ABSENT, "servers need Linux, so this machine can only be a client")
+    yield from _certificate()
+    if redis_url is not None:
+        yield from _redis(redis_url)
+    yield from _cluster(address)
+
+
+def _worker() -> Iterator[Finding]:
     try:
         from zoofleet.worker.doctor import look_at_devices
     except ModuleNotFoundError as error:
@@ -110,11 +125,6 @@ def _findings(address: str, redis_url: str | None) -> Iterator[Finding]:
         )
     else:
         yield from look_at_devices()
-    yield from _disks()
-    yield from _certificate()
-    if redis_url is not None:
-        yield from _redis(redis_url)
-    yield from _cluster(address)
 
 
 def _install(extra: str) -> str:

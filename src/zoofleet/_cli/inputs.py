@@ -26,7 +26,7 @@ from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.braces import has_braces
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
-from zoofleet._wire.sources import quoted
+from zoofleet._portable import file_uri
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})
 
@@ -211,4 +211,4 @@ def _listed_uri(item_id: str, path: str, skipper: Skipper) -> str:
     if not needs_by_source(item_id, resolved):
         return resolved
     linked = os.path.abspath(path)  # noqa: PTH100 - links stay
-    return f"file://{quoted(linked)}" if skipper.files.uri(linked) == resolved else resolved
+    return file_uri(linked) if skipper.files.uri(linked) == resolved else resolved

@@ -293,7 +293,8 @@ def _pull_all(urls: Mapping[ModelName, str], folder: Path | None, bars: Progress
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join()
+        while thread.is_alive():  # on Windows, Ctrl-C does not interrupt a wait
+            thread.join(0.2)
     return results
 
 

@@ -19,6 +19,7 @@ import typer
 
 from zoofleet._cli.connection import connect
 from zoofleet._cli.console import warn
+from zoofleet._portable import file_uri, slashed
 from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet._wire.units import parse_duration
@@ -119,7 +120,7 @@ def past_time(text: str) -> datetime:
     return deadline_at(text)
 
 
-_SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]*://", re.IGNORECASE)
+_SCHEMES: Final = re.compile(r"(file|https?|s3|gs|az|memory):|[a-z][a-z0-9+.-]+://", re.IGNORECASE)
 
 
 def is_uri(text: str) -> bool:
@@ -136,6 +137,7 @@ def to_uri(text: str) -> str:
         return text
     from zoofleet._media.braces import has_braces, unquote_braces
 
+    text = slashed(text)
     pattern, has_parts = "", has_braces(text) and not os.path.lexists(text)
     if not os.path.lexists(text) and has_magic(text):
         # Only what the user wrote is a pattern, not the folder that it is relative to.
@@ -144,8 +146,7 @@ def to_uri(text: str) -> str:
         text, pattern = text[:start], text[start:]
     path = os.path.abspath(os.path.expanduser(text))  # noqa: PTH100, PTH111 - it takes `..` out, which URIs may not have
     is_folder = pattern or text.endswith("/") or os.path.isdir(path)  # noqa: PTH112 - unlike Path, it takes a zero byte
-    end = "/" if is_folder and path != "/" else ""
-    uri = f"file://{quote(os.fsencode(path))}{end}{quote(os.fsencode(pattern), safe='/*?[]!')}"
+    uri = file_uri(path).removesuffix("/") + "/" * bool(is_folder) + quote(os.fsencode(pattern), safe="/*?[]!")
     return unquote_braces(uri) if has_parts else uri
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zoofleet._cli.console import Bar, progress, stderr, warn
 from zoofleet._cli.reports import print_failures
+from zoofleet._portable import WINDOWS
 from zoofleet.errors import (
     NotFoundError,
     PermissionDeniedError,
@@ -85,7 +86,7 @@ def _queue_in_place(
     from zoofleet._cli.inputs import is_larger, new_manifest_path, write_manifest
     from zoofleet._client.items import PendingManifest
 
-    if not is_larger(found.items, _DETACHED_UPLOAD_BYTES if detach else _UPLOAD_BYTES):
+    if WINDOWS or not is_larger(found.items, _DETACHED_UPLOAD_BYTES if detach else _UPLOAD_BYTES):
         return None
     try:
         if not client.get_upload_limits().reads_local_files:

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Self
-from urllib.parse import unquote
 
 import typer
 
 from zoofleet._cli.console import counted, escape, stderr, stdout, table
+from zoofleet._portable import path_of
 from zoofleet.errors import WeightsUnavailableError, ZoofleetError
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ def print_output(job: Job) -> None:
     state = "failed" if output.end_time and output.error else "complete" if output.end_time else "being written"
     stdout().print(
         f"output {state}: {counted(output.written_count, result_noun(job))} in {counted(output.part_count, 'part')} → "
-        f"{escape(unquote(output.uri.removeprefix('file://')) if output.uri.startswith('file:') else output.uri)}",
+        f"{escape(path_of(output.uri))}",
         soft_wrap=True,
     )
     if output.prune_warning:

@@ -13,6 +13,7 @@ import typer
 from zoofleet._cli.options import local_path
 from zoofleet._cli.settings import settings_from, takes, written_as
 from zoofleet._compat.deprecation import warn
+from zoofleet._portable import require_linux
 from zoofleet._wire.address import DEFAULT_PORT
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -46,6 +47,7 @@ def scheduler(
     **options: Any,
 ) -> None:
     """Run a scheduler, which queues jobs in Redis and dispatches them to workers."""
+    require_linux("a scheduler")
     if max_queued_bytes is not None:
         old, new = "--max-queued-bytes (ZOOFLEET_MAX_QUEUED_BYTES)", "--max-stored-bytes and --max-tenant-bytes"
         limit = SchedulerConfig.describe("max_stored_bytes")
@@ -76,6 +78,7 @@ def worker(
 
     If the device hangs, the worker exits with code 70 and must be restarted.
     """
+    require_linux("a worker")
     if standalone and options["schedulers"]:
         raise InvalidArgumentError(
             f"--standalone (ZOOFLEET_STANDALONE) conflicts with the schedulers {options['schedulers']} (--scheduler, "
@@ -182,6 +185,7 @@ def up(
     All other settings come from environment variables; see
     [bold]zoofleet scheduler --help[/] and [bold]zoofleet worker --help[/].
     """
+    require_linux("a local cluster")
     import asyncio
 
     from zoofleet._local.up import UpConfig, default_data_dir, up

@@ -8,7 +8,6 @@ from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
-from urllib.parse import unquote
 
 import typer
 
@@ -27,6 +26,7 @@ from zoofleet._cli.queueing import Run, queue_jobs
 from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
 from zoofleet._cli.results.video_jobs import recording_of
 from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
+from zoofleet._portable import path_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
 
@@ -295,7 +295,7 @@ def submit(
 
 
 def _local_path(text: str) -> Path:
-    return Path(unquote(text.removeprefix("file://")) if text.startswith("file://") else text).expanduser()
+    return Path(path_of(text)).expanduser()
 
 
 def _detach(run: Run) -> bool:

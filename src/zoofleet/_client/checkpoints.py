@@ -21,6 +21,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from zoofleet._catalog import download
 from zoofleet._client.timm_config import Checkpoint, described
+from zoofleet._portable import path_of
 from zoofleet._serving.storage.schemes import bucket_options
 from zoofleet.errors import (
     FailedPreconditionError,
@@ -116,7 +117,7 @@ def _scheme(text: str) -> str:
 
 
 def _local_path(text: str) -> Path:
-    return Path(unquote(urlsplit(text).path) if "://" in text else text).expanduser()
+    return Path(path_of(f"file://{urlsplit(text).path}") if "://" in text else text).expanduser()
 
 
 def _download(uri: str, folder: Path, report: download.Report) -> Path:

@@ -14,6 +14,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from zoofleet._client.async_client import AsyncClient
 from zoofleet._client.video_analysis import AsyncVideoAnalysis
+from zoofleet._portable import WINDOWS
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
 from zoofleet._wire.credentials import Credentials
 from zoofleet.errors import FailedPreconditionError
@@ -62,6 +63,9 @@ class _LoopThread:
         # An interrupt may come between any two of these lines, so all that counts happens on the loop, in order.
         try:
             loop.call_soon_threadsafe(begin)
+            while WINDOWS and not future.done():  # there, Ctrl-C does not interrupt a wait
+                with suppress(TimeoutError):
+                    future.exception(timeout=0.1)
             return future.result()
         except BaseException:
             if not future.done():

@@ -21,6 +21,7 @@ from zoofleet._client.skip_done import Skipper
 from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.image.pixels import from_array
 from zoofleet._media.sources import read_error
+from zoofleet._portable import slashed
 from zoofleet._values.columns import Column
 from zoofleet._wire.deadlines import deadline_to_proto
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, PART_BYTES
@@ -375,7 +376,7 @@ def _is_named_by_path(source: ItemSource) -> bool:
     if not isinstance(source, Item):
         return False
     first = source.media[0] if isinstance(source.media, tuple) else source.media
-    return isinstance(first, str | os.PathLike) and os.fspath(first) == source.item_id
+    return isinstance(first, str | os.PathLike) and slashed(first) == slashed(source.item_id)
 
 
 def _file_identity(source: ItemSource, skipper: Skipper) -> Identity | None:
@@ -421,11 +422,11 @@ def item_ids(paths: Iterable[_Path], *, room: int = 0) -> dict[str, _Path]:
     most = MAX_ITEM_ID_BYTES - room
     ids: dict[str, _Path] = {}
     for position, path in enumerate(paths):
-        name = os.fspath(path)
+        name = slashed(path)
         if name.isascii() and len(name) <= most:  # the id shares the path's memory
             ids[name] = path
             continue
-        name = os.fsencode(path).decode("utf-8", "replace")
+        name = os.fsencode(name).decode("utf-8", "replace")
         if len(name.encode()) > most or "\ufffd" in name:
             tail = name.encode()[-(most - 16) :].decode("utf-8", "ignore")
             name = f"{position}:{tail}"

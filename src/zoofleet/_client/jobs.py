@@ -21,6 +21,7 @@ from zoofleet._client.retry import Backoff
 from zoofleet._client.short_jobs import ShortJobs
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
+from zoofleet._portable import check_cluster_uri
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.periods import Calendar, RecordingCounts, interval_of
 from zoofleet._values.count_history import CountHistory
@@ -154,7 +155,7 @@ class JobsCalls(Connection):
                 max_error_share=max_error_share,
                 max_item_retries=max_item_retries,
                 result_folders=items.result_folders if isinstance(items, Manifest) else (),
-                skip_done=done_uris,
+                skip_done=map(check_cluster_uri, done_uris),
             )
             if isinstance(items, Manifest):
                 add_manifest_options(job, items)
@@ -242,7 +243,7 @@ class JobsCalls(Connection):
     ) -> jobs_pb2.Job:
         requests = (
             jobs_pb2.CreateJobRequest(spec=spec, accepts_batches=True),
-            jobs_pb2.CreateJobRequest(manifest_uri=manifest.uri, skipped=skipper.counts, last=True),
+            jobs_pb2.CreateJobRequest(manifest_uri=check_cluster_uri(manifest.uri), skipped=skipper.counts, last=True),
         )
         with typed_errors():
             return await self._jobs.CreateJob(iter(requests), metadata=metadata)

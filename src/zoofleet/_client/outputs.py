@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, overload
-from urllib.parse import unquote_to_bytes
 
 from zoofleet._formats.delta_copy import Lister, Opener
+from zoofleet._portable import path_of, slashed
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 
 if TYPE_CHECKING:
@@ -54,9 +54,7 @@ def read_output(
         raise InvalidArgumentError(f"columns is {columns!r}; accepted: a list of one or more names, or None")
     from zoofleet._formats.output_tables import OutputReader
 
-    location = os.fspath(uri)
-    if location.startswith("file://"):
-        location = os.fsdecode(unquote_to_bytes(location.removeprefix("file://").removeprefix("localhost")))
+    location = path_of(os.fspath(uri))
     files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
     try:
         try:
@@ -96,7 +94,7 @@ def _on_disk(location: str) -> tuple[Opener, Lister]:
         except (OSError, ValueError) as error:
             raise InvalidArgumentError(str(error)) from None
 
-    return open_file, lambda glob: sorted(str(path.relative_to(folder)) for path in folder.glob(glob))
+    return open_file, lambda glob: sorted(slashed(path.relative_to(folder)) for path in folder.glob(glob))
 
 
 def _in_bucket(folder: str) -> tuple[Opener, Lister]:

@@ -18,6 +18,7 @@ from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_o
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.json_lines import entries_of
 from zoofleet._formats.whole_videos import WholeVideos
+from zoofleet._portable import slashed
 from zoofleet._wire.sources import Identity, LocalSources
 from zoofleet.errors import InvalidArgumentError, NotFoundError
 from zoofleet.v1 import vision_pb2
@@ -94,7 +95,7 @@ def _is_pattern(text: str) -> bool:
 
 def _file_uri(text: str) -> str:
     """Return a path's URI. Only what the user wrote can be a pattern, not the folder that it is relative to."""
-    found = re.search(r"[^/]*[*?[].*", text, re.DOTALL) if _is_pattern(text) else None
+    found = re.search(r"[^/]*[*?[].*", slashed(text), re.DOTALL) if _is_pattern(text) else None
     if found is None:
         return Path(os.path.abspath(text)).as_uri()  # noqa: PTH100
     folder = Path(os.path.abspath(text[: found.start()])).as_uri().removesuffix("/")  # noqa: PTH100
@@ -109,7 +110,11 @@ def read_done(paths: Sequence[Path | AnnotatedOutput], tasks: Sequence[vision_pb
 def _entries_in(path: Path | AnnotatedOutput) -> Iterator[Entry]:
     if isinstance(path, AnnotatedOutput):
         return path.entries()
-    return read_output(str(path), _open, repr(str(path)), lister=lambda pattern: glob.glob(pattern, root_dir=path))  # noqa: PTH207
+
+    def list_files(pattern: str) -> list[str]:
+        return list(map(slashed, glob.glob(pattern, root_dir=path)))  # noqa: PTH207
+
+    return read_output(slashed(path), _open, repr(str(path)), lister=list_files)
 
 
 def _open(path: str) -> BinaryIO:

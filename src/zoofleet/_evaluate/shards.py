@@ -15,7 +15,8 @@ from zoofleet._evaluate.details import Media, Shard, ShardImage
 from zoofleet._evaluate.files import listed
 from zoofleet._media.braces import expand, has_braces
 from zoofleet._media.discovery import TAR_SUFFIXES, FileKind, describe, discover, kind_of
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, InvalidMediaError, ZoofleetError
+from zoofleet._portable import slashed
+from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ZoofleetError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 if TYPE_CHECKING:
@@ -72,9 +73,8 @@ def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledSh
 
     Raises:
         InvalidArgumentError: the images or labels are ambiguous or missing, or a label is not one class.
-        FailedPreconditionError: a package that reads shards is not installed.
+        FailedPreconditionError: pyarrow is not installed, and there are Parquet shards.
     """
-    _require_readers()
     found, skipped, unlabeled = LabeledShards(), Counter[FileKind](), []
     are_names_unique = len({shard.path.name for shard in shards}) == len(shards)
     for shard in shards:
@@ -83,7 +83,7 @@ def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledSh
         found.ids = {name: index for index, name in enumerate(names)} | found.ids
         rows: list[tuple[str, int, str, str | None]] = []
         for member in _members(shard, 0, column, found.notes):
-            item_id = f"{shard.path.name if are_names_unique else shard.path}{member.item_id}"
+            item_id = f"{shard.path.name if are_names_unique else slashed(shard.path)}{member.item_id}"
             if isinstance(member.content, FileKind):
                 skipped[member.content] += 1
             elif isinstance(member.content, ZoofleetError):
@@ -110,15 +110,6 @@ def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledSh
     if unlabeled:
         found.notes.append(f"Images without a label are ignored: {len(unlabeled)}, such as {unlabeled[0]}.")
     return found
-
-
-def _require_readers() -> None:
-    try:
-        import zoofleet._serving.manifests.formats  # noqa: F401
-    except ImportError as error:
-        raise FailedPreconditionError(
-            f"shards require {error.name}: run pip install '.[scheduler,parquet]' in a clone of Zoofleet"
-        ) from None
 
 
 def _is_tar(path: Path) -> bool:

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from zoofleet._catalog.download import locked
+from zoofleet._portable import locked
 from zoofleet.errors import UnavailableError
 
 _CHANNEL: Final = "conda-forge"

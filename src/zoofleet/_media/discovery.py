@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from zoofleet._kinds import ATTACHMENTS
 from zoofleet._media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES
+from zoofleet._portable import slashed
 from zoofleet.errors import InvalidMediaError, MediaNotFoundError
 
 HEAD_BYTES: Final = 16
@@ -256,11 +257,11 @@ def discover(paths: Collection[str], *, named_as: FileKind | None = None, output
     search = _Search(named_as, outputs)
     for path in paths:
         if os.path.isdir(path):  # noqa: PTH112 - unlike Path.is_dir, it takes a zero byte
-            search.add_folder(str(Path(path)))
+            search.add_folder(slashed(Path(path)))
         elif os.path.lexists(path):
-            search.add_named(str(Path(path)), is_alone=len(paths) == 1)
+            search.add_named(slashed(Path(path)), is_alone=len(paths) == 1)
         elif glob.has_magic(path):
-            search.add_matches(path)
+            search.add_matches(slashed(path))
         else:
             raise MediaNotFoundError(f"{path!r} does not exist")
     return search.inputs
@@ -281,7 +282,7 @@ def output_folders(root: str, outputs: Iterable[str]) -> tuple[str, ...]:
 
 
 def _real(folder: str | Path) -> str:
-    return os.path.realpath(folder).rstrip("/") + "/"
+    return slashed(os.path.realpath(folder)).rstrip("/") + "/"
 
 
 class _Search:
@@ -301,7 +302,7 @@ class _Search:
         self.inputs.left[path] = kind
 
     def add_matches(self, pattern: str) -> None:
-        matches = sorted(glob.glob(pattern, recursive=True))  # noqa: PTH207 - as the shell does it
+        matches = sorted(map(slashed, glob.glob(pattern, recursive=True)))  # noqa: PTH207 - as the shell does it
         if not matches:
             raise InvalidMediaError(f"{pattern!r} matches no files")
         root = re.split(r"[^/]*[*?[]", pattern, maxsplit=1)[0]
@@ -309,14 +310,15 @@ class _Search:
         for match in map(Path, matches):
             if match.is_dir():
                 continue
+            path = slashed(match)
             if left_out and _real(match.parent).startswith(left_out):
-                self._add(str(match), FileKind.OUTPUT)
-            elif _SYSTEM_FOLDER.search("/" + str(match).removeprefix(str(Path(root)))):
-                self._add(str(match), FileKind.HIDDEN)
+                self._add(path, FileKind.OUTPUT)
+            elif _SYSTEM_FOLDER.search("/" + path.removeprefix(slashed(Path(root)))):
+                self._add(path, FileKind.HIDDEN)
             elif selects_type(pattern):
-                self.add_named(str(match), is_alone=True)
+                self.add_named(path, is_alone=True)
             else:
-                self._add(str(match), _kind_in_folder(str(match), is_file=match.is_file()))
+                self._add(path, _kind_in_folder(path, is_file=match.is_file()))
 
     def add_folder(self, root: str) -> None:
         self._roots.add(root)
@@ -335,7 +337,7 @@ class _Search:
                 continue
             below = []
             for entry in entries:
-                path = entry.name if folder == "." else entry.path
+                path = entry.name if folder == "." else slashed(entry.path)
                 kind = inherited or (FileKind.HIDDEN if entry.name.startswith(".") else None)
                 if entry.is_dir(follow_symlinks=False):
                     kind = kind or (FileKind.HIDDEN if entry.name in _SYSTEM_FOLDERS else None)

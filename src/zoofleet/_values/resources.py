@@ -12,6 +12,7 @@ from typing import Any
 from google.protobuf import struct_pb2, timestamp_pb2
 
 from zoofleet._compat import classes as deprecated
+from zoofleet._portable import check_cluster_uri
 from zoofleet._values.columns import Column
 from zoofleet._values.enums import member
 from zoofleet._values.tasks import Precision, Task
@@ -166,7 +167,7 @@ class Output:
     def to_proto(self) -> jobs_pb2.Output:
         """Return the message with what a client may ask for."""
         return jobs_pb2.Output(
-            uri=self.uri,
+            uri=check_cluster_uri(self.uri),
             format=jobs_pb2.Output.Format.ValueType(self.format.value),
             prune=self.prune,
             prune_scope=self.prune_scope,

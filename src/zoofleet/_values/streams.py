@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 
+from zoofleet._portable import check_cluster_uri
 from zoofleet._values.counts import Counts
 from zoofleet._values.enums import member
 from zoofleet._values.event_pictures import StreamPictures
@@ -70,7 +71,7 @@ class StreamOutput:
     def to_proto(self) -> streams_pb2.StreamOutput:
         """Return the message with the settings."""
         output_format = jobs_pb2.Output.Format.ValueType(self.format.value)
-        proto = streams_pb2.StreamOutput(uri=self.uri, format=output_format)
+        proto = streams_pb2.StreamOutput(uri=check_cluster_uri(self.uri), format=output_format)
         if self.roll_interval is not None:
             proto.roll_interval.FromTimedelta(self.roll_interval)
         return proto

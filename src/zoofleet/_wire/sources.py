@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
 
+from zoofleet._portable import file_uri, slashed
 from zoofleet._wire.levels import DESCRIPTIVE_FIELDS
 from zoofleet.v1 import vision_pb2
 
@@ -59,7 +60,7 @@ def uri_name(uri: str) -> str:
 
 def folder_uri(real_path: str) -> str:
     """Return the URI of a local folder, with a final `/`."""
-    return f"file://{quote(os.fsencode(real_path)).rstrip('/')}/"
+    return file_uri(real_path).removesuffix("/") + "/"
 
 
 def quoted(path: str) -> str:
@@ -90,8 +91,8 @@ class LocalSources:
 
     def uri(self, path: str | os.PathLike[str]) -> str:
         """Return a file's URI, with the links in its folder's path resolved."""
-        folder, slash, name = os.fspath(path).rpartition("/")
-        return self._folder_uri(folder or slash) + quoted(name)
+        folder, slash, name = slashed(path).rpartition("/")
+        return self._folder_uri(folder + slash) + quoted(name)
 
     def identity(self, path: str | os.PathLike[str]) -> Identity | None:
         """Return a file's identity, or None if it cannot be found."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import sys
 from contextlib import suppress
 from pathlib import Path
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -23,7 +25,15 @@ def time_zone(name: str) -> ZoneInfo:
 def local_time_zone() -> str:
     """Return the name of this machine's time zone, or `UTC` if it has none."""
     setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
-    name = str(Path(setting).resolve()).rpartition("zoneinfo/")[2] if setting.startswith("/") else setting
+    if sys.platform == "win32" and "TZ" not in os.environ:
+        import tzlocal
+
+        try:
+            setting = tzlocal.get_localzone_name()
+        except LookupError as error:
+            raise InvalidArgumentError(f"this machine's time zone is unknown ({error}); pass --time-zone") from None
+    if setting.startswith("/"):
+        setting = re.split(r"zoneinfo(?:\.default)?/", str(Path(setting).resolve()))[-1]  # macOS may add `.default`
     with suppress(InvalidArgumentError):
-        return time_zone(name).key
+        return time_zone(setting).key
     return "UTC"

@@ -25,6 +25,7 @@ from zoofleet._cli.reports import (
 from zoofleet._cli.results.output import located, name_in_record
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
 from zoofleet._formats.records import frame_record
+from zoofleet._portable import WINDOWS
 from zoofleet._wire.sources import LocalSources, uri_name
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     extra = f", {counted(writer.picture_count, 'annotated image')}" if writer.picture_count else ""
     is_good = _report(client.get_job(job.name), writer.file, failures, counts, extra, is_whole=is_whole)
     if writer.undrawn_count:
-        folder = shlex.quote(str(writer.file.path.parent))
+        folder = f'"{writer.file.path.parent}"' if WINDOWS else shlex.quote(str(writer.file.path.parent))
         stdout().print(
             f"{counted(writer.undrawn_count, 'result')} not annotated because of --annotate-limit. To draw all: "
             f"zoofleet jobs results {escape(job.name)} --annotate --out {escape(folder)}",

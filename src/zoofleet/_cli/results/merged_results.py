@@ -11,6 +11,7 @@ import mmap
 import os
 import re
 import shutil
+import unicodedata
 import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -24,6 +25,7 @@ from zoofleet._formats.json_lines import entries_of, json_line
 from zoofleet._formats.precedence import kept_notice
 from zoofleet._formats.records import harmless_name
 from zoofleet._media.discovery import RESULT_FOLDERS
+from zoofleet._portable import legal_name
 
 _JOURNAL: Final = f".{RESULTS_FILE}.journal"
 _MERGED: Final = f".{RESULTS_FILE}.part"
@@ -54,7 +56,8 @@ class FolderResults(ResultFile):
         self._job = ""
         self._journal: BinaryIO | None = None
         self._names: FileNames | None = None
-        self._preferred = FileNames()
+        self._ignores_case = (folder / RESULTS_FILE.upper()).exists()
+        self._preferred = FileNames(ignore_case=self._ignores_case)
         try:
             self._recover()
         except BaseException:
@@ -100,7 +103,7 @@ class FolderResults(ResultFile):
         """Return unused paths for a result's files, by patterns such as `flows/NAME.flo`, and make their folders."""
         self.begin()
         if self._names is None:
-            self._names = FileNames(self._stems() if self.merges else ())
+            self._names = FileNames(self._stems() if self.merges else (), ignore_case=self._ignores_case)
         name = self._names.new(item_id, model)
         preferred = self._preferred.new(item_id, model) if self.merges else name
         files = {pattern.replace("NAME", name): pattern.replace("NAME", preferred) for pattern in patterns}
@@ -137,8 +140,7 @@ class FolderResults(ResultFile):
 
     def _check(self, offset: int) -> int:
         """Return a checksum that tells whether the file still is the one that a journal is about."""
-        start = max(offset - _CHECKED_BYTES, 0)
-        return zlib.crc32(os.pread(self._file.fileno(), offset - start, start))
+        return zlib.crc32(self._read(max(offset - _CHECKED_BYTES, 0), offset))
 
     def _complete_last_line(self) -> int:
         """End or remove a last line that a killed run has left, and return the file's size."""
@@ -221,8 +223,9 @@ def _is_result_file(name: str) -> bool:
 class FileNames:
     """Gives out file names that are safe and differ from each other and from those `taken`, in constant time each."""
 
-    def __init__(self, taken: Iterable[str] = ()) -> None:
-        self._counts = dict.fromkeys(taken, 1)
+    def __init__(self, taken: Iterable[str] = (), *, ignore_case: bool = False) -> None:
+        self._ignores_case = ignore_case
+        self._counts = dict.fromkeys(map(self._key, taken), 1)
 
     def new(self, item_id: str, model: str) -> str:
         """Return a name without a suffix for a result, such as `photos_cat-resnet50`.
@@ -230,12 +233,15 @@ class FileNames:
         It is in ASCII. If that name is taken, it keeps the letters of all scripts; if that one is too, it is numbered.
         """
         builder = re.sub(r"\W+", "_", model.partition("@")[0], flags=re.ASCII)
-        name = f"{harmless_name(item_id)}-{builder}"
-        if name in self._counts:
-            name = f"{harmless_name(item_id, ascii_only=False)}-{builder}"
-        base = name
-        while name in self._counts:
-            self._counts[base] += 1
-            name = f"{base}-{self._counts[base]}"
-        self._counts[name] = 1
+        name = legal_name(f"{harmless_name(item_id)}-{builder}")
+        if self._key(name) in self._counts:
+            name = legal_name(f"{harmless_name(item_id, ascii_only=False)}-{builder}")
+        base, key = name, self._key(name)
+        while self._key(name) in self._counts:
+            self._counts[key] += 1
+            name = f"{base}-{self._counts[key]}"
+        self._counts[self._key(name)] = 1
         return name
+
+    def _key(self, name: str) -> str:
+        return unicodedata.normalize("NFD", name).upper() if self._ignores_case else name

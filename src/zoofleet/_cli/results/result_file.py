@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
 from zoofleet._cli.console import escape, stderr
 from zoofleet._formats.json_lines import json_line
+from zoofleet._portable import WINDOWS, lock, locked
 from zoofleet.errors import FailedPreconditionError
 
 
@@ -36,7 +36,12 @@ class ResultFile:
         self._has_begun = False
         path.parent.mkdir(parents=True, exist_ok=True)
         self._is_new = not os.path.lexists(path)
-        self._file = _open_locked(path)
+        with ExitStack() as stack:
+            if WINDOWS:  # its locks block readers, and an open file cannot be replaced
+                with _refusing(path):
+                    stack.enter_context(locked(path.with_name(f".{path.name}.lock"), wait=False))
+            self._file = _open_locked(path)
+            self._locks = stack.pop_all()
 
     def __enter__(self) -> Self:
         return self
@@ -54,11 +59,10 @@ class ResultFile:
         if self._has_begun:
             return
         self._has_begun = True
-        descriptor = self._file.fileno()
-        size = os.fstat(descriptor).st_size
+        size = os.fstat(self._file.fileno()).st_size
         if size and self._append:
             stderr().print(f"Appending to {escape(str(self.path))}", soft_wrap=True)
-            if os.pread(descriptor, 1, size - 1) != b"\n":  # the last run was killed in mid-line
+            if self._read(size - 1, size) != b"\n":  # the last run was killed in mid-line
                 self._file.write(b"\n")
         elif size:
             stderr().print(f"[yellow]Replacing the earlier results in {escape(str(self.path))}[/]", soft_wrap=True)
@@ -78,6 +82,13 @@ class ResultFile:
 
     def replace_with(self, other: Path) -> None:
         """Move another file into this one's place, without releasing the lock."""
+        if WINDOWS:
+            self._file.close()
+            try:
+                other.replace(self.path)
+            finally:
+                self._file = _open_locked(self.path)
+            return
         file = _open_locked(other)
         try:
             other.replace(self.path)
@@ -91,23 +102,31 @@ class ResultFile:
         """Flush the file and release the lock. A file that this run created and never began is removed."""
         if self._file.closed:
             return
-        if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
-            self.path.unlink(missing_ok=True)
-        with naming(self.path):
-            self._file.close()
+        with self._locks, naming(self.path), self._file:
+            if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
+                if WINDOWS:
+                    self._file.close()
+                self.path.unlink(missing_ok=True)
+
+    def _read(self, start: int, end: int) -> bytes:
+        self._file.seek(start)
+        data = self._file.read(end - start)
+        self._file.seek(0, os.SEEK_END)
+        return data
 
 
 def _open_locked(path: Path) -> BinaryIO:
     """Open a file for appending, with an exclusive lock that also ends when the process is killed."""
     while True:
         file = path.open("a+b")
+        if WINDOWS:
+            return file
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+            with _refusing(path):
+                lock(file, wait=False)
+        except FailedPreconditionError:
             file.close()
-            raise FailedPreconditionError(
-                f"another run is writing {path}; wait for it, or choose a different folder with --out"
-            ) from None
+            raise
         except OSError:
             return file  # some network file systems have no locks
         # The previous holder may have removed the file between our open and our lock.
@@ -115,6 +134,16 @@ def _open_locked(path: Path) -> BinaryIO:
             if os.path.samestat(os.fstat(file.fileno()), path.stat()):
                 return file
         file.close()
+
+
+@contextmanager
+def _refusing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except BlockingIOError:
+        raise FailedPreconditionError(
+            f"another run is writing {path}; wait for it, or choose a different folder with --out"
+        ) from None
 
 
 @contextmanager

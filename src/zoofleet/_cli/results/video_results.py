@@ -8,11 +8,12 @@ import mmap
 import os
 import re
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from zoofleet._cli.results.result_file import ResultFile
+from zoofleet._portable import legal_name
 from zoofleet.errors import FailedPreconditionError
 
 _MAX_NAME_CHARACTERS: Final = 50
@@ -48,7 +49,7 @@ class SourceNames:
         parts = urlsplit(uri)
         location = parts.netloc.rpartition("@")[2].lower() + parts.path
         unique = _unique(location, f"{parts.scheme}://{location}?{parts.query}")
-        return cls(Path(parts.path).stem or parts.hostname or "video", unique, unique)
+        return cls(legal_name(PurePosixPath(parts.path).stem or parts.hostname or "video"), unique, unique)
 
 
 def open_results(folder: Path, names: SourceNames, *, live: bool) -> ResultFile:
@@ -92,4 +93,4 @@ def _last_record(path: Path) -> dict[str, Any]:
 
 def _unique(label: str, identity: str) -> str:
     readable = re.sub(r"[^\w.]+", "-", label)[:_MAX_NAME_CHARACTERS].strip("-.") or "video"
-    return f"{readable}-{hashlib.sha256(os.fsencode(identity)).hexdigest()[:8]}"
+    return legal_name(f"{readable}-{hashlib.sha256(os.fsencode(identity)).hexdigest()[:8]}")

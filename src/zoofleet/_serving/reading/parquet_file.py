@@ -21,6 +21,7 @@ from importlib.util import find_spec
 from typing import IO, Any, BinaryIO, Final, NamedTuple, cast
 
 from zoofleet import _launcher
+from zoofleet._portable import WINDOWS
 from zoofleet._serving.reading import parquet_child
 from zoofleet._serving.reading.budget import SETTING, current_budget, reserve, reserve_item
 from zoofleet._serving.reading.parquet_child import BASE_BYTES, LENGTH_BYTES, PLAIN_BATCHES, VALUES
@@ -314,8 +315,9 @@ class _Child:
         )
         self._input = cast(IO[bytes], self._process.stdin)
         self._output = cast(IO[bytes], self._process.stdout)
-        self._poll = select.poll()
-        self._poll.register(self._output.fileno(), select.POLLIN)
+        if not WINDOWS:  # it cannot poll a pipe, so reads block
+            self._poll = select.poll()
+            self._poll.register(self._output.fileno(), select.POLLIN)
         self.is_reusable = False
 
     def send(self, *message: object) -> None:
@@ -338,7 +340,7 @@ class _Child:
         while length:
             deadline = time.monotonic() + _SILENT_SECONDS
             progress()
-            while not self._poll.poll(1000 * _POLL_SECONDS):
+            while not WINDOWS and not self._poll.poll(1000 * _POLL_SECONDS):
                 progress()
                 if time.monotonic() > deadline:
                     raise _DiedError(f"it did not respond for {_SILENT_SECONDS:g} s")

@@ -8,6 +8,7 @@ import os
 import re
 import stat
 import struct
+import sys
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,11 +26,11 @@ __all__ = ["LocalFiles"]
 _PAGE: Final = 100_000
 """Names of a folder that are in memory at once. A larger folder is read once for each page of them."""
 
-_READING: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
-
-_syscall: Final = ctypes.CDLL(None).syscall
-_OPENAT2, _AT_FDCWD, _RESOLVE_NO_SYMLINKS = 437, -100, 4
-_OPEN_HOW: Final = struct.pack("=QQQ", _READING, 0, _RESOLVE_NO_SYMLINKS)
+if sys.platform == "linux":  # clients on other systems import this module to read buckets
+    _READING: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+    _syscall: Final = ctypes.CDLL(None).syscall
+    _OPENAT2, _AT_FDCWD, _RESOLVE_NO_SYMLINKS = 437, -100, 4
+    _OPEN_HOW: Final = struct.pack("=QQQ", _READING, 0, _RESOLVE_NO_SYMLINKS)
 
 
 class LocalFiles:

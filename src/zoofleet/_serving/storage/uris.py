@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterator
 from typing import Final, Self
 from urllib.parse import SplitResult, urlsplit
 
-from fsspec.utils import glob_translate
-
 from zoofleet.errors import (
     InvalidArgumentError,
     ItemTooLargeError,
@@ -173,6 +171,8 @@ def filters(pattern: str) -> tuple[Callable[[str], object], Callable[[str], obje
     """Return what says whether the path of a file matches, and whether files that match may be in a folder."""
     if not pattern:
         return bool, bool
+    from fsspec.utils import glob_translate  # clients that read local shards do not have it
+
     segments = pattern.split("/")
     try:
         *folders, whole = (

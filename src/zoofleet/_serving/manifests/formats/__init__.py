@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
-from typing import BinaryIO, Final, cast
+from typing import TYPE_CHECKING, BinaryIO, Final, cast
 
 from zoofleet._media.discovery import SHARD_SUFFIXES, TAR_SUFFIXES
 from zoofleet._media.sources import VIDEO_SUFFIXES
@@ -19,9 +19,11 @@ from zoofleet._serving.manifests.formats.parquet import read_parquet
 from zoofleet._serving.manifests.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
 from zoofleet._serving.manifests.formats.tables import looks_like_table, read_table
 from zoofleet._serving.manifests.formats.text import decode, parse_lines
-from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet.errors import InvalidArgumentError
+
+if TYPE_CHECKING:
+    from zoofleet._serving.storage.storage import Storage
 
 __all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_rows", "shortened"]
 

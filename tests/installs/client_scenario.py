@@ -39,7 +39,7 @@ def photos() -> list[str]:
 
 def a_call() -> None:
     with zoofleet.Client() as client:
-        result = client.classify(CLASSIFIER, Path(photos()[0]))
+        result = client.classify(Path(photos()[0]), model=CLASSIFIER)
     assert result.categories[0] == Path(photos()[0]).parent.name, result
 
 

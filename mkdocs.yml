@@ -15,7 +15,7 @@ theme:
       scheme: slate
       primary: indigo
 extra_css: [site.css]
-hooks: [scripts/reference.py]
+hooks: [scripts/reference.py, scripts/redirects.py]
 plugins:
   - search
   - mkdocstrings:
@@ -45,64 +45,78 @@ validation:
   absolute_links: warn
   unrecognized_links: warn
   anchors: warn
+extra:
+  redirects: # pages that have moved; see scripts/redirects.py
+    air-gapped.md: installation.md#air-gapped-sites
+    alerts.md: monitoring.md#alerts
+    camera-counts.md: camera-events.md#counts-over-time
+    custom-weights.md: models.md#custom-weights
+    delta.md: second-runs.md#delta-tables
+    detection.md: tasks.md#detection
+    embeddings.md: tasks.md#embeddings
+    event-pictures.md: camera-events.md#event-pictures
+    failure-modes.md: how-it-works.md#failure-modes
+    from-celery.md: migration.md#from-celery
+    from-torchvision.md: migration.md#from-torchvision
+    from-triton.md: migration.md#from-triton
+    glossary.md: how-it-works.md#glossary
+    http.md: clients.md#http-and-curl
+    image-formats.md: media.md#images
+    node.md: clients.md#nodejs
+    onnx.md: models.md#onnx-models
+    open-inference.md: clients.md#triton-and-kserve
+    status-page.md: monitoring.md#status-page
+    torchvision-names.md: migration.md#torchvision-compatibility
+    tracing.md: monitoring.md#tracing
+    video-streams.md: videos.md#one-video
 nav:
-  - Quickstart: index.md
+  - Get started:
+      - Quickstart: index.md
+      - Installation: installation.md
+      - How it works: how-it-works.md
   - Guides:
-      - Jobs:
+      - Images:
           - Bulk jobs: bulk.md
-          - Manifests: manifests.md
-          - Output files: outputs.md
-          - Delta tables: delta.md
-          - Image formats: image-formats.md
+          - Second runs and Delta tables: second-runs.md
+          - Detection and embeddings: tasks.md
       - Video:
-          - Video jobs: videos.md
-          - Video streams: video-streams.md
-          - Cameras: cameras.md
-          - Counts over time: camera-counts.md
-          - Event pictures: event-pictures.md
+          - Videos: videos.md
           - Tracking and counting: counting.md
+          - Cameras: cameras.md
+          - Camera events: camera-events.md
       - Models:
-          - Embeddings: embeddings.md
-          - Categories, tiles and crops: detection.md
-          - Custom weights: custom-weights.md
-          - ONNX models: onnx.md
+          - Choosing and adding models: models.md
           - Measuring accuracy: evaluate.md
           - Tuning: tuning.md
           - GPUs: gpus.md
       - Integrations:
           - Python integrations: adapters.md
-          - HTTP and curl: http.md
-          - Node.js: node.md
-          - Triton and KServe clients: open-inference.md
-      - Migration:
-          - From torchvision: from-torchvision.md
-          - From Triton: from-triton.md
-          - From Celery: from-celery.md
-  - Concepts:
-      - How it works: how-it-works.md
-      - Glossary: glossary.md
+          - HTTP, Node.js and Triton clients: clients.md
+          - Migration: migration.md
   - Operations:
       - Deployment and upgrades: operations.md
       - Kubernetes: kubernetes.md
       - Redis: redis.md
       - Security: security.md
-      - Air-gapped sites: air-gapped.md
-      - Status page: status-page.md
-      - Metrics: metrics.md
-      - Tracing: tracing.md
-      - Alerts: alerts.md
-  - Benchmarks:
+      - Monitoring: monitoring.md
+  - Performance:
       - Benchmarks: benchmarks.md
       - Scale: scale.md
   - Reference:
-      - CLI: cli.md
-      - Settings: settings.md
-      - Python API: python.md
-      - gRPC API: protocol.md
-      - Errors: errors.md
-      - torchvision compatibility: torchvision-names.md
+      - Interfaces:
+          - CLI: cli.md
+          - Python API: python.md
+          - gRPC API: protocol.md
+          - Settings: settings.md
+          - Metrics: metrics.md
+          - Errors: errors.md
+      - Formats and rules:
+          - Manifests: manifests.md
+          - Images and videos: media.md
+          - Model files: model-files.md
+          - Output files: outputs.md
+          - Update rules: updates.md
   - Internals:
       - Architecture: architecture.md
-      - Failure modes: failure-modes.md
       - Design decisions: design.md
       - Testing: testing.md

@@ -61,7 +61,7 @@ class SchedulerConfig(LimitSettings):
     )
     http_address: str | None = setting(
         None,
-        "host:port for the HTTP API (docs/http.md); port 0 picks a free port.",
+        "host:port for the HTTP API (docs/clients.md); port 0 picks a free port.",
         metavar="HOST:PORT",
         matches=is_host_port,
         accepts="host:port",
@@ -69,7 +69,7 @@ class SchedulerConfig(LimitSettings):
     )
     status_address: str | None = setting(
         None,
-        "host:port for the status page (docs/status-page.md); port 0 picks a free port.",
+        "host:port for the status page (docs/monitoring.md); port 0 picks a free port.",
         metavar="HOST:PORT",
         matches=is_host_port,
         accepts="host:port",

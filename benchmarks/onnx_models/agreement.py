@@ -1,6 +1,6 @@
 """Compares ONNX models in a cluster with the results of transformers, timm and Ultralytics.
 
-Each model is exported with the recipe of docs/onnx.md, added without options, and run as a job on 20 photos. DETR runs
+Each model is exported as in docs/models.md, added without options, and run as a job on 20 photos. DETR runs
 with a shorter side of 384 pixels, and on two photos at its default size. The YOLO models have random weights. Fails if
 a model misses its target.
 """

@@ -118,7 +118,7 @@ monitoring:
   enabled: false # needs the Prometheus operator
   labels: {} # kube-prometheus-stack selects only `release: ITS_RELEASE_NAME`
 
-# Serves the HTTP API (docs/http.md) on port 50081 of the Service zoofleet, and of the load balancer if that is enabled.
+# Serves the HTTP API (docs/clients.md) on port 50081 of the Service zoofleet, and of the load balancer if that is enabled.
 http:
   enabled: false
 

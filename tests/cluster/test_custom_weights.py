@@ -16,6 +16,7 @@ import tritonclient.grpc as triton
 from PIL import Image, ImageDraw
 from tests.support.client.cli import zoofleet
 from tests.support.client.up import Up
+from tests.support.docs import read
 from tests.support.worker.calls import small_clip
 
 from zoofleet import Classify, ClassifyClip, Client, Detect, EstimateFlow, Precision, Preprocessing, Segment
@@ -314,12 +315,10 @@ def test_the_guide(up, client, media, tmp_path):
     (tmp_path / "photos").mkdir()
     for name in ("a.jpg", "b.jpg"):
         (tmp_path / "photos" / name).write_bytes((media / "rocket.jpg").read_bytes())
-    page = (Path(__file__).parents[2] / "docs/custom-weights.md").read_text()
+    page = read("docs/models.md#custom-weights")
     shell, python = re.findall(r"```(?:sh|python)\n(.*?)```", page, re.DOTALL)
-    start, *commands = shell.splitlines()
-    assert start.startswith("zoofleet up &") and len(commands) == 2
     env = os.environ | {"ZOOFLEET_ADDRESS": up.address, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    for command in (["bash", "-ec", "\n".join(commands)], [sys.executable, "-c", python]):
+    for command in (["bash", "-ec", shell], [sys.executable, "-c", python]):
         run = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
         assert run.returncode == 0, run.stderr
     table = pd.concat(map(pd.read_parquet, (tmp_path / "results").glob("*.parquet")))

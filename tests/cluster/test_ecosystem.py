@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -97,7 +96,7 @@ def address(
     assert names in make_certificates
     script = make_certificates.replace(names, "DNS:localhost,IP:127.0.0.1") + make_tokens
     subprocess.run(["bash", "-euo", "pipefail", "-c", script], cwd=folder, check=True, timeout=60)
-    given = re.search('security="(.+)"', start)
+    given = re.search('security="([^"]+)"', start)
     assert given
     security = [str(folder / word) if (folder / word).exists() else word for word in given[1].split()]
     with pytest.MonkeyPatch.context() as patch, RedisServer(folder / "redis") as redis:
@@ -106,8 +105,7 @@ def address(
         patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "100")
         cluster = Cluster(redis.url, folder / "cluster.log")
         try:
-            export, _ = use.strip().splitlines()
-            for variable, value in (word.split("=") for word in shlex.split(export)[1:]):
+            for variable, value in re.findall(r"(ZOOFLEET_\w+)=(\S+)", use):
                 patch.setenv(variable, cluster.address if variable == "ZOOFLEET_ADDRESS" else str(folder / value))
             cluster.start_scheduler("--log-format", "json", *security)
             cluster.start_worker("--log-format", "json", *security)
@@ -130,7 +128,7 @@ def test_a_trace_spans_client_scheduler_and_worker(
 ) -> None:
     for name, image in zip(("cat.jpg", "dog.jpg"), jpegs(2), strict=False):
         (tmp_path / name).write_bytes(image)
-    (program,) = blocks("tracing.md", "python")
+    (program,) = blocks("monitoring.md", "python")
     environment = os.environ | {"OTEL_SERVICE_NAME": "shop"}
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, check=True, timeout=300)
     with Client() as client:  # this process has no traces, so its items make no spans
@@ -158,9 +156,9 @@ def test_a_trace_spans_client_scheduler_and_worker(
 
 
 def test_the_security_guide_ends_with_a_job(address: str, tmp_path: Path) -> None:
-    (tmp_path / "PHOTOS").mkdir()
-    (tmp_path / "PHOTOS" / "a.jpg").write_bytes(next(jpegs(1)))
-    _, submit = blocks("security.md", "sh")[3].strip().splitlines()
+    (tmp_path / "photos").mkdir()
+    (tmp_path / "photos" / "a.jpg").write_bytes(next(jpegs(1)))
+    *_, submit = blocks("security.md", "sh")[3].strip().splitlines()
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     subprocess.run(["bash", "-c", submit], cwd=tmp_path, env=os.environ | {"PATH": path}, check=True, timeout=300)
     assert "a.jpg" in (tmp_path / "out" / "results.jsonl").read_text()
@@ -190,8 +188,12 @@ def test_the_client_in_node(node: None, address: str, tmp_path: Path) -> None:
     (home / "wrong.token").write_text("another")
     address = address.replace("127.0.0.1", "localhost")  # Node asks for a name in certificates
 
-    submit, go_on = blocks("node.md", "sh")
-    (program,) = blocks("node.md", "js")
+    (submit,) = blocks("clients.md#nodejs", "sh")
+    go_on = """cursor=$(node main.js results $job | head -n 1 | grep -o '"cursor":"[^"]*' | cut -d '"' -f 4)
+        node main.js results $job $cursor
+        node main.js cancel $job
+    """
+    (program,) = blocks("clients.md#nodejs", "js")
     (home / "program.js").write_text(program.replace("localhost:50051", address))
     script = f"{submit}echo ---\n{go_on}echo ---\nnode program.js\necho ---\n"
     refused = "! ZOOFLEET_TOKEN_FILE=wrong.token node main.js cancel $job 2>&1\n"
@@ -231,11 +233,11 @@ def test_data_for_other_libraries(
     }
     (tmp_path / "instances.json").write_text(json.dumps(annotations))
     monkeypatch.chdir(tmp_path)
-    printed = []
+    printed, names = [], {}
     for program in blocks("adapters.md", "python"):
-        exec(program, {})
+        exec(program, names)
         printed.append(capsys.readouterr().out)
     assert (tmp_path / "annotated.png").stat().st_size and (tmp_path / "confident.png").stat().st_size
-    assert "MediaNotFoundError" in printed[3]
+    assert "MediaNotFoundError" in printed[2]
     parts = json.loads((tmp_path / "detections" / "part-00000.json").read_text())
     assert {row["image_id"] for row in parts} == {42}

@@ -1,4 +1,4 @@
-"""docs/http.md with real curl and real models."""
+"""The HTTP API of docs/clients.md with real curl and real models."""
 
 from __future__ import annotations
 
@@ -56,8 +56,9 @@ def test_curl_gets_the_record_of_a_job(cluster, media, tmp_path):
         recipe = {"onnx": OnnxRecipe("logits"), "preprocessing": onnx_graphs.SQUASH}
         client.add_weights("onnx_classifier@colors", tmp_path / "colors.onnx", **recipe)
 
-    lines = [line for block in programs("docs/http.md", "sh") for line in block.code.splitlines()]
-    answers = [run(line.replace("localhost:50081", host).replace("resnet50", MODEL)) for line in lines]
+    (block,) = programs("docs/clients.md#http-and-curl", "sh")
+    url, *lines = block.code.replace("localhost:50081", host).replace("resnet50", MODEL).splitlines()
+    answers = [run(f"{url}; {line}") for line in lines]
     assert [status for status, _ in answers] == [200] * 5
     posted, raw, document, listing, health = (record for _, record in answers)
     assert {"model": "onnx_classifier@colors", "task": "classify"} in listing["models"]

@@ -105,7 +105,7 @@ def test_every_metric_that_is_named_is_served_and_the_other_way_round(
     assert set(NAME.findall("\n".join(expressions))) <= samples
     documented = set(re.findall(r"`(zoofleet_\w+)`", (ROOT / "docs" / "metrics.md").read_text()))
     assert documented == set(kinds)
-    assert set(NAME.findall((ROOT / "docs" / "alerts.md").read_text())) <= samples
+    assert set(NAME.findall((ROOT / "docs" / "monitoring.md").read_text())) <= samples
     # What happened is on the pages.
     scheduler, worker = pages
     assert 'zoofleet_scheduler_results_total{outcome="error"} 1.0' in scheduler
@@ -184,10 +184,10 @@ def test_doctor_finds_nothing_in_a_cluster_that_is_well_and_says_what_to_do_othe
 
 
 def test_every_alert_has_a_runbook(alerts: list[dict[str, Any]]) -> None:
-    headings = re.findall(r"^## (\w+)$", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
+    headings = re.findall(r"^### (Zoofleet\w+)$", (ROOT / "docs" / "monitoring.md").read_text(), re.MULTILINE)
     assert [alert["alert"] for alert in alerts] == headings
     for alert in alerts:
-        assert alert["annotations"]["runbook_url"] == f"docs/alerts.md#{alert['alert'].lower()}"
+        assert alert["annotations"]["runbook_url"] == f"docs/monitoring.md#{alert['alert'].lower()}"
 
 
 SCHEDULER = 'zoofleet_build_info{program="scheduler",version="1"}'

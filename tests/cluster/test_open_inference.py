@@ -28,6 +28,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from PIL import Image
 from tests.support.cluster import Cluster
+from tests.support.docs import read
 from tests.support.worker.calls import small_clip
 from tritonclient.grpc import model_config_pb2, service_pb2
 from tritonclient.utils import InferenceServerException
@@ -222,23 +223,21 @@ def test_scores_are_named_as_triton_names_them(servers: Servers) -> None:
 
 @pytest.mark.slow
 def test_the_documented_examples_run(servers: Servers, tmp_path: Path) -> None:
-    text = (Path(__file__).parents[2] / "docs" / "open-inference.md").read_text(encoding="utf-8")
+    text = read("docs/clients.md#triton-and-kserve")
     (tmp_path / "street.jpg").write_bytes(servers.pictures[0])
     here = {
         "localhost:50051": servers.scheduler,
         "street.jpg": str(tmp_path / "street.jpg"),
         '"fasterrcnn_resnet50_fpn"': f'"{DETECTOR}"',
-        '"resnet50"': f'"{CLASSIFIER}"',
     }
     examples = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    assert len(examples) == 3
+    assert len(examples) == 1
     names: dict[str, Any] = {}
     for example in examples:
         for written, meant in here.items():
             example = example.replace(written, meant)
         exec(example, names)
-    names["client"].infer(CLASSIFIER, [names["image"]])
-    assert names["answers"].empty()
+    assert names["result"].as_numpy("boxes").shape[::2] == (1, 4)
 
 
 def test_typed_contents_count_as_raw_ones(servers: Servers) -> None:

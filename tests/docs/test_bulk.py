@@ -18,12 +18,15 @@ import pandas as pd
 import pytest
 from moto.server import ThreadedMotoServer
 from tests.support.client.up import Up
+from tests.support.docs import read
 from tests.support.s3 import empty_bucket
+
+from zoofleet import read_output
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-DOCS = Path(__file__).parents[2] / "docs" / "bulk.md"
-BLOCKS = re.findall(r"```(sh|python|csv)\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)
+TEXT = read("docs/second-runs.md#skip-finished-items") + read("docs/bulk.md")
+BLOCKS = re.findall(r"```(sh|python|csv)\n(.*?)```", TEXT, re.DOTALL)
 
 
 @pytest.fixture
@@ -72,8 +75,7 @@ def test_the_guide(redis_installed: None, tmp_path: Path, media: Path, site: str
         environment = os.environ | bucket | {"ZOOFLEET_ADDRESS": up.address, "COLUMNS": "200"}
         environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
         printed = []
-        assert BLOCKS[0][1].endswith("\nzoofleet up\n")
-        for language, text in BLOCKS[1:]:
+        for language, text in BLOCKS:
             code = text.replace("resnet50", "mobilenet_v3_small@random").replace("https://example.org", site)
             if language == "csv":
                 (home / "photos.csv").write_text(code, encoding="utf-8")
@@ -91,12 +93,12 @@ def test_the_guide(redis_installed: None, tmp_path: Path, media: Path, site: str
             printed.append(run.stdout)
     finally:
         up.stop(signal.SIGTERM)
-    assert "my dog.jpg" in printed[1] and printed[1].endswith("[]\n")
+    assert len((home / "current" / "results.jsonl").read_text(encoding="utf-8").splitlines()) == 2
+    assert read_output(home / "new").num_rows == 0
+    assert "my dog.jpg" in printed[3] and printed[3].endswith("[]\n")
     assert "SUCCEEDED 2 0\n" in printed[-2] and "Classification(" in printed[-1]
     (part,) = (home / "from-list").glob("part-*.parquet")
     assert sorted(pd.read_parquet(part).item) == ["cat", "dog"]
-    (part,) = (home / "from-pattern").glob("part-*.parquet")
-    assert len(pd.read_parquet(part)) == 2
     assert len((home / "collected" / "results.jsonl").read_text(encoding="utf-8").splitlines()) == 2
     files = fsspec.filesystem(
         "s3", key="a", secret="b", endpoint_url=bucket["AWS_ENDPOINT_URL"], skip_instance_cache=True

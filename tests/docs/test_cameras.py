@@ -10,12 +10,11 @@ from pathlib import Path
 import pytest
 from pyarrow import parquet
 from tests.support.client.up import Up
+from tests.support.docs import read
 from tests.support.drawn_cameras import DETECTOR, PASSWORD, RtspCamera, RtspServer
 from tests.support.waiting import block_until
 
 from zoofleet import Client
-
-PAGE = Path(__file__).parents[2] / "docs" / "cameras.md"
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -47,14 +46,14 @@ def shell(code):
 
 
 def snippets(page, camera):
-    text = page.read_text("utf-8").replace("192.168.1.20", camera).replace("PASSWORD", PASSWORD)
+    text = read(page).replace("192.168.1.20", camera).replace("PASSWORD", PASSWORD)
     text = text.replace("ssdlite320_mobilenet_v3_large", DETECTOR)
     return re.findall(r'```(\w+)(?: title="(.+)")?\n((?:.|\n)*?)```', text)
 
 
 def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     printed = ""
-    for language, title, code in snippets(PAGE, camera):
+    for language, title, code in snippets("docs/cameras.md", camera):
         if title:
             (tmp_path / title).write_text(code)
         elif language == "python":
@@ -65,7 +64,7 @@ def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     assert re.search(r"count +entrance, square: ([1-9]\d* in, \d+|0 in, [1-9]\d*) out", printed), printed
     assert "yard added" in printed
 
-    (*_, commands), (*_, script) = snippets(PAGE.with_name("camera-counts.md"), camera)
+    (*_, commands), (*_, script) = snippets("docs/camera-events.md#counts-over-time", camera)
     assert re.search(r"sum +entrance +([1-9]\d* +\d+|0 +[1-9])", shell(commands))
     assert ",entrance,line,,square," in (tmp_path / "door.csv").read_text()
     exec(script, {})
@@ -82,7 +81,7 @@ def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
 
 
 def test_event_pictures_are_saved(camera, up, tmp_path):
-    add, save, script = (code for *_, code in snippets(PAGE.with_name("event-pictures.md"), camera))
+    add, save, script = (code for *_, code in snippets("docs/camera-events.md#event-pictures", camera))
     shell(add)
     with Client() as client:
         block_until(lambda: client.get_stream("gate").pictures.count, "there is no picture")

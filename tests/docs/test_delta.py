@@ -1,4 +1,4 @@
-"""docs/delta.md, run on three nights while its bucket changes."""
+"""The Delta table of docs/second-runs.md, run on three nights while its bucket changes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 def test_a_nightly_job_over_a_growing_bucket(s3, redis_server, media, tmp_path):
     bucket, cluster = Storage(["s3://bucket"]), Cluster(redis_server.url, tmp_path / "cluster.log")
-    command, reader = (snippet.code for snippet in programs("docs/delta.md", "sh", "python"))
+    command, reader = (snippet.code for snippet in programs("docs/second-runs.md#delta-tables", "sh", "python"))
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"ZOOFLEET_ADDRESS": cluster.address, "PATH": path}
 

@@ -51,10 +51,7 @@ TEXTS = {
     "--precision fast": "--precision exact",  # the search for a plan takes a process of its own
     '["person", "car"]': '["circle", "square"], score_threshold=0, max_detections=2',
     "zoofleet bench": "zoofleet bench --duration 5 --warmup 0 --count 2 --job-items 2",
-    "file:///data/out": "file://{home}/data",
-    "s3://bucket/list.jsonl": "file://{home}/list.jsonl",
     "s3://recordings/2026-12": "recordings",
-    "s3://recordings": "recordings",
     "s3://results/december": "december",
     'Uri("rtsp://user:password@camera/stream")': '"clip.mp4"',
     "ResNet50_Weights, resnet50": "MobileNet_V3_Small_Weights, mobilenet_v3_small",
@@ -84,17 +81,14 @@ def home(redis_installed: None, media: Path, tmp_path_factory: pytest.TempPathFa
         (home / name).symlink_to(media / "rocket.jpg")
     for name in ("clip.mp4", "a.mp4", "b.mp4", "recordings/a.mp4"):
         (home / name).write_bytes(small_clip(media / "bigbuckbunny.mp4", 6))
-    (home / "photos.csv").write_text("url\nphotos/a.jpg\n")
-    (home / "list.jsonl").write_text('{"uri": "photos/a.jpg"}\n')
-    (home / "recordings" / "list.csv").write_text("url\na.mp4\n")
     (home / "demo").symlink_to(ROOT / "demo")
     up = Up(tmp_path_factory.mktemp("up"))
     yield home, up
     up.stop(signal.SIGTERM)
 
 
-def run(page: str, home: Path, up: Up, most: int | None = None) -> str:
-    """Run all programs of a page, or the first ones, in order, and return what they print."""
+def run(page: str, home: Path, up: Up) -> str:
+    """Run all programs of a page in order, and return what they print."""
     printed = io.StringIO()
     names: dict[str, object] = {"__name__": "__main__"}
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -102,13 +96,13 @@ def run(page: str, home: Path, up: Up, most: int | None = None) -> str:
         patch.chdir(home)
         for variable, value in {"ZOOFLEET_ADDRESS": up.address, "COLUMNS": "200", "PATH": path}.items():
             patch.setenv(variable, value)
-        for _, language, written in programs(page, "sh", "python")[:most]:
-            code = WRITTEN.sub(lambda found: (TEXTS | MODELS)[found[0]].format(home=home), written)
+        for _, language, written in programs(page, "sh", "python"):
+            code = WRITTEN.sub(lambda found: (TEXTS | MODELS)[found[0]], written)
             if language == "python":
                 with redirect_stdout(printed):
                     exec(compile(code, page, "exec"), names)
                 continue
-            code = "\n".join(line for line in code.splitlines() if not ELSEWHERE.match(line))
+            code = "\n".join(line for line in code.replace("\\\n", "").splitlines() if not ELSEWHERE.match(line))
             if "workers/ID" in code:
                 with Client() as client:
                     (worker,) = client.list_workers()
@@ -141,7 +135,7 @@ def test_tuning(home: tuple[Path, Up]) -> None:
 
 @pytest.mark.cluster
 def test_weights_for_a_mirror(home: tuple[Path, Up]) -> None:
-    run("docs/air-gapped.md", *home)
+    run("docs/installation.md", *home)
     assert len(list((home[0] / "weights").glob("*.safetensors"))) == 2
 
 
@@ -149,22 +143,14 @@ def test_weights_for_a_mirror(home: tuple[Path, Up]) -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        "docs/from-celery.md",
         "docs/counting.md",
-        "docs/from-torchvision.md",
         "docs/gpus.md",
-        "docs/torchvision-names.md",
-        "docs/video-streams.md",
+        "docs/migration.md",
         "docs/videos.md",
     ],
 )
 def test_pages_that_need_no_check_of_their_own(home: tuple[Path, Up], page: str) -> None:
-    assert run(page, *home) or page == "docs/torchvision-names.md"
-
-
-@pytest.mark.cluster
-def test_an_output(home: tuple[Path, Up]) -> None:  # test_output_formats.py runs the rest of the page
-    assert run("docs/outputs.md", *home, most=1) == "1 None\n"
+    assert run(page, *home)
 
 
 @pytest.mark.cluster
@@ -176,7 +162,7 @@ def test_near_duplicates(home: tuple[Path, Up]) -> None:
         getattr(ImageDraw.Draw(image), shape)((110, 110, 290, 290), fill="red")
         image.save(archive / f"{shape}.png")
     image.resize((250, 250)).save(archive / "small.jpg")
-    vector, *lines = run("docs/embeddings.md", *home).splitlines()
+    vector, *lines = run("docs/tasks.md#embeddings", *home).splitlines()
     assert vector.split()[0] == "(1024,)" and float(vector.split()[1]) == pytest.approx(1)
     pairs = [line.split()[1:] for line in lines if re.match(r"\d\.\d{3} ", line)]
     assert pairs == [["archive/rectangle.png", "archive/small.jpg"]]
@@ -214,14 +200,14 @@ def test_evaluation(home: tuple[Path, Up]) -> None:
 
 @pytest.mark.cluster
 def test_detection(home: tuple[Path, Up]) -> None:
-    assert run("docs/detection.md", *home).splitlines()[-1].endswith("(1024,)")
+    assert run("docs/tasks.md#detection", *home).splitlines()[-1].endswith("(1024,)")
 
 
 @pytest.mark.cluster
 def test_operations(home: tuple[Path, Up]) -> None:  # the last one: it drains the worker
     printed = run("docs/operations.md", *home)
-    assert "6.6 workers, 0.032 cores for schedulers, 0.002 for Redis" in printed
-    assert "5.9 GiB for Redis; 15.87 for the workers" in printed
+    assert "6.6 workers\n0.032 scheduler cores\n0.002 Redis cores" in printed
+    assert "5.9 GiB for Redis\n15.87 per million images" in printed
 
 
 def test_every_status_of_an_error_is_explained() -> None:
@@ -230,6 +216,6 @@ def test_every_status_of_an_error_is_explained() -> None:
 
 
 def test_every_public_name_is_in_the_reference() -> None:
-    described = re.findall(r"^::: zoofleet\.(\w+)", (DOCS / "python.md").read_text("utf-8"), re.MULTILINE)
+    described = re.findall(r"^::: zoofleet\.(\w+)$", (DOCS / "python.md").read_text("utf-8"), re.MULTILINE)
     on_another_page = {"errors", "ZoofleetError"}
-    assert sorted(described) == sorted(set(zoofleet.__all__) - on_another_page)
+    assert set(described) == set(zoofleet.__all__) - on_another_page

@@ -1,4 +1,4 @@
-"""docs/onnx.md as its readers run it, with a small hand-written detector, and quantization of ONNX models."""
+"""The ONNX examples of the docs, with a small hand-written detector, and quantization of ONNX models."""
 
 import json
 import os
@@ -76,7 +76,8 @@ def shell(code):
 
 def test_the_guide(home):
     printed = ""
-    for _, language, code in programs("docs/onnx.md", "sh", "python"):
+    places = "docs/models.md#onnx-models", "docs/model-files.md", "docs/models.md#quantize-to-int8"
+    for _, language, code in (each for place in places for each in programs(place, "sh", "python")):
         if language == "python":
             exec(code, {})
         else:

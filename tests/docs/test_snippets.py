@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -10,7 +11,7 @@ from typing import Any, Final
 import pytest
 import typer
 import yaml
-from tests.support.docs import NOT_RUN, ROOT, parse, programs, snippets
+from tests.support.docs import NOT_RUN, ROOT, anchor, parse, programs, read, snippets
 
 from zoofleet import _cli
 from zoofleet._serving.manifests.formats import read_rows
@@ -22,39 +23,37 @@ GUIDES: Final = "tests/docs/test_guides.py"
 RUN: Final = {
     "README.md": GUIDES,
     "docs/adapters.md": "tests/cluster/test_ecosystem.py",
-    "docs/air-gapped.md": GUIDES,
     "docs/bulk.md": "tests/docs/test_bulk.py",
-    "docs/camera-counts.md": "tests/docs/test_cameras.py",
+    "docs/camera-events.md": "tests/docs/test_cameras.py",
     "docs/cameras.md": "tests/docs/test_cameras.py",
+    "docs/clients.md#http-and-curl": "tests/cluster/test_http.py",
+    "docs/clients.md#nodejs": "tests/cluster/test_ecosystem.py",
+    "docs/clients.md#triton-and-kserve": "tests/cluster/test_open_inference.py",
     "docs/counting.md": GUIDES,
-    "docs/custom-weights.md": "tests/cluster/test_custom_weights.py",
-    "docs/delta.md": "tests/docs/test_delta.py",
-    "docs/detection.md": GUIDES,
-    "docs/embeddings.md": GUIDES,
     "docs/evaluate.md": GUIDES,
-    "docs/event-pictures.md": "tests/docs/test_cameras.py",
-    "docs/from-celery.md": GUIDES,
-    "docs/from-torchvision.md": GUIDES,
     "docs/gpus.md": GUIDES,
-    "docs/http.md": "tests/cluster/test_http.py",
     "docs/index.md": GUIDES,
-    "docs/node.md": "tests/cluster/test_ecosystem.py",
-    "docs/onnx.md": "tests/docs/test_onnx.py",
-    "docs/open-inference.md": "tests/cluster/test_open_inference.py",
+    "docs/installation.md": GUIDES,
+    "docs/migration.md": GUIDES,
+    "docs/model-files.md": "tests/docs/test_onnx.py",
+    "docs/models.md#custom-weights": "tests/cluster/test_custom_weights.py",
+    "docs/models.md#onnx-models": "tests/docs/test_onnx.py",
+    "docs/models.md#quantize-to-int8": "tests/docs/test_onnx.py",
+    "docs/monitoring.md": "tests/cluster/test_ecosystem.py",
     "docs/operations.md": GUIDES,
     "docs/outputs.md": "tests/scheduler/outputs/test_output_formats.py",
+    "docs/second-runs.md#delta-tables": "tests/docs/test_delta.py",
+    "docs/second-runs.md#skip-finished-items": "tests/docs/test_bulk.py",
     "docs/security.md": "tests/cluster/test_ecosystem.py",
-    "docs/torchvision-names.md": GUIDES,
-    "docs/tracing.md": "tests/cluster/test_ecosystem.py",
+    "docs/tasks.md": GUIDES,
     "docs/tuning.md": GUIDES,
-    "docs/video-streams.md": GUIDES,
     "docs/videos.md": GUIDES,
 }
-"""The tests that run all programs of a page, in whichever of the languages below."""
+"""The tests that run all programs of a page or section, in whichever of the languages below."""
 
 PROGRAMS: Final = ("sh", "python", "js")
 
-PICKED: Final = {"docs/outputs.md": 6}
+PICKED: Final = {"docs/outputs.md": 2}
 """How many programs a page has whose tests pick them one by one: another one needs another test."""
 
 
@@ -62,15 +61,16 @@ SNIPPETS: Final = [each for page in PAGES for each in snippets(page)]
 
 
 def test_every_program_is_run_or_says_what_it_needs() -> None:
+    tested = {each for place in RUN for each in snippets(place)}
     for each in SNIPPETS:
         assert each.language, f"{each.page}: a block names no language\n{each.code}"
-        is_run = each.page in RUN and each.language in PROGRAMS
+        is_run = each in tested and each.language in PROGRAMS
         assert each.language not in (*PROGRAMS, "console") or is_run or each.exemption, f"no test runs {each}"
     assert {each.exemption for each in SNIPPETS} >= NOT_RUN.keys(), "these are gone"
     for page, count in PICKED.items():
         assert len(programs(page, *PROGRAMS)) == count, page
     for page, test in RUN.items():
-        source, text = ((ROOT / each).read_text(encoding="utf-8") for each in (test, page))
+        source, text = read(test), read(page)
         assert page.rpartition("/")[2] in source, f"{test} does not run {page}"
         if "tests.support.docs" not in source:
             assert len(snippets(page)) == text.count("```") // 2, f"{test} runs only the fenced blocks of {page}"
@@ -79,6 +79,16 @@ def test_every_program_is_run_or_says_what_it_needs() -> None:
 def test_indented_examples_count_like_fenced_ones() -> None:
     text = "Run:\n\n    zoofleet top\n\n1. Then:\n\n    ```python\n    if x:\n        y()\n    ```\n"
     assert [each[1:] for each in parse("", text)] == [("sh", "zoofleet top"), ("python", "if x:\n    y()")]
+
+
+def test_links_into_the_manual_from_outside_it() -> None:
+    """mkdocs checks the links between pages. These are in the README, messages, help and alerts."""
+    link = r"(^|[^[:alnum:]/])docs/[a-z-]+\.md(#[a-z0-9-]+)?"
+    command = ["git", "grep", "--only-matching", "-hE", link, "--", ":!docs", ":!tests/data"]
+    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    for page, wanted in set(re.findall(r"(docs/[a-z-]+\.md)#?(.*)", found)):
+        assert not wanted or wanted in map(anchor, re.findall("(?m)^#+ (.+)", read(page))), f"{page}#{wanted}"
+        assert page in PAGES
 
 
 def commands() -> Iterator[tuple[str, list[str]]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -14,14 +15,9 @@ NOT_RUN: Final = {
     "docker build": "a container runtime: scripts/try-images builds the images",
     "helm install": "a cluster: make test-kubernetes installs the chart",
     "kubectl -n zoofleet": "a cluster",
-    "zoofleet up --metrics-address": "nothing more: tests/local/test_up.py starts it so",
-    "zoofleet up --http-port": "nothing more: tests/local/test_up.py starts it so",
-    "zoofleet scheduler --status-address": "nothing more: tests/scheduler/monitoring/test_page.py starts it so",
-    "export OTEL_EXPORTER_OTLP_ENDPOINT": "a collector; tests/cluster/test_ecosystem.py has one of its own",
-    "$ zoofleet video rtsp:": "a camera; tests/worker has an RTSP server of its own",
+    "redis-cli ACL": "nothing more: tests/scheduler/store/test_redis_access.py runs a scheduler under these rules",
     "grpcurl ": "grpcurl",
     "dataset = ray.data": "Ray and a bucket; tests/cluster/test_ecosystem.py calls the Predictor directly",
-    "import json\nimport fiftyone": "FiftyOne; tests/scheduler/outputs reads the same file with pycocotools",
     **dict.fromkeys(
         ("yolo export", "zoofleet models export", "import numpy as np\nimport transformers"),
         "Ultralytics, transformers or timm, which need torchvision; scripts/bench onnx-agreement runs these exports",
@@ -51,9 +47,23 @@ def parse(page: str, text: str) -> Iterator[Snippet]:
             yield Snippet(page, language, token.content.strip())
 
 
-def snippets(page: str) -> list[Snippet]:
-    """Return the code blocks of a page such as `docs/index.md`."""
-    return list(parse(page, (ROOT / page).read_text(encoding="utf-8")))
+def anchor(heading: str) -> str:
+    """Return the anchor of a heading, as mkdocs makes it."""
+    return re.sub(r"[\s-]+", "-", re.sub(r"[^\w\s-]", "", heading).strip().lower())
+
+
+def read(place: str) -> str:
+    """Return a page such as `docs/index.md`, or one of its main sections, such as `docs/clients.md#nodejs`."""
+    page, _, wanted = place.partition("#")
+    text = (ROOT / page).read_text(encoding="utf-8")
+    if wanted:
+        (text,) = (each for each in text.split("\n## ")[1:] if anchor(each.partition("\n")[0]) == wanted)
+    return text
+
+
+def snippets(place: str) -> list[Snippet]:
+    """Return the code blocks of a page or section."""
+    return list(parse(place.partition("#")[0], read(place)))
 
 
 def programs(page: str, *languages: str) -> list[Snippet]:

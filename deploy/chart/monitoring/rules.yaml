@@ -17,7 +17,7 @@ spec:
           annotations:
             summary: No scheduler is reporting metrics
             description: No scheduler has been scraped for 3 minutes. The service is probably unavailable.
-            runbook_url: docs/alerts.md#zoofleetschedulermissing
+            runbook_url: docs/monitoring.md#zoofleetschedulermissing
         - alert: ZoofleetRedisNotReady
           expr: min(zoofleet_scheduler_redis_ready) == 0
           for: 1m
@@ -26,7 +26,7 @@ spec:
           annotations:
             summary: Redis is not accepting writes
             description: At least one scheduler finds Redis unreachable, full or short of replicas. Jobs are stalled.
-            runbook_url: docs/alerts.md#zoofleetredisnotready
+            runbook_url: docs/monitoring.md#zoofleetredisnotready
         - alert: ZoofleetNoWorkers
           expr: max(zoofleet_workers{state="ready"}) == 0 and on () sum(max by (model) (zoofleet_queue_items)) > 0
           for: 10m
@@ -35,7 +35,7 @@ spec:
           annotations:
             summary: Items are queued but no worker is ready
             description: Items are queued, and no worker has been ready for 10 minutes.
-            runbook_url: docs/alerts.md#zoofleetnoworkers
+            runbook_url: docs/monitoring.md#zoofleetnoworkers
         - alert: ZoofleetQueueStuck
           expr: |
             sum(max by (model) (zoofleet_queue_items)) > 0
@@ -47,7 +47,7 @@ spec:
           annotations:
             summary: Queued items are not being processed
             description: '{{ $value }} items are queued, and no result has been committed for 15 minutes.'
-            runbook_url: docs/alerts.md#zoofleetqueuestuck
+            runbook_url: docs/monitoring.md#zoofleetqueuestuck
         - alert: ZoofleetStall
           expr: sum by (what) (increase(zoofleet_scheduler_stalls_total[15m])) > 0
           labels:
@@ -55,7 +55,7 @@ spec:
           annotations:
             summary: A scheduler detected a stall
             description: 'A scheduler detected a stall in the last 15 minutes: {{ $labels.what }}.'
-            runbook_url: docs/alerts.md#zoofleetstall
+            runbook_url: docs/monitoring.md#zoofleetstall
         - alert: ZoofleetWorkersFail
           expr: sum(increase(zoofleet_scheduler_releases_total{cause=~"died|fault"}[15m])) > 5
           labels:
@@ -63,7 +63,7 @@ spec:
           annotations:
             summary: Workers are crashing or failing
             description: '{{ $value | printf "%.0f" }} chunks were requeued after worker failures in 15 minutes.'
-            runbook_url: docs/alerts.md#zoofleetworkersfail
+            runbook_url: docs/monitoring.md#zoofleetworkersfail
         - alert: ZoofleetDeadLetters
           expr: max(zoofleet_queue_dead_letters) > max(zoofleet_queue_dead_letters offset 15m)
           labels:
@@ -71,7 +71,7 @@ spec:
           annotations:
             summary: Items were dead-lettered
             description: Items became dead letters in the last 15 minutes because every worker that ran them crashed.
-            runbook_url: docs/alerts.md#zoofleetdeadletters
+            runbook_url: docs/monitoring.md#zoofleetdeadletters
         - alert: ZoofleetManyErrors
           expr: |
             sum(rate(zoofleet_scheduler_results_total{outcome="error"}[15m]))
@@ -82,7 +82,7 @@ spec:
           annotations:
             summary: High error rate in job results
             description: '{{ $value | humanizePercentage }} of the results of the last 15 minutes are errors.'
-            runbook_url: docs/alerts.md#zoofleetmanyerrors
+            runbook_url: docs/monitoring.md#zoofleetmanyerrors
         - alert: ZoofleetStoreNearlyFull
           expr: max(zoofleet_queue_stored_bytes) / min(zoofleet_queue_stored_bytes_limit) > 0.9
           for: 5m
@@ -91,7 +91,7 @@ spec:
           annotations:
             summary: Redis storage is nearly full
             description: '{{ $value | humanizePercentage }} of max_stored_bytes is used. Above 100 %, new jobs are rejected.'
-            runbook_url: docs/alerts.md#zoofleetstorenearlyfull
+            runbook_url: docs/monitoring.md#zoofleetstorenearlyfull
         - alert: ZoofleetCameraDown
           expr: max by (tenant, stream) (zoofleet_stream_up) == 0
           for: 5m
@@ -100,7 +100,7 @@ spec:
           annotations:
             summary: A camera is not being analyzed
             description: Stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has not been running for 5 minutes.
-            runbook_url: docs/alerts.md#zoofleetcameradown
+            runbook_url: docs/monitoring.md#zoofleetcameradown
         - alert: ZoofleetCameraDegraded
           expr: max by (tenant, stream) (avg_over_time(zoofleet_stream_degraded[5m])) > 0.5
           for: 5m
@@ -109,7 +109,7 @@ spec:
           annotations:
             summary: A camera is analyzed at less than half of its frame rate
             description: Stream {{ $labels.stream }} of tenant {{ $labels.tenant }} is degraded, so its counts may be too low.
-            runbook_url: docs/alerts.md#zoofleetcameradegraded
+            runbook_url: docs/monitoring.md#zoofleetcameradegraded
         - alert: ZoofleetCameraOutputFails
           expr: max by (tenant, stream) (zoofleet_stream_output_failing) == 1
           for: 10m
@@ -118,7 +118,7 @@ spec:
           annotations:
             summary: A camera's records cannot be written
             description: The output of stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has failed for 10 minutes.
-            runbook_url: docs/alerts.md#zoofleetcameraoutputfails
+            runbook_url: docs/monitoring.md#zoofleetcameraoutputfails
         - alert: ZoofleetWebhookFails
           expr: max by (tenant, stream) (zoofleet_stream_webhook_failing) == 1
           for: 10m
@@ -127,7 +127,7 @@ spec:
           annotations:
             summary: A camera's events cannot be delivered
             description: The webhook of stream {{ $labels.stream }} of tenant {{ $labels.tenant }} has failed for 10 minutes.
-            runbook_url: docs/alerts.md#zoofleetwebhookfails
+            runbook_url: docs/monitoring.md#zoofleetwebhookfails
         - alert: ZoofleetJobsWaitLong
           expr: max(zoofleet_queue_oldest_job_age_seconds) > 6 * 3600
           for: 10m
@@ -136,7 +136,7 @@ spec:
           annotations:
             summary: A job has been queued for hours
             description: A job created {{ $value | humanizeDuration }} ago still has queued items.
-            runbook_url: docs/alerts.md#zoofleetjobswaitlong
+            runbook_url: docs/monitoring.md#zoofleetjobswaitlong
         - alert: ZoofleetVersionsDiffer
           expr: count(count by (version) (zoofleet_build_info)) > 1
           for: 1h
@@ -145,4 +145,4 @@ spec:
           annotations:
             summary: Several Zoofleet versions are running
             description: An upgrade has been in progress for an hour, or has stalled.
-            runbook_url: docs/alerts.md#zoofleetversionsdiffer
+            runbook_url: docs/monitoring.md#zoofleetversionsdiffer

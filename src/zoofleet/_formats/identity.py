@@ -1,4 +1,4 @@
-"""Which results are the same, and when a stored one is still current. docs/bulk.md states both rules for users.
+"""Which results are the same, and when a stored one is still current. docs/updates.md states both rules for users.
 
 A result's *identity* is its item's key and its model's name. An output holds one result per identity.
 It is *fresh* if it is a success with the source, source version and task digest that a new run would give it. The

@@ -4,7 +4,7 @@ isort:skip_file
 The Open Inference Protocol, version 2, as KServe, Triton and their clients speak it.
 
 The package, names and numbers are the public protocol's and not ours to change; what our servers neither read nor
-write is left out. `docs/open-inference.md` says what tensors the models take and give.
+write is left out. `docs/clients.md` describes the input and output tensors.
 
 Its package is not that of the folder, and clients bring a copy of their own: scripts/protos gives the generated code a
 descriptor pool to itself, so that one process may hold both.
@@ -178,7 +178,7 @@ class ModelReadyRequest(message.Message):
     name: builtins.str
     """`builder` or `builder@MEMBER`."""
     version: builtins.str
-    """The weight set, such as `IMAGENET1K_V2`; the default one where empty."""
+    """The weight set, such as `IMAGENET1K_V2`; the default one if empty."""
     def __init__(
         self,
         *,
@@ -267,7 +267,7 @@ class ModelMetadataRequest(message.Message):
     name: builtins.str
     """`builder` or `builder@MEMBER`."""
     version: builtins.str
-    """The weight set; the default one where empty."""
+    """The weight set; the default one if empty."""
     def __init__(
         self,
         *,
@@ -301,7 +301,7 @@ class ModelMetadataResponse(message.Message):
         """Its data type, such as `FP32`."""
         @builtins.property
         def shape(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
-            """Its shape, the batch first; -1 where the size varies."""
+            """Its shape, the batch first; -1 if the size varies."""
 
         def __init__(
             self,
@@ -601,7 +601,7 @@ class ModelInferRequest(message.Message):
     model_name: builtins.str
     """`builder` or `builder@MEMBER`."""
     model_version: builtins.str
-    """The weight set; the default one where empty."""
+    """The weight set; the default one if empty."""
     id: builtins.str
     """Comes back in the response."""
     @builtins.property
@@ -614,7 +614,7 @@ class ModelInferRequest(message.Message):
 
     @builtins.property
     def outputs(self) -> containers.RepeatedCompositeFieldContainer[ModelInferRequest.InferRequestedOutputTensor]:
-        """The tensors to answer with; all where there are none."""
+        """The tensors to answer with; all if there are none."""
 
     @builtins.property
     def raw_input_contents(self) -> containers.RepeatedScalarFieldContainer[builtins.bytes]:
@@ -776,10 +776,10 @@ class ModelStreamInferResponse(message.Message):
     ERROR_MESSAGE_FIELD_NUMBER: builtins.int
     INFER_RESPONSE_FIELD_NUMBER: builtins.int
     error_message: builtins.str
-    """Why there is no result; empty where there is one."""
+    """Why there is no result; empty if there is one."""
     @builtins.property
     def infer_response(self) -> ModelInferResponse:
-        """The result; its `id` only where there is an error."""
+        """The result; its `id` only if there is an error."""
 
     def __init__(
         self,
@@ -804,7 +804,7 @@ class ModelConfigRequest(message.Message):
     name: builtins.str
     """`builder` or `builder@MEMBER`."""
     version: builtins.str
-    """The weight set; the default one where empty."""
+    """The weight set; the default one if empty."""
     def __init__(
         self,
         *,
@@ -857,7 +857,7 @@ class ModelInput(message.Message):
     """Whether a request may leave it out."""
     @builtins.property
     def dims(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
-        """Its shape without the batch; -1 where the size varies."""
+        """Its shape without the batch; -1 if the size varies."""
 
     def __init__(
         self,
@@ -888,7 +888,7 @@ class ModelOutput(message.Message):
     """Its data type."""
     @builtins.property
     def dims(self) -> containers.RepeatedScalarFieldContainer[builtins.int]:
-        """Its shape without the batch; -1 where the size varies."""
+        """Its shape without the batch; -1 if the size varies."""
 
     def __init__(
         self,
@@ -1026,9 +1026,9 @@ class ModelStatisticsRequest(message.Message):
     NAME_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     name: builtins.str
-    """`builder` or `builder@MEMBER`; all models where empty."""
+    """`builder` or `builder@MEMBER`; all models if empty."""
     version: builtins.str
-    """The weight set; the default one where empty."""
+    """The weight set; the default one if empty."""
     def __init__(
         self,
         *,
@@ -1260,7 +1260,7 @@ class RepositoryIndexResponse(message.Message):
         version: builtins.str
         """The weight set."""
         state: builtins.str
-        """`READY` where it is in memory, else `UNAVAILABLE`."""
+        """`READY` if it is in memory, else `UNAVAILABLE`."""
         reason: builtins.str
         """Why it is not ready."""
         def __init__(

@@ -141,7 +141,7 @@ class GRPCInferenceServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ModelInfer(self, request, context):
-        """Runs a model on a batch of items. It fails as a whole where one item does.
+        """Runs a model on a batch of items. It fails as a whole if one item does.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,7 +4,7 @@ isort:skip_file
 The Open Inference Protocol, version 2, as KServe, Triton and their clients speak it.
 
 The package, names and numbers are the public protocol's and not ours to change; what our servers neither read nor
-write is left out. `docs/open-inference.md` says what tensors the models take and give.
+write is left out. `docs/clients.md` describes the input and output tensors.
 
 Its package is not that of the folder, and clients bring a copy of their own: scripts/protos gives the generated code a
 descriptor pool to itself, so that one process may hold both.
@@ -54,7 +54,7 @@ class GRPCInferenceServiceStub:
     ModelMetadata: _grpc.UnaryUnaryMultiCallable[_open_inference_pb2.ModelMetadataRequest, _open_inference_pb2.ModelMetadataResponse]
     """Lists a model's tensors."""
     ModelInfer: _grpc.UnaryUnaryMultiCallable[_open_inference_pb2.ModelInferRequest, _open_inference_pb2.ModelInferResponse]
-    """Runs a model on a batch of items. It fails as a whole where one item does."""
+    """Runs a model on a batch of items. It fails as a whole if one item does."""
     ModelStreamInfer: _grpc.StreamStreamMultiCallable[_open_inference_pb2.ModelInferRequest, _open_inference_pb2.ModelStreamInferResponse]
     """Runs each request as `ModelInfer` does, several at a time, and answers in their order."""
     ModelConfig: _grpc.UnaryUnaryMultiCallable[_open_inference_pb2.ModelConfigRequest, _open_inference_pb2.ModelConfigResponse]
@@ -87,7 +87,7 @@ class GRPCInferenceServiceAsyncStub(GRPCInferenceServiceStub):
     ModelMetadata: _aio.UnaryUnaryMultiCallable[_open_inference_pb2.ModelMetadataRequest, _open_inference_pb2.ModelMetadataResponse]  # type: ignore[assignment]
     """Lists a model's tensors."""
     ModelInfer: _aio.UnaryUnaryMultiCallable[_open_inference_pb2.ModelInferRequest, _open_inference_pb2.ModelInferResponse]  # type: ignore[assignment]
-    """Runs a model on a batch of items. It fails as a whole where one item does."""
+    """Runs a model on a batch of items. It fails as a whole if one item does."""
     ModelStreamInfer: _aio.StreamStreamMultiCallable[_open_inference_pb2.ModelInferRequest, _open_inference_pb2.ModelStreamInferResponse]  # type: ignore[assignment]
     """Runs each request as `ModelInfer` does, several at a time, and answers in their order."""
     ModelConfig: _aio.UnaryUnaryMultiCallable[_open_inference_pb2.ModelConfigRequest, _open_inference_pb2.ModelConfigResponse]  # type: ignore[assignment]
@@ -153,7 +153,7 @@ class GRPCInferenceServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _open_inference_pb2.ModelInferRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_open_inference_pb2.ModelInferResponse, _abc.Awaitable[_open_inference_pb2.ModelInferResponse]]:
-        """Runs a model on a batch of items. It fails as a whole where one item does."""
+        """Runs a model on a batch of items. It fails as a whole if one item does."""
 
     @_abc_1.abstractmethod
     def ModelStreamInfer(

@@ -44,7 +44,7 @@ class DeadLetter(message.Message):
     job: builtins.str
     """The job that it belonged to, `jobs/{job}`, which may have expired."""
     tenant: builtins.str
-    """Whom the job counted under."""
+    """The job's tenant."""
     item_id: builtins.str
     """The item's id in that job."""
     attempt_count: builtins.int

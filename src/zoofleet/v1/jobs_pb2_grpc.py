@@ -29,7 +29,7 @@ if _version_not_supported:
 class JobsStub(object):
     """Queues jobs, reports on them and hands out their results. Served by the scheduler.
 
-    Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
+    Execution is at least once, results are exactly once: even if processes crash, a finished job has one result for
     each item and task.
 
     Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
@@ -107,7 +107,7 @@ class JobsStub(object):
 class JobsServicer(object):
     """Queues jobs, reports on them and hands out their results. Served by the scheduler.
 
-    Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
+    Execution is at least once, results are exactly once: even if processes crash, a finished job has one result for
     each item and task.
 
     Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
@@ -348,7 +348,7 @@ def add_JobsServicer_to_server(servicer, server):
 class Jobs(object):
     """Queues jobs, reports on them and hands out their results. Served by the scheduler.
 
-    Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
+    Execution is at least once, results are exactly once: even if processes crash, a finished job has one result for
     each item and task.
 
     Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of

@@ -30,7 +30,7 @@ GRPC_VERSION: str
 class JobsStub:
     """Queues jobs, reports on them and hands out their results. Served by the scheduler.
 
-    Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
+    Execution is at least once, results are exactly once: even if processes crash, a finished job has one result for
     each item and task.
 
     Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
@@ -158,7 +158,7 @@ class JobsStub:
 class JobsAsyncStub(JobsStub):
     """Queues jobs, reports on them and hands out their results. Served by the scheduler.
 
-    Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
+    Execution is at least once, results are exactly once: even if processes crash, a finished job has one result for
     each item and task.
 
     Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of
@@ -282,7 +282,7 @@ class JobsAsyncStub(JobsStub):
 class JobsServicer(metaclass=_abc_1.ABCMeta):
     """Queues jobs, reports on them and hands out their results. Served by the scheduler.
 
-    Execution is at least once, results are exactly once: whatever dies on the way, a finished job has one result for
+    Execution is at least once, results are exactly once: even if processes crash, a finished job has one result for
     each item and task.
 
     Status codes common to all methods: UNAVAILABLE, Redis cannot be reached; INTERNAL, a fault of

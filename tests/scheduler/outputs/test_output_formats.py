@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import json
-import os
 import re
-import subprocess
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
@@ -20,7 +17,6 @@ import pytest
 from PIL import Image
 from pycocotools import mask as coco_mask
 from pycocotools.coco import COCO
-from tests.support.forked import PYTHON
 from tests.support.scheduler import queue_steps
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
@@ -113,31 +109,18 @@ DETECTED = [
 ]
 
 
-async def test_the_first_example(cluster: Cluster, tmp_path: Path, media: Path) -> None:
-    await cluster.start(output_prefixes=(tmp_path.as_uri(),))
-    await cluster.start_worker("a")
-    code = re.findall(r"```python\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)[0]
-    code = code.replace("/data", str(tmp_path)).replace("street.jpg", str(media / "rocket.jpg"))
-    process = await asyncio.create_subprocess_exec(
-        *(PYTHON, "-c", code), env=os.environ | {"ZOOFLEET_ADDRESS": cluster.address}, stdout=subprocess.PIPE
-    )
-    printed, _ = await process.communicate()
-    assert printed == b"1 None\n" and (tmp_path / "out" / "part-00000.parquet").is_file()
-
-
-async def test_json_lines(cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_json_lines(cluster: Cluster, tmp_path: Path) -> None:
     await write(cluster, tmp_path / "out", Output.FORMAT_JSONL, DETECTED)
-    capsys.readouterr()
-    run(snippet("JSON Lines", "json", tmp_path))
-    printed = capsys.readouterr().out.splitlines()
-    assert printed[0] == "000000000139.jpg ['dog', 'person'] None" and "InvalidMediaError" in "".join(printed)
-    assert len(json.loads((tmp_path / "out" / "manifest.json").read_text())["parts"]) > 1
+    parts = json.loads((tmp_path / "out" / "manifest.json").read_text())["parts"]
+    lines = [json.loads(line) for part in parts for line in (tmp_path / "out" / part["name"]).read_bytes().splitlines()]
+    assert len(parts) > 1 and (lines[0]["item"], lines[0]["categories"]) == ("000000000139.jpg", ["dog", "person"])
+    assert [line["error"]["type"] for line in lines if "error" in line] == ["InvalidMediaError"]
 
 
 async def test_parquet_in_pandas_and_duckdb(cluster: Cluster, tmp_path: Path) -> None:
     await write(cluster, tmp_path / "out", Output.FORMAT_PARQUET, DETECTED)
-    names = run(snippet("Parquet", "pandas", tmp_path))
-    results, objects = names["results"], names["objects"]
+    results = pd.concat(map(pd.read_parquet, sorted((tmp_path / "out").glob("part-*.parquet"))))
+    objects = results[results.error.isna()].explode(["categories", "scores", "boxes"])
     assert list(results.item) == [each.item_id for each in DETECTED]
     assert results.error[results.error.notna()].iloc[0] == {"type": "InvalidMediaError", "message": "no picture"}
     assert list(objects.categories.dropna()) == ["dog", "person", "person"]
@@ -160,7 +143,7 @@ async def test_coco(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "instances_val2017.json").write_text(json.dumps(truth))
     names = run(snippet("COCO", "pycocotools", tmp_path))
     assert names["evaluation"].stats[0] == pytest.approx(1)
-    rows = names["found"].dataset["annotations"]
+    rows = names["evaluation"].cocoDt.dataset["annotations"]
     assert [(row["image_id"], row["category_id"]) for row in rows] == [(139, 18), (139, 1), (42, 1)]
     assert (coco_mask.decode(rows[0]["segmentation"]).astype(bool) == MASK).all()
     assert rows[2]["keypoints"] == list(range(51))
@@ -333,7 +316,6 @@ def test_coco_with_videos(tmp_path: Path) -> None:
         path = tmp_path / "out" / part.files[0].name
         path.write_bytes(part.files[0].data)
         found.append(COCO(path))
-    assert run(snippet("Videos", "pycocotools", tmp_path))["found"].dataset == found[0].dataset
     images = [image for each in found for image in each.loadImgs(each.getImgIds())]
     assert [(image["file_name"], image["frame_index"]) for image in images][1:3] == [("b.mp4#1", 1), ("a.mp4#0", 0)]
     videos = {video["id"]: video["name"] for each in found for video in each.dataset["videos"]}

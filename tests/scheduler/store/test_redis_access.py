@@ -39,7 +39,7 @@ async def jobs_are_served(cluster: Cluster) -> bool:
 
 
 async def test_the_documented_rules_suffice_for_all_that_a_scheduler_does(cluster: Cluster, tmp_path: Path) -> None:
-    assert RULES in DOCS.read_text()
+    assert RULES in " ".join(DOCS.read_text().replace("\\\n", "").replace("'", "").split())
     password = tmp_path / "password"
     password.write_text("first\n")
     url = await allow(cluster, *RULES.split())

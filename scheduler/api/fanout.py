@@ -130,7 +130,6 @@ class SpreadStream:
         """The lane that takes the remaining parts of an item."""
         self._writing = asyncio.Lock()
         """Held from a result's first message to its last."""
-        self._first_write: asyncio.Future[None] | None = None
 
     async def run(self, requests: AsyncIterator[bytes]) -> None:
         """Serve the stream to its end.
@@ -147,21 +146,7 @@ class SpreadStream:
                     self._open(worker)
                     await self._send(requests)
             except BaseExceptionGroup as group:
-                if self._first_write is not None:
-                    await asyncio.gather(self._first_write, return_exceptions=True)
                 raise group.exceptions[0] from None
-
-    async def _reply(self, message: bytes) -> None:
-        """Send a message to the client.
-
-        The first one carries the headers and is never cancelled. Otherwise grpc.aio would send them again with the
-        status, fail, and leave the client waiting.
-        """
-        if self._first_write is None:
-            self._first_write = asyncio.ensure_future(self._context.write(message))
-            await asyncio.shield(self._first_write)
-        else:
-            await self._context.write(message)
 
     def _open(self, worker: WorkerRecord) -> None:
         """Open a call to a worker. All that belongs to it ends with this stream at the latest."""
@@ -377,7 +362,7 @@ class SpreadStream:
     async def _pass_on(self, lane: _Lane, message: bytes) -> list[str]:
         """Give the client a message, and return the ids of the results that it completes: none before the last part."""
         response = self._kind.response.FromString(message)
-        await self._reply(message)
+        await self._context.write(message)
         which = response.WhichOneof("message")
         if which == "batch":
             lane.takes_batches = True

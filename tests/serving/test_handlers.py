@@ -58,6 +58,31 @@ async def test_an_error_for_a_caller_who_has_gone_ends_like_a_cancelled_call() -
     assert heard == ["nothing"]
 
 
+@pytest.mark.parametrize("fails", [True, False])
+async def test_a_stream_ends_although_its_first_write_was_cancelled(fails: bool) -> None:
+    async def stream(_: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        async with aborting(context):
+            writer = asyncio.create_task(context.write(b"first"))
+            await asyncio.sleep(0)
+            writer.cancel()
+            await asyncio.gather(writer, return_exceptions=True)
+            if fails:
+                raise InvalidArgumentError("the second item")
+
+    server = grpc.aio.server(interceptors=[Outermost()])
+    handlers: Any = {"Call": grpc.unary_stream_rpc_method_handler(stream)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("test.Service", handlers)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call: Any = channel.unary_stream("/test.Service/Call")(b"", timeout=30)
+            assert await call.read() == b"first"
+            assert await call.code() == (grpc.StatusCode.INVALID_ARGUMENT if fails else grpc.StatusCode.OK)
+    finally:
+        await server.stop(None)
+
+
 async def test_calls_that_were_refused_leave_nothing_behind() -> None:
     """gRPC keeps the errors of some of them for as long as their connection is open."""
 

@@ -154,7 +154,7 @@ class Outermost(grpc.aio.ServerInterceptor):
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
         if handler is not None:
-            return _wrapping(handler, _forgetting)
+            return _wrapping(handler, _streaming if handler.response_streaming else _forgetting)
         method = handler_call_details.method[:200]
         more = "; send tensors in the requests" if "SharedMemory" in method else ""
 
@@ -233,6 +233,48 @@ def _forgetting(behavior: Callable[..., Any]) -> Callable[..., Any]:
             raise error.with_traceback(None)  # noqa: B904 - a cause is what it must not have
 
     return run
+
+
+class _StreamContext:
+    """A call's context whose first write is never cancelled, and ends before anything else is sent.
+
+    That write carries the headers. If it were cancelled, grpc.aio would send them again with the status, fail, and
+    leave the client waiting.
+    """
+
+    def __init__(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        self._context = context
+        self._first: asyncio.Future[None] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    async def write(self, message: Any) -> None:
+        if self._first is None:
+            self._first = asyncio.ensure_future(self._context.write(message))
+            self._first.add_done_callback(lambda first: first.cancelled() or first.exception())  # nobody may wait
+            await self.settle()
+            self._first.result()
+        else:
+            await self.settle()
+            await self._context.write(message)
+
+    async def abort(self, *status: Any) -> None:
+        await self.settle()
+        await self._context.abort(*status)
+
+    async def settle(self) -> None:
+        if self._first is not None and not self._first.done():
+            await asyncio.wait([self._first])
+
+
+def _streaming(behavior: Callable[..., Any]) -> Callable[..., Any]:
+    async def run(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        stream = _StreamContext(context)
+        await behavior(asked, stream)
+        await stream.settle()
+
+    return _forgetting(run)
 
 
 def writing(behavior: Callable[..., Any]) -> Callable[..., Any]:

@@ -50,7 +50,7 @@ def check_windows(folder: Path, environment: dict[str, str]) -> None:
     environment |= {"WINEPREFIX": str(folder / "wine"), "WINEDEBUG": "-all", "LC_ALL": "C.UTF-8"}
     try:
         _call("wine", "winecfg", "-v", "win10", env=environment | {"WINEDLLOVERRIDES": "mscoree,mshtml="})
-        environment |= {"WINEDLLOVERRIDES": "ucrtbase=n", "WINEPATH": f"Z:{python};Z:{python}/Library/bin"}
+        environment |= {"WINEDLLOVERRIDES": "ucrtbase=n,b", "WINEPATH": f"Z:{python};Z:{python}/Library/bin"}
         offline = ("--quiet", "--no-index", "--no-build-isolation", "--no-warn-script-location")
         _call("wine", python / "python.exe", "-m", "pip", "install", *offline, ".", cwd=_clone(folder), env=environment)
         _call("wine", python / "python.exe", f"Z:{SCENARIO}", cwd=_inputs(folder), env=environment)

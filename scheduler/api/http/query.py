@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-from zoofleet._catalog import ModelName
-from zoofleet._values.tasks import ENUMS, TASK_CLASSES, Task
-from zoofleet._wire.kinds import TaskKind, kind_of
+from zoofleet._values.given_options import build_tasks
 from zoofleet._wire.names import check_pool
-from zoofleet._wire.task_options import MODEL_NOUNS, PRECISION, TASK_OPTIONS, Option
+from zoofleet._wire.task_options import PRECISION, TASK_OPTIONS, Option
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
@@ -48,30 +46,14 @@ def parse_query(model: str, query: Iterable[tuple[str, str]]) -> tuple[vision_pb
         else:
             given[option] = _value(name, option, text)
     pool = check_pool(given.pop(_POOL, ""))
-    kinds = [kind_of(ModelName.parse(model))]
-    if (crop := PARAMETERS["crop_model"]) in given and kinds == [TaskKind.DETECT]:
-        given[crop] = _task(given[crop], {option: value for option, value in given.items() if option is not crop})
-        kinds.append(TaskKind.CLASSIFY)
-    names = {option.name: parameter_name(option) for option in PARAMETERS.values()}
-    for option in given:
-        if not any(option.applies_to(kind.field) for kind in kinds):
-            noun, actual = MODEL_NOUNS[option.kinds[0]], MODEL_NOUNS[kinds[0].field]
-            raise InvalidArgumentError(f"{names[option.name]} is for {noun}, but {model} is {actual}")
-        if option.requires and PARAMETERS[names[option.requires]] not in given:
-            raise InvalidArgumentError(f"{names[option.name]} requires {names[option.requires]}")
-    return _task(model, given).to_proto(), pool
-
-
-def _task(model: str, given: Mapping[Option, Any]) -> Task:
-    kind = kind_of(ModelName.parse(model))
-    values = {option.name: value for option, value in given.items() if option.applies_to(kind.field)}
-    return TASK_CLASSES[kind](model, **values)
+    (task,) = build_tasks([model], {option.name: value for option, value in given.items()}, parameter_name)
+    return task.to_proto(), pool
 
 
 def _value(name: str, option: Option, text: str) -> Any:
     if option.choices:
         if text in option.choices:
-            return ENUMS[option.name][text.upper().replace("-", "_")]
+            return text
         accepted = " or ".join(option.choices)
     elif option.type is bool:
         if text.lower() in _BOOLEANS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 import typer
@@ -58,21 +59,12 @@ def tasks_of(models: Sequence[str], values: Mapping[str, Any]) -> list[Task]:
         BadParameter: a model, weight set or category is unknown, or an option would have no effect.
     """
     from zoofleet._catalog import ModelName
-    from zoofleet._values.tasks import ENUMS, TASK_CLASSES
-    from zoofleet._wire.kinds import kind_of, resolve
+    from zoofleet._values.given_options import build_tasks
+    from zoofleet._wire.kinds import resolve
 
     given = given_of(values, (PRECISION, *TASK_OPTIONS))
-    given |= {name: ENUMS[name][given[name].upper().replace("-", "_")] for name in given.keys() & ENUMS.keys()}
-
-    def task_of(model: str) -> Task:
-        kind = kind_of(ModelName.parse(model))
-        return TASK_CLASSES[kind](model, **_for_kind(given, kind.field))
-
     try:
-        if "crop_task" in given:
-            given["crop_task"] = task_of(given.pop("crop_task"))
-        tasks = [task_of(model) for model in models]
-        _check_effect(given, [*map(_kind, tasks), *(["classify"] if "crop_task" in given else [])])
+        tasks = build_tasks(models, given, attrgetter("flag"))
         for task in tasks:
             resolve(task.to_proto())
     except ZoofleetError as error:
@@ -89,6 +81,7 @@ def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTas
         BadParameter: the options contradict each other or would have no effect, or a line or zone is invalid.
     """
     from zoofleet import Line, VideoTask, Zone
+    from zoofleet._values.given_options import check_effect, for_kind, kind_name
     from zoofleet._wire.regions import check_regions
 
     given = given_of(values, VIDEO_OPTIONS)
@@ -96,35 +89,17 @@ def in_videos(tasks: Sequence[Task], values: Mapping[str, Any]) -> list[VideoTas
         del given["frame_step"]
     if len(given_of(given, FRAME_RULES)) > 1:
         raise typer.BadParameter("pass only one of --frame-step, --frames-per-second and --key-frames")
-    _check_effect(given, list(map(_kind, tasks)))
     try:
+        check_effect(given, list(map(kind_name, tasks)), attrgetter("flag"))
         given["lines"] = [Line.parse(text) for text in given.get("lines", ())]
         given["zones"] = [Zone.parse(text) for text in given.get("zones", ())]
         given["ignored_regions"] = [Zone.parse(text) for text in given.get("ignored_regions", ())]
-        sampled = [VideoTask(task, **_for_kind(given, _kind(task))) for task in tasks]
+        sampled = [VideoTask(task, **for_kind(given, kind_name(task))) for task in tasks]
         for task in sampled:
             check_regions(task.to_proto())
     except (ZoofleetError, ValueError) as error:
         raise typer.BadParameter(str(error)) from None
     return sampled
-
-
-def _kind(task: Task) -> str:
-    return task.kind.field if task.kind else ""
-
-
-def _for_kind(given: Mapping[str, Any], kind: str) -> dict[str, Any]:
-    return {name: value for name, value in given.items() if OPTIONS[name].applies_to(kind)}
-
-
-def _check_effect(given: Mapping[str, Any], kinds: Sequence[str]) -> None:
-    """Raise BadParameter if an option lacks its prerequisite, or applies to none of these kinds of task."""
-    for option in map(OPTIONS.__getitem__, given):
-        if option.requires and option.requires not in given:
-            raise typer.BadParameter(f"{option.flag} requires {OPTIONS[option.requires].flag}")
-        if not any(map(option.applies_to, kinds)):
-            purpose, noun = KINDS[option.kinds[0]].purpose, task_options.MODEL_NOUNS[option.kinds[0]]
-            raise typer.BadParameter(f"{option.flag} is for {purpose}; none of the models is {noun}")
 
 
 def regions_of(tasks: Sequence[VideoTask]) -> list[Line | Zone]:

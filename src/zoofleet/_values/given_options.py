@@ -1,0 +1,60 @@
+"""Builds tasks from the options that a user has given, as flags of a command or in the query of a request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from zoofleet._catalog import ModelName
+from zoofleet._kinds import KINDS
+from zoofleet._values.tasks import ENUMS, TASK_CLASSES, Task
+from zoofleet._wire.kinds import kind_of
+from zoofleet._wire.task_options import MODEL_NOUNS, OPTIONS, Option
+from zoofleet.errors import InvalidArgumentError
+
+
+def build_tasks(models: Sequence[str], given: Mapping[str, Any], spell: Callable[[Option], str]) -> list[Task]:
+    """Return a task for each model, with the options that its kind has.
+
+    Args:
+        models: the models' names.
+        given: the values by `Option.name`. Enums and the crop model are text.
+        spell: returns an option's name as the user writes it.
+
+    Raises:
+        InvalidArgumentError: an option would have no effect.
+        NotFoundError: the catalog has no such model.
+    """
+    values = {
+        name: ENUMS[name][value.upper().replace("-", "_")] if name in ENUMS else value for name, value in given.items()
+    }
+
+    def task_of(model: str) -> Task:
+        kind = kind_of(ModelName.parse(model))
+        return TASK_CLASSES[kind](model, **for_kind(values, kind.field))
+
+    if "crop_task" in values:
+        values["crop_task"] = task_of(values.pop("crop_task"))
+    tasks = [task_of(model) for model in models]
+    check_effect(values, [*map(kind_name, tasks), *(["classify"] if "crop_task" in values else [])], spell)
+    return tasks
+
+
+def kind_name(task: Task) -> str:
+    """Return a task's kind as `Option.kinds` has it."""
+    return task.kind.field if task.kind else ""
+
+
+def for_kind(given: Mapping[str, Any], kind: str) -> dict[str, Any]:
+    """Return the given options that a kind of task has."""
+    return {name: value for name, value in given.items() if OPTIONS[name].applies_to(kind)}
+
+
+def check_effect(given: Mapping[str, Any], kinds: Sequence[str], spell: Callable[[Option], str]) -> None:
+    """Raise InvalidArgumentError if an option lacks its prerequisite, or applies to none of these kinds of task."""
+    for option in map(OPTIONS.__getitem__, given):
+        if option.requires and option.requires not in given:
+            raise InvalidArgumentError(f"{spell(option)} requires {spell(OPTIONS[option.requires])}")
+        if not any(map(option.applies_to, kinds)):
+            purpose, noun = KINDS[option.kinds[0]].purpose, MODEL_NOUNS[option.kinds[0]]
+            raise InvalidArgumentError(f"{spell(option)} is for {purpose}; none of the models is {noun}")

@@ -32,7 +32,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        name: [oldest, local, minimum]
+        name: [oldest, local, minimum, client]
     steps:
       - uses: actions/checkout@v4
         with:

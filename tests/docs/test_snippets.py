@@ -76,6 +76,11 @@ def test_every_program_is_run_or_says_what_it_needs() -> None:
             assert len(snippets(page)) == text.count("```") // 2, f"{test} runs only the fenced blocks of {page}"
 
 
+def test_examples_fit_the_page() -> None:
+    """The site hides the rest of a longer line behind a scroll bar."""
+    assert [(each.page, line) for each in SNIPPETS for line in each.code.splitlines() if len(line) > 80] == []
+
+
 def test_indented_examples_count_like_fenced_ones() -> None:
     text = "Run:\n\n    zoofleet top\n\n1. Then:\n\n    ```python\n    if x:\n        y()\n    ```\n"
     assert [each[1:] for each in parse("", text)] == [("sh", "zoofleet top"), ("python", "if x:\n    y()")]

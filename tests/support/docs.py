@@ -22,7 +22,6 @@ NOT_RUN: Final = {
         ("yolo export", "zoofleet models export", "import numpy as np\nimport transformers"),
         "Ultralytics, transformers or timm, which need torchvision; scripts/bench onnx-agreement runs these exports",
     ),
-    "$ zoofleet models add onnx_detector@detr": "an export of DETR; scripts/bench onnx-agreement adds and runs one",
     "scripts/bench headline": "6 GB of baselines",
 }
 """How programs begin that no test runs as they stand, with what they would need."""

@@ -285,6 +285,6 @@ def test_a_killed_process_is_replaced_and_an_unloaded_one_ends(up, client, class
         return [one for model in client.list_models() for one in model.loaded_models if one.model.startswith("onnx_")]
 
     block_until(lambda: pinned <= {one.model for one in loaded()}, "no heartbeat reports both models")
-    assert {plan.name for one in loaded() for plan in one.plans} == {"ONNX Runtime CPU"}
+    assert all("ONNX Runtime CPU" in {plan.name for plan in one.plans} for one in loaded())
     client.unload_model(classifier)
     assert not process.is_running()

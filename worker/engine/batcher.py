@@ -8,7 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
@@ -172,7 +172,10 @@ class Batcher:
         self._seen = clock()  # when the device's time was looked at last
         self._bytes = 0
         self._sizes = BatchSizes()
-        self._turns = Turns(self._sizes.most, few_sizes=transfer.wants_few_sizes)
+        self._turns = Turns(
+            self._sizes.most, few_sizes=transfer.wants_few_sizes, is_steady=transfer.wants_steady_shapes
+        )
+        self._feeders = ThreadPoolExecutor(transfer.depth, "feeder", use_threads, (max(threads // transfer.depth, 1),))
         self._closed = False
         self._lock = threading.Lock()
         self._room = threading.Condition(self._lock)
@@ -253,6 +256,7 @@ class Batcher:
         if not self.is_abandoned:
             for thread in self._running:
                 thread.join()
+        self._feeders.shutdown(wait=False)
 
     def abandon(self) -> None:
         """Take no more items, and wait no more for the device, which hangs."""
@@ -409,8 +413,10 @@ class Batcher:
     def _forward(self, batch: list[Entry]) -> Callable[[], Sequence[Raw]]:
         """Begin a forward pass, and return what waits for its outputs."""
         shape = (batch[0].runner.name, batch[0].plan, batch[0].prepared.key, len(batch))
+        forward = functools.partial(batch[0].runner.forward, [entry.prepared for entry in batch], batch[0].plan)
+        if batch[0].runner.has_process and self._transfer.depth > 1:  # one batch is copied while the other computes
+            return self._feeders.submit(torch.inference_mode()(forward)).result
         with torch.inference_mode(), self._measured(*shape):
-            forward = functools.partial(batch[0].runner.forward, [entry.prepared for entry in batch], batch[0].plan)
             return overflow.checked(forward, self._transfer)
 
     def _land(self, lane: _Lane) -> None:

@@ -23,6 +23,9 @@ BULK_SHARE: Final = 4
 _IDLE_RIVALS: Final = 64
 """Rivals that do not wait, from which number on those are forgotten whose turn has long been made up for."""
 
+_STEADY_BATCHES: Final = 8
+"""Bulk batches of one shape that may run in a row while other shapes of the model wait."""
+
 _Rival = TypeVar("_Rival", bound=Hashable)
 
 
@@ -114,6 +117,8 @@ class _FairTurns(Generic[_Rival]):
         self._waiting: set[_Rival] = set()
         self._clock = 0.0
         self._turn = 0
+        self._last: _Rival | None = None
+        self._streak = 0
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -139,9 +144,16 @@ class _FairTurns(Generic[_Rival]):
         """Return which of the wanted rivals would go first, without giving it a turn. None where none of them waits."""
         return min(filter(wanted, self._waiting), key=self._tags.__getitem__, default=None)
 
-    def next(self) -> _Rival:
-        """Return the rival whose turn begins. What it uses is charged later, and others may have turns until then."""
-        rival = min(self._waiting, key=self._tags.__getitem__)
+    def next(self, streak: int = 1) -> _Rival:
+        """Return the rival whose turn begins. What it uses is charged later, and others may have turns until then.
+
+        A rival that still waits gets up to `streak` turns in a row.
+        """
+        if self._last in self._waiting and self._streak < streak:
+            self._streak += 1
+            return self._last
+        rival = self._last = min(self._waiting, key=self._tags.__getitem__)
+        self._streak = 1
         self._turn += 1
         self._tags[rival] = self._tags[rival][0], self._turn
         self._clock = max(self._clock, self._tags[rival][0])
@@ -182,9 +194,11 @@ class Turns:
     Args:
         most: says how many items of a group may run at once; each item's own `max_batch` holds too.
         few_sizes: whether a batch that is not full has a power of two of items.
+        is_steady: whether bulk items stay with one shape for several batches.
     """
 
-    def __init__(self, most: Callable[[Group], int], *, few_sizes: bool = False) -> None:
+    def __init__(self, most: Callable[[Group], int], *, few_sizes: bool = False, is_steady: bool = False) -> None:
+        self._is_steady = is_steady
         self._most = most
         self._few_sizes = few_sizes
         self._traffic: _FairTurns[bool] = _FairTurns()
@@ -227,7 +241,7 @@ class Turns:
                 bottleneck, and so never grow.
         """
         bulk = self._traffic.next()
-        group = self._groups[bulk, self._models[bulk].next()].next()
+        group = self._groups[bulk, self._models[bulk].next()].next(_STEADY_BATCHES if bulk and self._is_steady else 1)
         full = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group))
         interactive, waiting = (len(self._queues.get((each, group), ())) for each in (False, True))
         most = min(full, interactive + waiting, max((self._count + coming + running // 2) // takers, 1))
@@ -263,7 +277,7 @@ class Turns:
     def clear(self) -> list[Entry]:
         """Forget all that waits, and return it."""
         left = [entry for queue in self._queues.values() for entry in queue]
-        self.__init__(self._most, few_sizes=self._few_sizes)  # type: ignore[misc]
+        self.__init__(self._most, few_sizes=self._few_sizes, is_steady=self._is_steady)  # type: ignore[misc]
         return left
 
     def _fill(self, taken: Taken, bulk: bool, most: int) -> None:

@@ -33,7 +33,7 @@ from zoofleet.worker.runtime.cache.loading import warm_up
 from zoofleet.worker.runtime.cache.model_cache import ModelUse, Residency
 from zoofleet.worker.runtime.device.devices import find_device, use_threads
 from zoofleet.worker.runtime.device.memory import is_out_of_memory
-from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.device.transfer import DeviceLostError, transfer_for
 from zoofleet.worker.runtime.runners.runner import Raw, Runner
 
 __all__ = ["ITEM_COUNTS", "Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
@@ -220,7 +220,7 @@ class Pipeline:
 
     def check_device(self, error: BaseException) -> None:
         """End the process if the device is lost. Call it, in any thread, after an unexpected error."""
-        if self._transfer.is_lost():
+        if isinstance(error, DeviceLostError) or self._transfer.is_lost():
             self._lost(error)
 
     def _start_decoder(self) -> None:
@@ -390,7 +390,7 @@ class Pipeline:
     def _plan(self, spec: Spec, runner: Runner[Any], shape_class: tuple[int, ...]) -> None:
         if spec.precision is Precision.FAST:
             self._planner.start(runner, shape_class)
-            self._planner.ask(runner, shape_class)
+            self._planner.ask(runner, shape_class, is_bulk=spec.bulk)
         else:
             done = counts.item_count if (counts := self.counts.get(spec.model)) else 0
             seconds = self.batcher.costs.of(str(runner.name))

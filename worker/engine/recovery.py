@@ -17,7 +17,7 @@ from zoofleet.errors import (
 )
 from zoofleet.worker.engine.fair_queue import Entry, Taken
 from zoofleet.worker.runtime.device.memory import is_out_of_memory
-from zoofleet.worker.runtime.device.transfer import Transfer
+from zoofleet.worker.runtime.device.transfer import DeviceLostError, Transfer
 from zoofleet.worker.runtime.runners.plan import EXACT
 
 _log: Final = logging.getLogger(__name__)
@@ -27,6 +27,7 @@ class Cause(Enum):
     """Why a batch is run again."""
 
     MEMORY = auto()
+    LIMIT = auto()
     PLAN = auto()
     ITEM = auto()
 
@@ -60,12 +61,14 @@ class Recovery:
         Called while the error is handled. Nothing of the error must be kept: its traceback holds the tensors that the
         batch had in memory.
         """
-        if self._transfer.is_lost():
+        if isinstance(error, DeviceLostError) or self._transfer.is_lost():
             self._lost(error)
         first, count = taken.batch[0], len(taken.batch)
         name = first.runner.name
         if is_out_of_memory(error):
             return Cause.MEMORY
+        if isinstance(error, ResourceExhaustedError) and count > 1:  # an ONNX model's own limit: no eviction helps
+            return Cause.LIMIT
         if first.plan is not EXACT and not name.activation_ranges:  # INT8 never falls back to float32
             if not isinstance(error, FloatingPointError):
                 first.runner.drop(first.plan, error)
@@ -92,6 +95,8 @@ class Recovery:
                 entry.fall_back()
             _retry(taken.batch, run)
         else:
+            if reason is Cause.LIMIT:
+                self._shrink(taken)
             _retry_halves(taken.batch, run)
 
     def _make_fit(self, taken: Taken, run: Callable[[Taken], None]) -> None:

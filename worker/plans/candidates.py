@@ -13,7 +13,9 @@ from typing import Final
 
 import torch
 
-__all__ = ["DTYPES", "FLOAT32", "Rung", "compiler", "hardware", "ladder"]
+from zoofleet.worker.runtime.device.openvino_cpu import installed_version
+
+__all__ = ["DTYPES", "FLOAT32", "Rung", "compiler", "hardware", "has_openvino", "ladder"]
 
 DTYPES: Final[Mapping[str, torch.dtype]] = MappingProxyType(
     {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16, "int8": torch.float32}
@@ -44,9 +46,17 @@ class Rung:
         """Whether small batches run as CUDA graphs."""
         return "graphed" in self.engines
 
+    @property
+    def coarsest(self) -> torch.dtype | None:
+        """The type that its rounding is compared with. None for INT8."""
+        return torch.bfloat16 if self.tf32 or self == OPENVINO else None if self.dtype == "int8" else DTYPES[self.dtype]
+
 
 FLOAT32: Final = Rung("float32", "float32", ("eager", "winograd", "onnx"))
 """The only candidate that may serve EXACT as well as FAST."""
+
+OPENVINO: Final = Rung("openvino bfloat16", "float32", ("openvino",))
+"""It takes float32 weights and arguments, and converts them itself."""
 
 
 def ladder(device: torch.device, *, int8: bool = False, is_clip: bool = False) -> tuple[Rung, ...]:
@@ -67,15 +77,27 @@ def ladder(device: torch.device, *, int8: bool = False, is_clip: bool = False) -
             *(on_cuda(f"graphed {dtype}", dtype, ("graphed",)) for dtype in halves),
         )
     rungs, compiled = [FLOAT32], ["float32"] if is_clip else []
-    # Elsewhere each product in bfloat16 would be converted to float32 and back.
-    if torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported():
+    if _has_bfloat16():
         rungs.append(Rung("eager bfloat16", "bfloat16"))
         compiled.append("bfloat16")
+    if has_openvino():
+        rungs.append(OPENVINO)
+        compiled.clear()  # it is as fast as AOTInductor, which takes minutes
     if int8:
         rungs.append(Rung("INT8", "int8", ("int8",)))
     if compiler() is not None:
         rungs += [Rung(f"compiled {dtype}", dtype, ("compiled",)) for dtype in compiled]
     return tuple(rungs)
+
+
+def has_openvino() -> bool:
+    """Return whether OpenVINO is installed and may win. In float32, it is no faster than ONNX Runtime."""
+    return _has_bfloat16() and installed_version() is not None
+
+
+def _has_bfloat16() -> bool:
+    """Elsewhere each product in bfloat16 would be converted to float32 and back."""
+    return bool(torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported())
 
 
 def compiler() -> str | None:

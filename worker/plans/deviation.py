@@ -31,9 +31,7 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.ops import box_iou
 from zoofleet.worker.plans.regions import calls
 
-__all__ = ["Deviation", "Reference", "rounding"]
-
-_MIN_COSINE: Final = 0.995
+MIN_COSINE: Final = 0.995
 """Least cosine of an output: an error of a tenth. In bfloat16 RAFT's feature encoder, of 20 instance norms, is furthest
 off with random weights, at 0.9994, and SSDlite with trained ones."""
 
@@ -53,7 +51,7 @@ _CLEAR_MARGIN: Final = 0.1
 """From which margin between the best and the second category, in standard deviations of an item's logits, they must not
 change places. bfloat16 has 8 bits: logits are off by about a hundredth."""
 
-_MIN_PIXELS: Final = 0.99
+MIN_PIXELS: Final = 0.99
 """Least share of equal labels among the pixels whose margin is clear."""
 
 _CLEAR_SCORE: Final = 0.6
@@ -65,15 +63,15 @@ _SOME_SCORE: Final = 0.3
 _SAME_BOX: Final = 0.7
 """Least overlap (IoU) of boxes that are the same."""
 
-_MIN_DETECTIONS: Final = 0.9
+MIN_DETECTIONS: Final = 0.9
 """Least share of the clear detections of either side that the other side has."""
 
 _MAX_END_POINT_ERROR: Final = 0.1
 """Largest mean distance of flows, as a share of the mean flow: twelve rounds of a random RAFT made 0.02."""
 
 _ENOUGH: Final[Mapping[TaskKind, float]] = {
-    TaskKind.SEGMENT: _MIN_PIXELS,
-    TaskKind.DETECT: _MIN_DETECTIONS,
+    TaskKind.SEGMENT: MIN_PIXELS,
+    TaskKind.DETECT: MIN_DETECTIONS,
     TaskKind.ESTIMATE_FLOW: 1 - _MAX_END_POINT_ERROR,
 }
 
@@ -104,7 +102,7 @@ class Deviation:
     @property
     def is_accepted(self) -> bool:
         """Whether the plan may serve in EXACT's place."""
-        return self.cosine >= _MIN_COSINE and self.excess <= 1 and self.agreement >= self.enough
+        return self.cosine >= MIN_COSINE and self.excess <= 1 and self.agreement >= self.enough
 
     @property
     def is_exact(self) -> bool:
@@ -114,7 +112,7 @@ class Deviation:
     def __str__(self) -> str:
         """Return what operators read of it."""
         return (
-            f"cosine {self.cosine:.6f} (at least {_MIN_COSINE}), error {self.error:.2g}, {self.excess:.2g} of what "
+            f"cosine {self.cosine:.6f} (at least {MIN_COSINE}), error {self.error:.2g}, {self.excess:.2g} of what "
             f"rounding explains, agreement {self.agreement:.4f} (at least {self.enough:g}), {self.rounding:.2g} of "
             "the tolerance of EXACT"
         )
@@ -180,10 +178,10 @@ class Reference:
                     output.plan.add(one, other, origin)
                     output.yardstick.add(one, rough, origin)
                 if gives_logits:
-                    agreements.append((_same_signs if self._has_sigmoid else _same_labels)(wanted[0], given[0]))
+                    agreements.append((same_signs if self._has_sigmoid else same_labels)(wanted[0], given[0]))
             outputs += own
         if self._kind is TaskKind.DETECT:
-            agreements = [_same_detections(*pair) for pair in zip(self._expected, self._run(plan), strict=True)]
+            agreements = [same_detections(*pair) for pair in zip(self._expected, self._run(plan), strict=True)]
         elif self._kind is TaskKind.ESTIMATE_FLOW:
             agreements = [1 - _end_point_error(*pair) for pair in zip(self._expected, self._run(plan), strict=True)]
         return Deviation(
@@ -250,6 +248,13 @@ class _Output:
         return self.plan.error / (_FLOAT32_ERROR + _YARDSTICK * self.yardstick.error)
 
 
+def cosine(wanted: Tensor, given: Tensor, origin: Tensor) -> float:
+    """Return the cosine of two outputs, measured from an origin. -1 if their shapes differ or one is not finite."""
+    distance = _Distance()
+    distance.add(wanted, given, origin)
+    return distance.cosine
+
+
 def rounding(wanted: Any, given: Any) -> float:
     """Return the largest error of a value in a region's output, as a multiple of the tolerance of EXACT."""
     worst = 0.0
@@ -287,7 +292,7 @@ def _roughly(merely: nn.Module | None, arguments: tuple[Any, ...], wanted: _Leav
         return [torch.full_like(tensor, math.inf) for tensor in wanted]
 
 
-def _same_labels(wanted: Tensor, given: Tensor) -> float:
+def same_labels(wanted: Tensor, given: Tensor) -> float:
     """Return the share of equal best categories of logits (N, C, ...) where EXACT's margin is clear, or 1."""
     best = wanted.topk(2, dim=1)
     clear = best.values[:, 0] - best.values[:, 1] > _CLEAR_MARGIN * wanted.std(dim=1)  # (N, ...)
@@ -295,13 +300,13 @@ def _same_labels(wanted: Tensor, given: Tensor) -> float:
     return float(same[clear].double().mean()) if clear.any() else 1.0
 
 
-def _same_signs(wanted: Tensor, given: Tensor) -> float:
+def same_signs(wanted: Tensor, given: Tensor) -> float:
     """Return the share of logits (N, C) on the same side of 0 where EXACT's are clearly off it, or 1."""
     clear = wanted.abs() > _CLEAR_MARGIN * wanted.abs().mean().clamp(min=1.0)
     return float(((wanted > 0) == (given > 0))[clear].double().mean()) if clear.any() else 1.0
 
 
-def _same_detections(wanted: Mapping[str, Tensor], given: Mapping[str, Tensor]) -> float:
+def same_detections(wanted: Mapping[str, Tensor], given: Mapping[str, Tensor]) -> float:
     """Return the share of either side's clear detections that the other side has."""
     return min(_found(wanted, given), _found(given, wanted))
 

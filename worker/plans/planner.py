@@ -32,10 +32,10 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans import calibrated, regions
+from zoofleet.worker.plans import calibrated, onnx_plan, regions
 from zoofleet.worker.plans.assembly import assemble, memory_bytes
 from zoofleet.worker.plans.cache import Entry, PlanCache
-from zoofleet.worker.plans.candidates import FLOAT32, hardware, ladder
+from zoofleet.worker.plans.candidates import FLOAT32, OPENVINO, hardware, has_openvino, ladder
 from zoofleet.worker.plans.engines.int8 import int8_builder
 from zoofleet.worker.plans.engines.onnx_runtime import import_onnxruntime
 from zoofleet.worker.plans.first_batch import Validation, built_on_first_batch, validated
@@ -45,8 +45,10 @@ from zoofleet.worker.plans.trial import Request, Trial, best_of, float32_name
 from zoofleet.worker.runtime.cache import loading
 from zoofleet.worker.runtime.cache.weights_cache import PLANS, WeightsCache
 from zoofleet.worker.runtime.device.devices import free_memory
-from zoofleet.worker.runtime.device.memory import release_memory
+from zoofleet.worker.runtime.device.memory import is_out_of_memory, release_memory
+from zoofleet.worker.runtime.device.openvino_cpu import installed_version
 from zoofleet.worker.runtime.device.transfer import transfer_for
+from zoofleet.worker.runtime.onnx.execution import _OnnxRunner
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runners.runner import Runner
 
@@ -126,6 +128,7 @@ class Planner:
         self._processes = SearchProcesses(config.plan_timeout, serving)
         self._is_stopped = False
         self._starting = threading.Lock()
+        self._asked: weakref.WeakSet[_OnnxRunner] = weakref.WeakSet()
         self._progress: weakref.WeakKeyDictionary[Runner[Any], dict[tuple[int, ...], _Progress]]
         self._progress = weakref.WeakKeyDictionary()
         self._forms: weakref.WeakValueDictionary[Path, nn.Module] = weakref.WeakValueDictionary()
@@ -148,9 +151,15 @@ class Planner:
                         _install(runner, Precision.EXACT, PlanStatus(PlanState.READY, plan, shape_class), form)
             return known.get(shape_class)
 
-    def ask(self, runner: Runner[Any], shape_class: tuple[int, ...]) -> None:
-        """Have a plan for FAST searched for a model's items of a class of shapes, unless that was asked for before."""
-        if runner.name.activation_ranges or runner.name.is_onnx:
+    def ask(self, runner: Runner[Any], shape_class: tuple[int, ...], *, is_bulk: bool = False) -> None:
+        """Have a plan for FAST searched for a model's items of a class of shapes, unless that was asked for before.
+
+        With OpenVINO, a search is short enough to serve the job that asks, so for bulk items it keeps its priority.
+        """
+        if isinstance(runner, _OnnxRunner):
+            self._ask_onnx(runner)
+            return
+        if runner.name.activation_ranges:
             return
         plans = runner.plans
         with self._lock, runner.plans_lock:
@@ -161,7 +170,16 @@ class Planner:
                 plans[shape_class] = PlanStatus(PlanState.READY, EXACT, shape_class, message=message)
                 return
             plans[shape_class] = PlanStatus(PlanState.BUILDING, EXACT, shape_class)
-            self._queue(_Wish(weakref.ref(runner), shape_class, Precision.FAST))
+            is_urgent = is_bulk and runner.device.type == "cpu" and has_openvino()
+            self._queue(_Wish(weakref.ref(runner), shape_class, Precision.FAST, is_urgent=is_urgent))
+
+    def _ask_onnx(self, runner: _OnnxRunner) -> None:
+        with self._lock:
+            if not self._is_stopped and runner not in self._asked:
+                self._asked.add(runner)
+                if onnx_plan.candidate(runner):
+                    runner.serve_fast(None, state=PlanState.BUILDING)
+                    self._queue(_Wish(weakref.ref(runner), (), Precision.FAST))
 
     def consider(
         self, runner: Runner[Any], shape_class: tuple[int, ...], done: int, item_seconds: float, waiting: int = 0
@@ -261,7 +279,28 @@ class Planner:
 
     def _run(self) -> None:
         while (wish := self._wishes.get()) is not None and not self._is_stopped:
-            self._serve(wish)
+            (self._serve_onnx if isinstance(wish.runner(), _OnnxRunner) else self._serve)(wish)
+
+    def _serve_onnx(self, wish: _Wish) -> None:
+        if not isinstance(runner := wish.runner(), _OnnxRunner):
+            return
+        try:
+            if plan := onnx_plan.candidate(runner):
+                onnx_plan.build(runner, plan, lambda: self._capacity(runner.name))
+                self._on_ready()
+        except Exception as error:  # noqa: BLE001 - whatever it is, EXACT serves
+            known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
+            runner.serve_fast(None, state=PlanState.FAILED, message=str(known))
+            if is_out_of_memory(error) or isinstance(error, UnavailableError):
+                self._repeat(wish)
+        status = runner.plans[()]
+        _log.info("%s uses %s for FAST. %s", runner.name, status.plan.name, status.message)
+
+    def _repeat(self, wish: _Wish) -> None:
+        again = replace(wish, retries=wish.retries + 1)
+        timer = threading.Timer(_RETRY_SECONDS * 2**wish.retries, self._wishes.put, [again])
+        timer.daemon = True
+        timer.start()
 
     def _serve(self, wish: _Wish) -> None:
         """Search, and let the runner know what came of it."""
@@ -301,10 +340,7 @@ class Planner:
                     return
             serves = _install(runner, wish.precision, status, form)
         if is_transient:
-            again = replace(wish, retries=wish.retries + 1)
-            timer = threading.Timer(_RETRY_SECONDS * 2**wish.retries, self._wishes.put, [again])
-            timer.daemon = True
-            timer.start()
+            self._repeat(wish)
         precision = wish.precision.name
         if status.state is PlanState.FAILED:
             _log.warning("no %s plan for %s, using %s: %s", precision, runner.name, serves.name, status.message)
@@ -337,6 +373,7 @@ class Planner:
             **on_gpu,
             **self._architecture(runner, wish.shape_class),
             "model": str(runner.name),
+            "openvino": installed_version() if OPENVINO in rungs else None,
             "weights": _weights_digest(runner),
             "rungs": [rung.name for rung in rungs],
         }

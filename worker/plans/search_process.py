@@ -126,14 +126,15 @@ class _Builder:
     def __init__(self, runner: Runner[Any], request: Request) -> None:
         self._runner = runner
         self._request = request
+        self._packages: set[str] = set()
         self._kind = kind_of(runner.name)
         self._is_on_gpu = request.device != "cpu"
         self._worker = None if request.pauses is None else socket.socket(fileno=request.pauses)
         with torch.no_grad():
             items = examples(runner, request.shape_class, _EXAMPLES.get(self._kind, 2))
             upright = examples(runner, request.shape_class, 1, is_upright=True)  # another size, where there are several
-        # The thread's own time leaves out what others took of the core, but is right for one thread alone.
-        self._clock = time.thread_time if request.device == "cpu" and request.threads == 1 else time.perf_counter
+        # CPU time leaves out what others took of the core, but is right for one thread alone.
+        self._clock = time.process_time if request.device == "cpu" and request.threads == 1 else time.perf_counter
         start = self._clock()
         with Folds(runner.module) as self._folds:
             self._regions = regions(self._kind, runner.module, lambda: self._outputs(items[:1], EXACT))
@@ -181,8 +182,7 @@ class _Builder:
         seconds = time.monotonic() - start
         form = assemble(self._runner.module, rung, parts, Path(self._request.folder), self._request.threads)
         graph_bytes = self._capture(form) if rung.is_graphed else 0
-        coarsest = torch.bfloat16 if rung.tf32 else None if rung.dtype == "int8" else DTYPES[rung.dtype]
-        deviation = self._reference.compare(form, coarsest)
+        deviation = self._reference.compare(form, rung.coarsest)
         trial = Trial(
             rung.name,
             parts=parts,
@@ -243,18 +243,22 @@ class _Builder:
         part = Part(region.path, () if rung.dtype == "int8" else self._folds.within(region.path), engine=engine)
         if not ENGINES[engine].has_package:
             return part
-        module, package = part_of(self._runner.module, part, rung), f"{index}-{engine}-{rung.dtype}"
+        package = f"{index}-{ENGINES[engine].package_format or engine}-{rung.dtype}"
+        built = dataclasses.replace(part, package=package, shapes=region.shapes)
+        if package in self._packages:
+            return built
         source = Source(
             self._runner.name,
             region,
-            module,
+            part_of(self._runner.module, part, rung),
             DTYPES[rung.dtype],
             request.threads,
             len(self._regions),
             self._calibration,
         )
         ENGINES[engine].build(source, Path(request.folder, package))
-        return dataclasses.replace(part, package=package, shapes=region.shapes)
+        self._packages.add(package)
+        return built
 
     def _calibration(self) -> Sequence[Tensor]:
         drawn = examples(self._runner, self._request.shape_class, _CALIBRATION + _EXAMPLES[self._kind])

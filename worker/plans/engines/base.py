@@ -49,6 +49,9 @@ class Engine(ABC):
     has_package: ClassVar[bool] = False
     """Whether `build` writes a folder. Such an engine accepts only the shapes that the region was exported for."""
 
+    package_format: ClassVar[str] = ""
+    """Engines of the same format share a region's package. Empty for a format of its own."""
+
     def applies(self, module: nn.Module) -> bool:
         """Return whether the engine could make this region faster."""
         return True

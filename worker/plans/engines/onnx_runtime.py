@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
@@ -16,7 +16,7 @@ from torch.utils import _pytree as pytree
 from zoofleet.worker.plans.engines.base import Engine, Run, Source
 from zoofleet.worker.plans.regions import Region
 
-__all__ = ["MODEL_FILE", "OnnxEngine", "export", "feed", "import_onnxruntime", "open_session"]
+__all__ = ["MODEL_FILE", "OnnxEngine", "export", "exported_run", "feed", "import_onnxruntime", "open_session"]
 
 MODEL_FILE: Final = "model.onnx"
 """The graph in a package. Its weights are in a file beside it, since one ONNX file holds at most 2 GiB."""
@@ -38,6 +38,7 @@ class OnnxEngine(Engine):
     """Exports a region with dynamic batch and image sizes, and runs it in an inference session."""
 
     has_package = True
+    package_format = "onnx"
 
     def build(self, source: Source, package: Path) -> None:
         """Export the region to ONNX."""
@@ -45,7 +46,8 @@ class OnnxEngine(Engine):
 
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
         """Open a session."""
-        return _Session(package, threads)
+        session = open_session(package / MODEL_FILE, threads)
+        return exported_run(package, lambda arguments: session.run(None, feed(session, arguments)))
 
 
 def export(region: Region, module: nn.Module, dtype: torch.dtype, package: Path) -> None:
@@ -101,12 +103,12 @@ def feed(session: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     return dict(zip((value.name for value in session.get_inputs()), arrays, strict=True))
 
 
-class _Session:
-    def __init__(self, package: Path, threads: int) -> None:
-        self._session = open_session(package / MODEL_FILE, threads)
-        self._outputs = pytree.treespec_loads((package / _OUTPUTS_FILE).read_text())
+def exported_run(package: Path, run: Callable[[tuple[Any, ...]], Sequence[Any]]) -> Run:
+    """Return what runs a package's region. `run` takes the region's arguments, and returns the graph's arrays."""
+    tree = pytree.treespec_loads((package / _OUTPUTS_FILE).read_text())
 
-    def __call__(self, *arguments: Any) -> Any:
-        outputs = self._session.run(None, feed(self._session, arguments))
+    def call(*arguments: Any) -> Any:
         device = pytree.tree_leaves(arguments)[0].device  # a GPU worker runs a quantized model's regions on its CPU
-        return pytree.tree_unflatten([torch.from_numpy(output).to(device) for output in outputs], self._outputs)
+        return pytree.tree_unflatten([torch.from_numpy(output).to(device) for output in run(arguments)], tree)
+
+    return call

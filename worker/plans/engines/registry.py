@@ -14,6 +14,7 @@ from zoofleet.worker.plans.engines.compiled import CompiledEngine
 from zoofleet.worker.plans.engines.graphs import GraphEngine
 from zoofleet.worker.plans.engines.int8 import Int8Engine
 from zoofleet.worker.plans.engines.onnx_runtime import OnnxEngine
+from zoofleet.worker.plans.engines.openvino import OpenVinoEngine
 from zoofleet.worker.plans.engines.winograd import WinogradEngine
 
 __all__ = ["ENGINES"]
@@ -29,6 +30,7 @@ ENGINES: Final[Mapping[str, Engine]] = MappingProxyType(
         "eager": _EagerEngine(),
         "winograd": WinogradEngine(),
         "onnx": OnnxEngine(),
+        "openvino": OpenVinoEngine(),
         "compiled": CompiledEngine(),
         "graphed": GraphEngine(),
         "int8": Int8Engine(),

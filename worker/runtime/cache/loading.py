@@ -72,7 +72,7 @@ def expected_bytes(name: ModelName, device: torch.device, config: WorkerConfig) 
     spec = spec_of(name)
     if spec.source != "onnx":
         return spec.weight_bytes
-    return process.expected_bytes(WeightsCache(config).size(name), device, config)
+    return process.expected_bytes(WeightsCache(config).size(name), device)
 
 
 def _described(name: ModelName, config: WorkerConfig) -> ModelName:

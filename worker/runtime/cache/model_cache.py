@@ -17,11 +17,18 @@ import torch
 
 from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
-from zoofleet.errors import FailedPreconditionError, NotFoundError, ResourceExhaustedError, ZoofleetError
+from zoofleet.errors import (
+    FailedPreconditionError,
+    NotFoundError,
+    ResourceExhaustedError,
+    UnavailableError,
+    ZoofleetError,
+)
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.cache.host_offload import HostTier, host_bytes, move_to_host
 from zoofleet.worker.runtime.cache.loading import expected_bytes, make_runner, memory_bytes, runner_of
 from zoofleet.worker.runtime.device.activations import Activations
+from zoofleet.worker.runtime.device.devices import default_memory_budget, free_memory
 from zoofleet.worker.runtime.device.memory import is_out_of_memory, release_memory
 from zoofleet.worker.runtime.runners.plan import PlanStatus
 from zoofleet.worker.runtime.runners.runner import Runner
@@ -138,6 +145,7 @@ class Residency:
         self._loop = asyncio.get_running_loop()
         self._spare = max(spare, 0)
         self._tier = tier
+        self._host_budget = default_memory_budget(free_memory(torch.device("cpu")), config.device_sharers)
         self._device = device
         self._config = config
         self._residents: OrderedDict[ModelName, Resident] = OrderedDict()  # least recently used first
@@ -300,6 +308,9 @@ class Residency:
         model_bytes = memory_bytes(runner)
         plan_bytes = sum(status.memory_bytes for status in runner.exact_plans.values())
         size = self._measured[name] = model_bytes + runner.process_bytes + plan_bytes
+        if runner.has_process and self._device.type == "cuda":
+            size = self._measured[name] = min(size, self.budget)  # it has run, and its batches shrink to what fits
+            self._make_host_room(runner.process_host_bytes)
         try:
             await self._make_room(name, size)
         except ResourceExhaustedError:
@@ -316,11 +327,12 @@ class Residency:
         while True:
             try:
                 return await self._build_once(name)
-            except ZoofleetError:
-                raise
-            except Exception as error:  # noqa: BLE001 - a builder may raise anything
-                await asyncio.to_thread(self.check_device, error)
+            except Exception as error:
+                if not isinstance(error, ZoofleetError) or isinstance(error, UnavailableError):
+                    await asyncio.to_thread(self.check_device, error)
                 if not is_out_of_memory(error):
+                    if isinstance(error, ZoofleetError):
+                        raise
                     raise fault(f"loading {name}") from None
                 message = f"{name} does not fit into the free memory of {self._device}: {error}"[:500]
                 traceback.clear_frames(error.__traceback__)  # they hold the model
@@ -357,6 +369,15 @@ class Residency:
                     f"{name} needs {size} bytes; the budget is {self.budget} bytes, {pinned} of them pinned"
                 )
             await asyncio.wait(loading, return_when=asyncio.FIRST_COMPLETED)
+
+    def _make_host_room(self, size: int) -> None:
+        """On a GPU, unload the least recently used models whose processes leave too little host memory for another."""
+        holders = [each for each in self.residents if each.runner.has_process and not each.is_retiring]
+        size += sum(each.runner.process_host_bytes for each in holders)
+        for resident in holders:
+            if size > self._host_budget and not resident.pinned:
+                size -= resident.runner.process_host_bytes
+                self._retire(resident)
 
     def _victims(self, size: int, *coming: ModelName) -> list[Resident] | None:
         """Return what to unload for `size` bytes more to fit; None where pinned and loading models leave too little.
@@ -414,7 +435,7 @@ class Residency:
         return freed
 
     async def _offload(self, resident: Resident) -> None:
-        if self._tier is not None and resident.runner.can_offload:
+        if self._tier is not None and not resident.runner.has_process:
             size = host_bytes(resident.runner.module, self._device)
             if self._tier.make_room(size):
                 module = await asyncio.to_thread(move_to_host, resident.runner.module, self._device)

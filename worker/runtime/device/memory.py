@@ -10,6 +10,7 @@ from typing import Final
 import torch
 
 from zoofleet._serving.server.allocator import return_free_memory
+from zoofleet.errors import ResourceExhaustedError, ZoofleetError
 
 __all__ = ["CAPTURE_LOCK", "claim_share", "is_out_of_memory", "release_memory", "trim_pinned"]
 
@@ -30,6 +31,8 @@ _ALLOCATOR_SHARE: Final = 0.85
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an error means that the device or the host is out of memory."""
+    if isinstance(error, ZoofleetError):  # of a child process. One that is over its own limit has no `retry_after`
+        return isinstance(error, ResourceExhaustedError) and error.retry_after is not None
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or bool(_OUT_OF_MEMORY.search(str(error)))
 
 

@@ -21,12 +21,25 @@ from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.runtime.device.memory import CAPTURE_LOCK
 
-__all__ = ["CPU_LANES", "CudaTransfer", "Event", "HostTransfer", "SlabTransfer", "Transfer", "transfer_for"]
+__all__ = [
+    "CPU_LANES",
+    "CudaTransfer",
+    "DeviceLostError",
+    "Event",
+    "HostTransfer",
+    "SlabTransfer",
+    "Transfer",
+    "transfer_for",
+]
 
 _Outputs: TypeAlias = Sequence[Mapping[str, Tensor]]
 
 CPU_LANES: Final = 2
 """Most batches that compute side by side on a CPU."""
+
+
+class DeviceLostError(RuntimeError):
+    """The device no longer works for a child process, whatever the state of the worker's own context."""
 
 
 class Transfer(ABC):
@@ -40,6 +53,9 @@ class Transfer(ABC):
 
     wants_few_sizes: bool = False
     """Whether it costs less to run a batch in parts than to run it at a size that the device is not used to."""
+
+    wants_steady_shapes: bool = False
+    """Whether each change of the batch's shape costs time."""
 
     pin_memory: bool = False
     """Whether inputs should be made in pinned memory."""
@@ -205,6 +221,7 @@ class CudaTransfer(SlabTransfer):
     """
 
     pin_memory = True
+    wants_steady_shapes = True  # ONNX Runtime rebuilds its cuDNN plans
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,7 +18,7 @@ from torch import Tensor, nn
 from zoofleet._catalog import ModelName
 from zoofleet._media.image.reduction import original_size
 from zoofleet._values.tasks import Precision
-from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ResourceExhaustedError
+from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ResourceExhaustedError, UnavailableError
 from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.images.pictures import drawn_pictures
@@ -30,6 +33,11 @@ _log: Final = logging.getLogger(__name__)
 
 TRIAL_SIZE: Final = (640, 480)
 """The width and height of the drawn picture that every model runs on when it is added and loaded."""
+
+_STEADY_BATCHES: Final = 8
+"""On a GPU, a batch is padded to the largest of that many before it: each new shape makes cuDNN plan again."""
+
+_SAMPLES: Final = 8
 
 
 def run_batch(
@@ -54,36 +62,42 @@ def run_batch(
     padded = [*images, *[images[-1]] * (batch_size - len(images))]
 
     def fill(batch: Tensor) -> None:
-        if table is None:
-            torch.stack(padded, out=batch)
+        if table is None or batch.dtype == torch.uint8:
+            for place, image in zip(batch, padded, strict=True):
+                place.copy_(image)
         elif bgr:
             look_up([image.flip(0) for image in padded], table.flip(0), torch.contiguous_format, batch)
         else:
             look_up(padded, table, torch.contiguous_format, batch)
 
-    return process.run((len(padded), *images[0].shape), fill, outputs)
+    return process.run((len(padded), *images[0].shape), fill, outputs, table, bgr=bgr)
 
 
 class _OnnxRunner(Runner[Any]):
     """What all kinds have in common. Their tensors stay on the host, also on a GPU worker."""
 
-    waits_for_device = True
-    can_offload = False
+    has_process = True
     _preset: OnnxInput
 
-    def __init__(self, name: ModelName, process: ModelProcess, config: WorkerConfig) -> None:
+    def __init__(self, name: ModelName, path: Path, device: torch.device, config: WorkerConfig) -> None:
         custom = name.custom
         assert custom and custom.onnx and custom.graph  # noqa: S101, PT018 - it was read from a stored file
         super().__init__(name, nn.Identity(), OnnxInput(custom.preprocessing), torch.device("cpu"), config)
-        self._process = process
         self._recipe = custom.onnx
         self._fixed_batch = custom.graph.batch_size
         self._batch_size = self._fixed_batch or self._batch_size
         self._outputs = (*custom.onnx.output_names, *filter(None, [custom.onnx.embedding_name]))
-        engine = f"ONNX Runtime {'CUDA' if process.is_on_gpu else 'CPU'}{' fallback' if process.fallback else ''}"
-        for precision in (Precision.FAST, Precision.EXACT):  # so the planner searches for no other plan
-            status = PlanStatus(PlanState.READY, Plan(engine, precision), (), message=process.fallback)
-            self.plans_for(precision)[()] = status
+        trial = (self._fixed_batch or 1, 3, *self._preset.placement(*TRIAL_SIZE[::-1]).input_size)
+        self.worker_device = device
+        self.start_process = partial(ModelProcess, str(name), path, device, config, trial)
+        self.process = self.start_process()
+        self.samples: deque[Prepared] = deque(maxlen=_SAMPLES)
+        """The latest items that asked for FAST while its plan is built, to validate it on."""
+        self._fast: ModelProcess | None = None
+        self._is_closed = False
+        self._recent: deque[tuple[object, int]] = deque(maxlen=_STEADY_BATCHES)
+        self._fallback: str | None = None
+        self._show_engine()
 
     @property
     def min_side(self) -> int:
@@ -91,13 +105,50 @@ class _OnnxRunner(Runner[Any]):
 
     @property
     def process_bytes(self) -> int:
-        return self._process.device_bytes
+        return sum(each.device_bytes for each in (self.process, self._fast) if each)
+
+    @property
+    def process_host_bytes(self) -> int:
+        return sum(each.host_bytes for each in (self.process, self._fast) if each)
 
     def close(self) -> None:
-        self._process.close()
+        self._is_closed = True
+        self.process.close()
+        self.serve_fast(None)
 
     def plan(self, precision: Precision, prepared: Prepared) -> Plan:
-        return EXACT
+        if precision is Precision.EXACT:
+            return EXACT
+        status = self.plans[()]
+        if status.state is PlanState.BUILDING:
+            self.samples.append(prepared)
+        return status.plan if self._fast and status.state is PlanState.READY else EXACT
+
+    def serve_fast(self, process: ModelProcess | None, **status: Any) -> None:
+        """Let a process serve FAST, or with None the one of EXACT. `status` has fields of its `PlanStatus`."""
+        with self.plans_lock:
+            exact = self.exact_plans[()]
+            self.plans[()] = replace(exact, **{"plan": replace(exact.plan, precision=Precision.FAST)} | status)
+            given = {process, self._fast}
+            self._fast = None if self._is_closed else process
+            if self.plans[()].state is not PlanState.BUILDING:
+                self.samples.clear()
+        for unused in filter(None, given - {self._fast}):
+            unused.close()
+
+    def drop(self, plan: Plan, error: Exception) -> None:
+        if self._fast is not None and plan == self.plans[()].plan:
+            message = f"{plan.name} failed in a forward pass: {error}"
+            _log.warning("%s: %s", self.name, message)
+            self.serve_fast(None, state=PlanState.FAILED, message=message)
+
+    def _show_engine(self) -> None:
+        """Keep the plans current: a new process may have moved the model to the CPU, or back."""
+        if (fallback := self.process.fallback) != self._fallback:
+            self._fallback = fallback
+            engine = f"ONNX Runtime {'CUDA' if self.process.is_on_gpu else 'CPU'}{' fallback' if fallback else ''}"
+            self.exact_plans[()] = PlanStatus(PlanState.READY, Plan(engine, Precision.EXACT), (), message=fallback)
+            self.serve_fast(None)
 
     def prepare(self, images: Iterable[Image.Image], options: Any) -> Prepared:
         (image,) = images
@@ -126,19 +177,41 @@ class _OnnxRunner(Runner[Any]):
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Any:
         """Return the tensors of `output_names`, then any embedding, each (N, ...)."""
-        images, bgr = [item.inputs[0] for item in batch], self._preset.preprocessing.bgr
-        count = max(len(batch), self._fixed_batch)
+        if plan is EXACT:
+            try:
+                return self._outputs_in(self.process, batch)
+            finally:
+                self._show_engine()
+        if (fast := self._fast) is None or fast.fallback:
+            raise UnavailableError(fast.fallback if fast else "its process has ended")
         try:
-            outputs = run_batch(self._process, images, batch[0].table, self._outputs, bgr=bgr, batch_size=count)
+            return self._outputs_in(fast, batch)
+        except InvalidArgumentError as error:  # EXACT decides whether the input is at fault, and the plan stays
+            raise FloatingPointError(str(error)) from None
+
+    def _outputs_in(self, process: ModelProcess, batch: Sequence[Prepared]) -> list[Tensor]:
+        images, bgr = [item.inputs[0] for item in batch], self._preset.preprocessing.bgr
+        run = partial(run_batch, process, images, batch[0].table, self._outputs, bgr=bgr)
+        needed = max(len(batch), self._fixed_batch)
+        count = self._steady_count(images[0].shape, needed) if process.is_on_gpu else needed
+        try:
+            outputs = run(batch_size=count)
         except ResourceExhaustedError:
-            self._batch_size = max(min(self._batch_size, len(batch) // 2), 1) if len(batch) > 1 else self._batch_size
-            raise
+            self._recent.clear()
+            if count == needed:
+                raise
+            outputs = run(batch_size=(count := needed))
         for name, output in zip(self._outputs, outputs, strict=True):
             if output.shape[:1] != (count,):
                 raise InvalidArgumentError(f"{self.name} gives {name!r} as {tuple(output.shape)} for {count} images")
             if output.numel() and output.max().isnan():
                 raise InvalidArgumentError(f"{self.name} gives NaN in {name!r} for this image")
         return [output[: len(batch)] for output in outputs]
+
+    def _steady_count(self, shape: object, count: int) -> int:
+        self._recent.append((shape, count))
+        same = takewhile(lambda recent: recent[0] == shape, list(self._recent)[::-1])
+        return max((each for _, each in same), default=count)
 
 
 def start_runner(
@@ -150,13 +223,10 @@ def start_runner(
         InvalidWeightsError: ONNX Runtime cannot load it.
         ZoofleetError: that run fails, or exceeds a limit.
     """
-    process = ModelProcess(str(name), path, device, config)
+    runner = kind(name, path, device, config)
     try:
-        runner = kind(name, process, config)
         runner.outputs([runner.prepare([next(drawn_pictures(1, TRIAL_SIZE))], runner.default_options())], EXACT)
     except BaseException:
-        process.close()
+        runner.close()
         raise
-    if process.fallback:
-        _log.warning("%s runs on the CPU: %s", name, process.fallback)
     return runner

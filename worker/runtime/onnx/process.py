@@ -6,6 +6,7 @@ The process contains crashes and hangs. It is no sandbox: it has the worker's us
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import math
@@ -38,9 +39,9 @@ from zoofleet.errors import (
 )
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.device.devices import available_host_memory
-from zoofleet.worker.runtime.device.transfer import CPU_LANES, transfer_for
+from zoofleet.worker.runtime.device.transfer import CPU_LANES, DeviceLostError, transfer_for
 from zoofleet.worker.runtime.onnx import process_main
-from zoofleet.worker.runtime.onnx.process_main import AREA_BYTES, MESSAGE_BYTES
+from zoofleet.worker.runtime.onnx.process_main import AREA_BYTES, MESSAGE_BYTES, TABLE_BYTES
 from zoofleet.worker.runtime.onnx.stored import graph_offset
 from zoofleet.worker.video.memory_files import fix_size, memory_file
 
@@ -48,7 +49,7 @@ __all__ = ["FAILURES", "ModelProcess", "expected_bytes"]
 
 _log: Final = logging.getLogger(__name__)
 
-FAILURES: Final = Counter(crash=0, memory=0, timeout=0)
+FAILURES: Final = Counter(crash=0, device=0, memory=0, timeout=0)
 """The number of processes that were lost or killed, by cause."""
 
 _CHANNELS: Final = CPU_LANES + 1
@@ -80,20 +81,35 @@ _SUSPECT_SECONDS: Final = 5.0
 _SUSPECT_TIMEOUTS: Final = 10
 """How long that lasts, in timeouts. So a model that hangs on many items cannot occupy the worker."""
 
-_Cause = Literal["crash", "memory", "timeout"]
+_PAUSE_SECONDS: Final = 2.0
+
+_pauses: Final[dict[str, float]] = {}
+"""For models whose last start on the GPU failed, the time before which no process is started."""
+
+_Cause = Literal["crash", "device", "memory", "timeout"]
 
 
 class _LostError(Exception):
     """The process has ended, or must be killed."""
 
-    def __init__(self, cause: _Cause) -> None:
+    def __init__(self, cause: _Cause, message: str = "", *, is_transient: bool = False) -> None:
+        super().__init__(message)
         self.cause: _Cause = cause
+        self.is_transient = is_transient
+
+
+class _LastRun(threading.local):
+    seconds = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Channel:
     end: socket.socket
-    area: Tensor  # float32 (AREA_BYTES / 4,), shared with the process
+    area: Tensor  # uint8 (AREA_BYTES,), shared with the process
+
+    def view(self, shape: Sequence[int], dtype: str, start: int = 0) -> Tensor:
+        kind: torch.dtype = getattr(torch, dtype)
+        return self.area[start : start + math.prod(shape) * kind.itemsize].view(kind).view(tuple(shape))
 
 
 class _Child:
@@ -103,6 +119,8 @@ class _Child:
         self.channels: list[_Channel] = []
         self.memory_bytes = 0
         """Resident memory after its last answer."""
+        self.dtype = "float32"
+        self.is_on_gpu = False
         with contextlib.ExitStack() as passed:
             descriptors = []
             for _ in range(_CHANNELS):
@@ -111,7 +129,7 @@ class _Child:
                 passed.enter_context(theirs)
                 passed.callback(os.close, area := memory_file("onnx"))
                 fix_size(area, AREA_BYTES)
-                self.channels.append(_Channel(ours, torch.frombuffer(mmap.mmap(area, AREA_BYTES), dtype=torch.float32)))
+                self.channels.append(_Channel(ours, torch.frombuffer(mmap.mmap(area, AREA_BYTES), dtype=torch.uint8)))
                 descriptors.append((theirs.fileno(), area))
             argument = json.dumps({**settings, "channels": descriptors})
             self._process = subprocess.Popen(
@@ -142,12 +160,13 @@ class _Child:
                 if time.monotonic() >= deadline:
                     raise _LostError("timeout") from None
                 if self._resident() > self.memory_bytes + _MARGIN_BYTES and available_host_memory() < _MARGIN_BYTES:
-                    raise _LostError("memory") from None
+                    raise _LostError("memory", is_transient=True) from None
                 continue
             except (OSError, ValueError):  # at its end, the socket gives an empty message
                 raise _LostError("crash") from None
-            if answer.get("is_memory"):
-                raise _LostError("memory")  # its allocator would keep what it has taken so far
+            # Its allocator would keep what it has taken so far, and most CUDA errors last until the process ends.
+            if answer.get("cause") in ("memory", "device"):
+                raise _LostError(answer["cause"], answer["error"])
             self.memory_bytes = self._resident()
             return answer
 
@@ -168,53 +187,68 @@ def _close(ends: Sequence[socket.socket]) -> None:
         end.close()
 
 
-def expected_bytes(size: int, device: torch.device, config: WorkerConfig) -> int:
-    """Return the memory of `device` that a file of `size` bytes needs to load. On a GPU, that is also its limit."""
-    return _CONTEXT_BYTES + 2 * size + config.onnx_gpu_bytes if device.type == "cuda" else _FILE_COPIES * size
+def expected_bytes(size: int, device: torch.device) -> int:
+    """Return the memory of `device` that a file of `size` bytes needs to load."""
+    return _CONTEXT_BYTES + 2 * size if device.type == "cuda" else _FILE_COPIES * size
 
 
 class ModelProcess:
     """An ONNX model in its process. Several threads may run batches at once.
 
-    A run that loses its process may not be at fault, so it is repeated once, alone in a new process.
+    A run that loses its process may not be at fault, so it is repeated once, alone in a new process. On a GPU, each
+    new process first runs a trial batch. The model moves to the CPU only if the provider can never run it.
 
     Args:
         name: the model's name, for errors.
         path: its stored file.
         device: the worker's device.
         config: the worker's settings.
+        trial: the shape of the trial batch.
+        is_fast: whether to compute in TF32 on a GPU, and in OpenVINO's bfloat16 on a CPU.
 
     Attributes:
         fallback: why the model runs on the CPU although the device is a GPU. Otherwise empty.
         has_cuda: whether the installed ONNX Runtime has the CUDA provider.
-        cpu_seconds: the CPU time of the last run, if the model has one thread.
 
     Raises:
-        InvalidWeightsError: ONNX Runtime cannot load the model, or not in time.
-        ResourceExhaustedError: loading exceeds the memory limit.
+        InvalidWeightsError: the engine cannot load the model, or not in time.
+        ResourceExhaustedError: loading exceeds the memory limit. With `retry_after`, memory is short at the moment.
+        UnavailableError: the GPU failed twice.
     """
 
-    def __init__(self, name: str, path: Path, device: torch.device, config: WorkerConfig) -> None:
+    def __init__(
+        self,
+        name: str,
+        path: Path,
+        device: torch.device,
+        config: WorkerConfig,
+        trial: Sequence[int] = (),
+        *,
+        is_fast: bool = False,
+    ) -> None:
         self.fallback = ""
         self.has_cuda = False
-        self.cpu_seconds = 0.0
         self._name = name
         self._config = config
         self._file = path.open("rb")  # a new process needs it even if the cache has evicted it
         self._close_file = weakref.finalize(self, self._file.close)
         size = os.fstat(self._file.fileno()).st_size
-        self._gpu_bytes = expected_bytes(size, device, config) if device.type == "cuda" else 0
+        self._gpu_bytes = expected_bytes(size, device) if device.type == "cuda" else 0
         threads, memory = config.resolved_threads(), config.onnx_memory_bytes + _FILE_COPIES * size
         self._load_seconds = max(config.onnx_timeout, _LOAD_SECONDS)
         self._settings = {
             "file": self._file.fileno(),
             "offset": graph_offset(self._file),
             "threads": threads if self._gpu_bytes else threads // transfer_for(device).lanes(threads),
-            "memory": memory + (_CUDA_HOST_BYTES if self._gpu_bytes else 0),
+            "memory": memory + (_CUDA_HOST_BYTES + _FILE_COPIES * size if self._gpu_bytes else 0),
             "timeout": self._load_seconds,
             "gpu": device.index or 0 if self._gpu_bytes else None,
-            "gpu_bytes": self._gpu_bytes - _CONTEXT_BYTES,
+            "gpu_bytes": 2 * size + config.onnx_gpu_bytes,
+            "trial": list(trial),
+            "is_fast": is_fast,
         }
+        self._activation_bytes = 0.0  # per input value
+        self._most_values = math.prod(trial)
         self._turns = threading.Condition()
         self._free = list(range(_CHANNELS))
         self._exclusive = 0  # runs that have, or wait for, all channels
@@ -222,18 +256,24 @@ class ModelProcess:
         self._slowest = 0.0  # seconds per input value
         self._suspect_until = 0.0
         self._starting = threading.Lock()
+        self._last_run = _LastRun()
         try:
             self._child = self._start(math.inf)
         except _LostError as lost:
             if lost.cause == "timeout":
                 raise InvalidWeightsError(f"loading {name} took more than {self._load_seconds:g} s") from None
             error = self._error(lost, "loading")
-            raise error if lost.cause == "memory" else InvalidWeightsError(str(error)) from None
+            raise InvalidWeightsError(str(error)) if lost.cause == "crash" else error from None
 
     @property
     def is_on_gpu(self) -> bool:
         """Whether the CUDA provider runs the model."""
         return bool(self._gpu_bytes) and not self.fallback
+
+    @property
+    def cpu_seconds(self) -> float:
+        """The time of the calling thread's last run: CPU time if the model has one thread, otherwise elapsed time."""
+        return self._last_run.seconds
 
     @property
     def host_bytes(self) -> int:
@@ -242,42 +282,59 @@ class ModelProcess:
 
     @property
     def device_bytes(self) -> int:
-        """The memory that counts against the worker's budget: on a GPU its limit there, otherwise `host_bytes`."""
-        return self._gpu_bytes * self.is_on_gpu if self._gpu_bytes else self.host_bytes
+        """The memory that counts against the worker's budget. On a GPU, it grows with the largest batch so far."""
+        if not self._gpu_bytes:
+            return self.host_bytes
+        activations = min(int(self._activation_bytes * self._most_values), self._config.onnx_gpu_bytes)
+        return self._gpu_bytes + activations if self.is_on_gpu else 0
 
     def close(self) -> None:
         """End the process. Later runs fail."""
         self._close_file()
         self._child.kill()
 
-    def run(self, shape: Sequence[int], fill: Callable[[Tensor], object], outputs: Sequence[str]) -> list[Tensor]:
+    def run(
+        self,
+        shape: Sequence[int],
+        fill: Callable[[Tensor], object],
+        outputs: Sequence[str],
+        table: Tensor | None = None,
+        *,
+        bgr: bool = False,
+    ) -> list[Tensor]:
         """Run one batch, and return the named outputs as float32.
 
         Args:
             shape: the batch's shape, (N, 3, h, w).
-            fill: writes the batch into a float32 tensor of that shape.
+            fill: writes the batch into a float32 tensor of that shape. With `table`, it may get a uint8 tensor instead,
+                for the bytes in R, G, B order.
             outputs: names of the graph's outputs.
+            table: the value of each byte of each channel, float32 (3, 256).
+            bgr: whether the model takes those values in B, G, R order.
 
         Raises:
             InvalidArgumentError: the model fails on this input.
             DeadlineExceededError: it exceeds the time limit.
-            ResourceExhaustedError: it exceeds the memory limit.
+            ResourceExhaustedError: it exceeds the memory limit. With `retry_after`, memory is short at the moment.
             InternalError: the process crashed twice.
+            UnavailableError: the GPU failed twice on this batch.
+            DeviceLostError: the GPU now also fails on the trial batch.
         """
         if 4 * math.prod(shape) > AREA_BYTES:
             raise ResourceExhaustedError(f"an input of {tuple(shape)} for {self._name}; accepted: at most 1 GiB")
         limit = time.monotonic() + 0.9 * self._config.hang_timeout  # the worker must never take this for a hung device
+        attempt = functools.partial(self._attempt, {"shape": shape, "outputs": outputs, "bgr": bgr}, fill, table, limit)
         try:
             try:
                 with self._turn(limit, is_exclusive=self._is_serial) as index:
-                    return self._attempt(index, shape, fill, outputs, limit)
+                    return attempt(index)
             except _LostError as lost:
                 if lost.cause == "timeout":
                     raise
-                cause = lost.cause
+                is_too_large = lost.cause == "memory" and not lost.is_transient
             with self._turn(limit, is_exclusive=True) as index:
-                results = self._attempt(index, shape, fill, outputs, limit)
-            self._is_serial |= cause == "memory"
+                results = attempt(index)
+            self._is_serial |= is_too_large
             return results
         except _LostError as lost:
             raise self._error(lost, "running") from None
@@ -304,20 +361,23 @@ class ModelProcess:
                 self._turns.notify_all()
 
     def _attempt(
-        self, index: int, shape: Sequence[int], fill: Callable[[Tensor], object], outputs: Sequence[str], limit: float
+        self, request: dict[str, Any], fill: Callable[[Tensor], object], table: Tensor | None, limit: float, index: int
     ) -> list[Tensor]:
-        with self._starting:
-            if not self._child.is_running:
-                self._lose(self._child, "crash")
-                self._child = self._start(limit)
-            child = self._child
+        child, shape = self._running_child(limit), request["shape"]
         channel, values = child.channels[index], math.prod(shape)
-        fill(channel.area[:values].view(*shape))
+        if table is not None and child.is_on_gpu:
+            channel.view(table.shape, "float32").copy_(table)
+            fill(channel.view((shape[0], *shape[2:], 3), "uint8", TABLE_BYTES).permute(0, 3, 1, 2))
+        elif child.dtype == "float32":
+            fill(channel.view(shape, "float32"))
+        else:
+            fill(floats := torch.empty(tuple(shape)))
+            channel.view(shape, child.dtype).copy_(floats)
         began, timeout = time.monotonic(), self._config.onnx_timeout
         if began < self._suspect_until:
             timeout = min(timeout, max(_SUSPECT_SECONDS, _SUSPECT_FACTOR * self._slowest * values))
         with contextlib.suppress(OSError):  # the answer shows that the process has ended
-            channel.end.send(json.dumps({"shape": shape, "outputs": outputs}).encode())
+            channel.end.send(json.dumps(request | {"is_bytes": table is not None}).encode())
         try:
             answer = child.answer(channel, min(began + timeout, limit))
         except _LostError as lost:
@@ -326,17 +386,50 @@ class ModelProcess:
             self._lose(child, lost.cause)
             raise
         if "error" in answer:
-            raise InvalidArgumentError(f"{self._name} fails on an input of {tuple(shape)}: {answer['error']!r}")
+            raise self._gpu_shortage(answer, "running") or InvalidArgumentError(
+                f"{self._name} fails on an input of {tuple(shape)}: {answer['error']!r}"
+            )
         self._slowest = max(self._slowest, (time.monotonic() - began) / values)
-        self.cpu_seconds = answer["cpu_seconds"]
-        sizes = [math.prod(each) for each in answer["shapes"]]
-        parts = torch.split(channel.area[: sum(sizes)].clone(), sizes)
-        return [part.view(each) for part, each in zip(parts, answer["shapes"], strict=True)]
+        self._most_values = max(self._most_values, values)
+        self._last_run.seconds = answer["seconds"]
+        return [channel.view(*output).to(torch.float32, copy=True) for output in answer["outputs"]]
+
+    def _running_child(self, limit: float) -> _Child:
+        with self._starting:
+            if not self._child.is_running:
+                self._lose(self._child, "crash")
+                try:
+                    self._child = self._start(limit)
+                except _LostError as lost:
+                    if lost.cause == "device" and self._child.is_on_gpu and self._settings["trial"]:
+                        raise DeviceLostError(str(lost)) from None  # the same batch has run there before
+                    raise
+            return self._child
 
     def _start(self, limit: float) -> _Child:
+        """Start a process. On a GPU, a fault gets a second try, and repeated failures get a pause."""
         if self._file.closed:
             raise UnavailableError(f"{self._name} was unloaded")
-        child = _Child(self._settings)
+        if not self._gpu_bytes:
+            return self._started(limit)
+        if (wait := _pauses.get(self._name, 0.0) - time.monotonic()) > 0:
+            raise UnavailableError(f"the GPU could not start {self._name}; the next try is in {wait:.1f} s")
+        try:
+            try:
+                child = self._started(limit)
+            except _LostError as lost:
+                if lost.cause not in ("crash", "device"):
+                    raise
+                child = self._started(limit)
+        except (_LostError, ResourceExhaustedError):
+            # The first failure has no pause: the worker frees memory and tries again at once.
+            _pauses[self._name] = time.monotonic() + _PAUSE_SECONDS * (self._name in _pauses)
+            raise
+        _pauses.pop(self._name, None)
+        return child
+
+    def _started(self, limit: float) -> _Child:
+        child = _Child(self._settings | {"measures": not self._activation_bytes})
         try:
             answer = child.answer(child.channels[0], min(time.monotonic() + self._load_seconds, limit))
         except _LostError as lost:
@@ -344,9 +437,26 @@ class ModelProcess:
             raise
         if "error" in answer:
             child.kill()
-            raise InvalidWeightsError(f"ONNX Runtime {answer['version']} cannot load {self._name}: {answer['error']!r}")
+            engine = "OpenVINO" if self._settings["is_fast"] else f"ONNX Runtime {answer.get('version')}"
+            problem = f"{engine} cannot load {self._name}: {answer['error']!r}"
+            raise self._gpu_shortage(answer, "loading") or InvalidWeightsError(problem)
+        if answer["fallback"] and answer["fallback"] != self.fallback:
+            _log.warning("%s runs on the CPU: %s", self._name, answer["fallback"])
         self.fallback, self.has_cuda = answer["fallback"], answer["has_cuda"]
+        child.dtype, child.is_on_gpu = answer["dtype"], self.is_on_gpu
+        if "activation_bytes" in answer:
+            self._activation_bytes = max(answer["activation_bytes"], 1) / self._most_values
         return child
+
+    def _gpu_shortage(self, answer: dict[str, Any], action: str) -> ResourceExhaustedError | None:
+        if answer["cause"] == "full":
+            return ResourceExhaustedError(f"the GPU has too little free memory for {action} {self._name}", 1.0)
+        if answer["cause"] == "limit":
+            return ResourceExhaustedError(
+                f"{action} {self._name} needs more than {self._config.onnx_gpu_bytes} bytes of GPU memory (worker "
+                "setting --onnx-gpu-bytes)"
+            )
+        return None
 
     def _lose(self, child: _Child, cause: _Cause) -> None:
         if child.kill():  # only for the first of the runs that notice
@@ -360,8 +470,11 @@ class ModelProcess:
                 "--onnx-timeout), and less soon after another timeout"
             )
         if lost.cause == "memory":
-            setting = "--onnx-gpu-bytes or --onnx-memory-bytes" if self.is_on_gpu else "--onnx-memory-bytes"
             return ResourceExhaustedError(
-                f"{action} {self._name} needs more memory than the worker has free or allows (worker setting {setting})"
+                f"{action} {self._name} needs more memory than the worker has free or allows (worker setting "
+                "--onnx-memory-bytes)",
+                1.0 if lost.is_transient else None,
             )
+        if lost.cause == "device":
+            return UnavailableError(f"the worker's GPU failed twice while {action} {self._name}: {str(lost)!r}")
         return InternalError(f"the process of {self._name} crashed while {action} it")

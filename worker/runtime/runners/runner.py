@@ -136,8 +136,8 @@ class Runner(ABC, Generic[_Options]):
     waits_for_device = False
     """Whether `forward` reads from the device, so that on a GPU it returns only when the batch is nearly done."""
 
-    can_offload: ClassVar[bool] = True
-    """Whether `module` is the whole model, so that a GPU worker can keep it in host memory."""
+    has_process: ClassVar[bool] = False
+    """Whether the model runs in a child process instead of `module`. Its tensors then stay on the host."""
 
     def __init__(
         self, name: ModelName, module: nn.Module, preset: Any, device: torch.device, config: WorkerConfig
@@ -168,6 +168,11 @@ class Runner(ABC, Generic[_Options]):
     @property
     def process_bytes(self) -> int:
         """The memory of the worker's device that the model takes in another process."""
+        return 0
+
+    @property
+    def process_host_bytes(self) -> int:
+        """The host memory that the model takes in another process."""
         return 0
 
     def close(self) -> None:

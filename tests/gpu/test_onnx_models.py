@@ -1,0 +1,170 @@
+"""ONNX models on a GPU worker, with and without the CUDA provider's stand-in: inputs, memory and plans."""
+
+import asyncio
+import contextlib
+import threading
+
+import pytest
+import torch
+from PIL import Image
+from tests.support import onnx_graphs as graphs
+from tests.support.stand_in.faults import PROVIDER, VARIABLE, Faults
+from tests.support.waiting import until
+from tests.support.worker.on_gpu import serving
+from tests.support.worker.onnx_models import added
+
+from zoofleet import Classify, Detect, Precision
+from zoofleet._values.weights import checked_spec
+from zoofleet.errors import ResourceExhaustedError
+from zoofleet.v1 import models_pb2
+from zoofleet.worker import WorkerConfig
+from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
+from zoofleet.worker.runtime.onnx import adding
+from zoofleet.worker.runtime.onnx.execution import run_batch
+from zoofleet.worker.runtime.onnx.process import ModelProcess
+from zoofleet.worker.runtime.onnx.stored import write_graph
+from zoofleet.worker.runtime.runners.plan import EXACT, PlanState
+from zoofleet.worker.runtime.weights.conversion import UPLOAD
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gpu")]
+
+
+async def test_without_the_provider_it_runs_on_the_cpu_outside_of_the_budget_and_says_so(tmp_path):
+    recipe = {"onnx": {"outputs": "yolo"}, "preprocessing": {"resize_mode": "letterbox"}, "categories": graphs.COLORS}
+    model, config = checked_spec(models_pb2.WeightsSpec(model="onnx_detector@boxes", **recipe))
+    (tmp_path / UPLOAD).write_bytes(graphs.yolo())
+    async with serving(weights_cache=str(tmp_path), onnx_gpu_bytes=1, memory_budget_bytes=1 << 30) as served:
+        settings = served.worker._config
+        added = await adding.add(tmp_path, model, config, (), settings)
+        assert "onnxruntime-gpu" in added.notes[0]
+        pinned = name_of(model.builder, tmp_path / FILE)
+        WeightsCache(settings).put(pinned, tmp_path / FILE, ())
+        served.models.fetch = None  # there is no scheduler
+
+        found = await served.outcome(Detect(str(pinned)), graphs.picture((64, 64), red=(8, 16, 40, 32)))
+        assert found.boxes.tolist() == [[8, 16, 40, 32]]
+        (resident,) = served.models.residents
+        assert resident.memory_bytes == 0
+        assert resident.plans[0].plan.name == "ONNX Runtime CPU fallback" and "CUDA" in resident.plans[0].message
+        await served.models.unload(pinned)
+        assert not served.models._tier.names
+
+
+GPU, CPU = torch.device("cuda:1"), torch.device("cpu")
+BLUE = graphs.picture(color="blue")
+
+WIDE = graphs.model(
+    "y",
+    """
+    copies = Constant<value = int64[4] {1, 256, 1, 1}>()
+    wide = Tile(x, copies)
+    pooled = MaxPool<kernel_shape = [1, 1]>(wide)
+    sides = Constant<value = int64[2] {2, 3}>()
+    y = ReduceMean<keepdims = 0>(pooled, sides)
+    """,
+)
+"""Two activations of 12 MiB per image."""
+
+
+@pytest.fixture
+def faults(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(PROVIDER)
+    monkeypatch.setenv(VARIABLE, str(tmp_path))
+    return Faults(tmp_path)
+
+
+@contextlib.asynccontextmanager
+async def gpu_worker(folder, **settings):
+    async with serving(weights_cache=str(folder), **settings) as served:
+        served.models.fetch = None  # there is no scheduler
+        served.add = lambda *given, **named: added(folder, served.worker._config, *given, **named)
+        yield served
+
+
+@pytest.mark.parametrize(
+    ("shape", "kind", "bgr"),
+    [("N, 3, H, W", "float", False), ("2, 3, 8, 6", "float16", True), ("N, 1, 8, 6", "float", True)],
+)
+def test_bytes_normalized_in_the_graph_equal_those_normalized_on_the_host(tmp_path, faults, shape, kind, bgr):
+    write_graph(tmp_path / "model", graphs.model("y", "y = Identity(x)", shape, kind))
+    images, table = list(torch.randint(256, (2, 3, 8, 6), dtype=torch.uint8)), torch.randn(3, 256)
+    floats, outputs = list(torch.randn(2, 3, 8, 6)), []
+    for device in (GPU, CPU):
+        with contextlib.closing(ModelProcess("m", tmp_path / "model", device, WorkerConfig(threads=1))) as process:
+            for given in ((images, table), (floats, None)):
+                outputs += run_batch(process, *given, ["y"], bgr=bgr, batch_size=2)
+    assert outputs[0].equal(outputs[2]) and outputs[1].equal(outputs[3])
+    channel = 2 if bgr else 0
+    assert outputs[0][1, 0].equal(table[channel][images[1][channel].int()].to(getattr(torch, kind)).float())
+    assert [event["dtype"] for event in faults.events("run") if event["cuda"]] == ["uint8", "float32"]
+
+
+def test_the_blocks_of_smaller_batches_are_freed_for_a_larger_one(tmp_path, faults):
+    write_graph(tmp_path / "model", WIDE)
+    config = WorkerConfig(threads=1, onnx_gpu_bytes=220 << 20)
+    with faults("arena"), contextlib.closing(ModelProcess("m", tmp_path / "model", GPU, config)) as process:
+        for count in (1, 2, 4, 8):
+            assert process.run((count, 3, 64, 64), lambda batch: batch.fill_(2), ["y"])[0].eq(2).all()
+        assert faults.batches().count(8) > 1  # it did not fit at first
+        with pytest.raises(ResourceExhaustedError, match="--onnx-gpu-bytes") as raised:
+            process.run((16, 3, 64, 64), lambda batch: batch.fill_(2), ["y"])
+    assert raised.value.retry_after is None and faults.starts == 1
+
+
+async def test_a_model_reserves_what_it_was_measured_to_need_and_partial_batches_are_padded(tmp_path, faults):
+    config = WorkerConfig(threads=1, weights_cache=str(tmp_path))
+    runner = make_runner(await added(tmp_path, config, WIDE, "embedding"), GPU, config)
+    with contextlib.closing(runner):
+        item = runner.prepare([Image.new("RGB", (9, 9), "red")], runner.default_options())
+        one = runner.process_bytes - (512 << 20)
+        faults.forget()
+        assert [len(runner.outputs([item] * count, EXACT)[0]) for count in (4, 3, 1)] == [4, 3, 1]
+        assert 12 << 20 < one < 64 << 20 and runner.process_bytes - (512 << 20) == pytest.approx(4 * one, rel=0.01)
+        assert faults.batches() == [4, 4, 4]
+        with faults("full", "2"):
+            assert len(runner.outputs([item], EXACT)[0]) == 1  # padding never costs an item
+
+
+async def test_small_models_share_a_small_budget_and_a_full_gpu_evicts_the_idle_one(tmp_path, faults):
+    async with gpu_worker(tmp_path, memory_budget_bytes=2 * 10**9) as served:
+        names = [str(await served.add(graphs.classifier(), categories=[*labels])) for labels in ("abc", "def")]
+        for name in names * 3:
+            assert (await served.outcome(Classify(name), BLUE)).labels[0] == 2
+        assert faults.starts == 2
+        with faults("full", "0"):
+            (result,) = await served.results(Classify(names[0]), [BLUE])
+        assert result.error.retry_after and served.loaded == names[:1]
+
+        served.models._host_budget = 1
+        await served.outcome(Classify(names[1]), BLUE)
+        await until(lambda: served.loaded == names[1:])
+
+
+async def test_two_batches_are_in_flight(tmp_path, faults):
+    async with gpu_worker(tmp_path) as served:
+        name = await served.add(graphs.classifier("1, 3, 16, 16"))
+        runner = (await served.models.load(name)).runner
+        forward, both, queued = runner.forward, threading.Barrier(2), threading.Event()
+        runner.forward = lambda *given: (both.wait(120), forward(*given))[1]
+        served.batcher.between_batches(name, lambda: queued.wait(120))
+        await until(lambda: served.batcher.running)
+        results = asyncio.create_task(served.results(Classify(str(name)), [BLUE] * 2))
+        await until(lambda: served.batcher._turns._count == 2)
+        queued.set()
+        assert [result.outcome.labels[0] for result in await results] == [2, 2]
+
+
+async def test_only_fast_uses_tf32(tmp_path, faults):
+    async with gpu_worker(tmp_path) as served:
+        name = str(await served.add(graphs.classifier()))
+        with faults("slow"):
+            await served.outcome(Classify(name, precision=Precision.FAST), BLUE)
+            runner = served.models.residents[0].runner
+            await until(lambda: runner.plans[()].state is not PlanState.BUILDING)
+        assert runner.plans[()].plan.name == "ONNX Runtime CUDA TF32"
+        has_tf32 = {event["pid"]: event["cuda"]["use_tf32"] for event in faults.events("open")}
+        for precision in (Precision.FAST, Precision.EXACT):
+            (result,) = await served.results(Classify(name, precision=precision), [BLUE])
+            assert (result.outcome.labels[0], result.precision) == (2, f"PRECISION_{precision.name}")
+            assert has_tf32[faults.events("run")[-1]["pid"]] == (precision is Precision.FAST)

@@ -1,0 +1,119 @@
+"""A stand-in for ONNX Runtime's CUDA provider. The CPU computes.
+
+It takes effect in the children of a process that has this folder on its path. Files in the folder that
+`CUDA_STAND_IN_FAULTS` names inject faults, and `log.jsonl` there gets a line for each session and run.
+
+    poison      the next run breaks its process's context, so that all later runs there fail too. Used once.
+    crash       the next run ends its process. Used once.
+    lost        every run fails with a CUDA fault
+    faulty      runs of images that are all white fail with a CUDA fault
+    busy        no CUDA session can be made
+    full        runs of more images than the number in the file cannot allocate
+    no_cudnn    sessions load, and every run fails
+    slow        runs without TF32 take ten times as long
+    arena       sessions use ONNX Runtime's real arena, with the limit and strategy of the provider's options
+"""
+
+import importlib.abc
+import importlib.util
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+STATE = Path(os.environ["CUDA_STAND_IN_FAULTS"])
+CUDA, CPU = "CUDAExecutionProvider", "CPUExecutionProvider"
+SHRINK = "memory.enable_memory_arena_shrinkage"
+
+
+def note(**fields):
+    with (STATE / "log.jsonl").open("a") as log:
+        log.write(json.dumps({"pid": os.getpid(), **fields}) + "\n")
+
+
+def has(fault):
+    return (STATE / fault).exists()
+
+
+def used_once(fault):
+    try:
+        (STATE / fault).unlink()
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def room():
+    try:
+        return int((STATE / "full").read_text() or 0)
+    except FileNotFoundError:
+        return sys.maxsize
+
+
+def use_arena(ort, options, cuda):
+    strategy = int(cuda["arena_extend_strategy"] == "kSameAsRequested")
+    info = ort.OrtMemoryInfo("Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT)
+    ort.create_and_register_allocator(info, ort.OrtArenaCfg(cuda["gpu_mem_limit"], strategy, -1, -1))
+    options.add_session_config_entry("session.use_env_allocators", "1")
+    options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_ENABLE_BASIC  # no layouts of the CPU's own
+
+
+def patch(ort):
+    from onnxruntime.capi.onnxruntime_pybind11_state import Fail, RuntimeException
+
+    poisoned = []
+
+    class Session(ort.InferenceSession):
+        def __init__(self, model, options, providers, **more):
+            self._cuda = dict(each for each in providers if isinstance(each, tuple)).get(CUDA)
+            if self._cuda is not None:
+                note(event="open", cuda=self._cuda)
+                if has("busy"):
+                    raise RuntimeError("CUDA failure 2: out of memory ; GPU=0 ; expr=cudaSetDevice(info_.device_id)")
+                if has("arena"):
+                    use_arena(ort, options, self._cuda)
+            super().__init__(model, options, [CPU], **more)
+
+        def get_providers(self):
+            return [CPU] if self._cuda is None else [CUDA, CPU]
+
+        def run(self, names, feed, options=None):
+            images = next(iter(feed.values()))
+            note(event="run", cuda=self._cuda is not None, shape=images.shape, dtype=images.dtype.name)
+            if self._cuda is None:
+                return super().run(names, feed, options)
+            if used_once("crash"):
+                os._exit(1)
+            is_white = has("faulty") and any(image.min() == 255 for image in images)
+            if poisoned or is_white or has("lost") or used_once("poison"):
+                poisoned.append(True)
+                raise Fail("[ONNXRuntimeError] : 1 : FAIL : CUDA failure 700: an illegal memory access was encountered")
+            if has("no_cudnn"):
+                raise Fail("[ONNXRuntimeError] : 9 : NOT_IMPLEMENTED : Conv: cuDNN is unavailable or disabled")
+            if len(images) > room():
+                raise RuntimeException("[ONNXRuntimeError] : 6 : Failed to allocate memory for requested buffer")
+            if options is not None:
+                assert options.get_run_config_entry(SHRINK) == f"gpu:{self._cuda['device_id']}"
+                options = ort.RunOptions()
+                options.add_run_config_entry(SHRINK, "cpu:0")
+            if not self._cuda["use_tf32"]:
+                time.sleep(0.05 if has("slow") else 0.005)  # the same for any batch, so batches grow as on a GPU
+            return super().run(names, feed, options)
+
+    ort.InferenceSession = Session
+    ort.get_available_providers = lambda: [CUDA, CPU]
+
+
+class Finder(importlib.abc.MetaPathFinder):
+    def find_spec(self, name, path, target=None):
+        if name != "onnxruntime":
+            return None
+        sys.meta_path.remove(self)
+        spec = importlib.util.find_spec(name)
+        run = spec.loader.exec_module
+        spec.loader.exec_module = lambda module: (run(module), patch(module))
+        return spec
+
+
+sys.meta_path.insert(0, Finder())

@@ -1,0 +1,26 @@
+"""OpenVINO on a CPU with bfloat16. It compiles the ONNX export of a region when it loads it, within seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import nn
+from torch.utils import _pytree as pytree
+
+from zoofleet.worker.plans.engines.base import Run
+from zoofleet.worker.plans.engines.onnx_runtime import MODEL_FILE, OnnxEngine, exported_run
+from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
+
+__all__ = ["OpenVinoEngine"]
+
+
+class OpenVinoEngine(OnnxEngine):
+    """Runs the package of `OnnxEngine` in bfloat16."""
+
+    def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
+        """Compile the graph."""
+        graph = CompiledGraph(package / MODEL_FILE, threads)
+        return exported_run(
+            package, lambda given: graph.run([x.contiguous().numpy() for x in pytree.tree_leaves(given)])
+        )

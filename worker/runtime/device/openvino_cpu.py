@@ -1,0 +1,96 @@
+"""Runs an ONNX graph in OpenVINO on the CPU, in bfloat16. ONNX models' processes use it, so it imports no torch."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import math
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+__all__ = ["CompiledGraph", "import_openvino", "installed_version"]
+
+_STREAMS: Final = 2
+"""Runs that compute at once if each has one thread. They share the weights."""
+
+_GROUP: Final = 4
+_SMALL_BYTES: Final = 32 << 20
+_SMALL_VALUES: Final = 3 * 256 * 256
+"""A graph with weights and images up to these sizes runs that many images at once: MobileNetV3 then takes a quarter
+less time. Larger ones are fastest on single images, whose activations stay in the cache."""
+
+
+def installed_version() -> str | None:
+    """Return the version of OpenVINO without importing it. None if it is not installed."""
+    try:
+        return importlib.metadata.version("openvino")
+    except importlib.metadata.PackageNotFoundError:
+        return None
+
+
+def import_openvino() -> Any:
+    """Import OpenVINO without its telemetry, which would send an event at once. Never import it in another way."""
+    sys.modules["openvino_telemetry"] = None  # type: ignore[assignment]  # OpenVINO then uses a stub
+    import openvino
+
+    return openvino
+
+
+class CompiledGraph:
+    """A graph that takes and returns its own types. Several threads may run it at once.
+
+    A graph for images of one size is compiled for fixed batch sizes, which saves up to a quarter of the time. Its
+    outputs must have the images along their first axis.
+
+    Args:
+        graph: an ONNX file, or its path.
+        threads: CPU threads of one run.
+
+    Attributes:
+        dtype: the type of the first input.
+        is_gray: whether that has one channel.
+    """
+
+    def __init__(self, graph: bytes | Path, threads: int) -> None:
+        core, streams = import_openvino().Core(), _STREAMS if threads == 1 else 1
+        settings = {"INFERENCE_PRECISION_HINT": "bf16", "NUM_STREAMS": streams, "ENABLE_CPU_PINNING": False}
+        settings |= {"INFERENCE_NUM_THREADS": streams * threads, "ENABLE_HYPER_THREADING": True}
+        model = core.read_model(graph)
+        first, *others = model.inputs
+        shape = [axis.get_length() if axis.is_static else 0 for axis in first.get_partial_shape()]
+        self.dtype, self.is_gray = first.get_element_type().to_dtype(), shape[1:2] == [1]
+        counts = [0]  # any
+        if not others and shape[:2] == [0, 3] and all(shape[1:]):
+            size = sum(each.get_byte_size() for each in model.get_ops() if each.get_type_name() == "Constant")
+            counts = [_GROUP, 1] if size <= _SMALL_BYTES and math.prod(shape[1:]) <= _SMALL_VALUES else [1]
+        self._compiled: dict[int, tuple[Any, list[Any]]] = {}  # with its idle requests
+        for count in counts:
+            if count:
+                model.reshape([count, *shape[1:]])
+            self._compiled[count] = core.compile_model(model, "CPU", settings), []
+
+    def run(self, inputs: Sequence[np.ndarray], names: Sequence[str] | None = None) -> list[np.ndarray]:
+        """Return the named outputs, or all of them, for contiguous inputs in the graph's order."""
+        if 0 in self._compiled:
+            return self._run(0, inputs, names)
+        (images,), parts = inputs, []
+        while len(images):
+            count = max(each for each in self._compiled if each <= len(images))
+            parts.append(self._run(count, [images[:count]], names))
+            images = images[count:]
+        return parts[0] if len(parts) == 1 else [np.concatenate(each) for each in zip(*parts, strict=True)]
+
+    def _run(self, count: int, inputs: Sequence[np.ndarray], names: Sequence[str] | None) -> list[np.ndarray]:
+        compiled, idle = self._compiled[count]
+        try:
+            request = idle.pop()
+        except IndexError:
+            request = compiled.create_infer_request()
+        request.start_async(list(inputs), share_inputs=True)  # `infer` would tie each caller to one stream
+        request.wait()
+        outputs = [request.get_tensor(each).data.copy() for each in names or compiled.outputs]
+        idle.append(request)
+        return outputs

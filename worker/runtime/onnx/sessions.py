@@ -1,0 +1,195 @@
+"""The engines that run an ONNX model in its child process, and what their errors mean. It imports no torch.
+
+Shapes: N images of h x w pixels.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph
+
+__all__ = ["CUDA", "CpuSession", "CudaSession", "OpenVinoSession", "Session", "cause_of", "is_unsupported"]
+
+CUDA: Final = "CUDAExecutionProvider"
+
+_CPU: Final = "CPUExecutionProvider"
+_LOG_FATAL_ONLY: Final = 4
+
+_HOST_MEMORY: Final = re.compile("(?i)bad_alloc|failed to allocate|out of memory|is smaller than requested")
+_GPU_CAUSES: Final = {
+    "memory": re.compile("bad_alloc"),
+    "limit": re.compile("is smaller than requested"),
+    "full": re.compile("(?i)failed to allocate|out of memory|ALLOC(ATION)?_FAILED|busy or unavailable"),
+    "device": re.compile(r"\bCU[A-Z_]+ (failure|error)|\bCU[A-Z]+_STATUS_|cudaError|cuDNN is unavailable"),
+}
+_UNSUPPORTED: Final = re.compile(
+    "no kernel image|NOT_IMPLEMENTED|NOT_SUPPORTED|ARCH_MISMATCH|VERSION_MISMATCH|is insufficient|PTX|stub library"
+)
+
+_BYTES_INPUT: Final = """<ir_version: 8, opset_import: ["": 13]>
+g (uint8[{p}n, {h}, {w}, 3] {p}bytes, float[{p}m, 3, {h}, {w}] {p}floats, float[768] {p}table, int64[3] {p}order)
+=> (float[] x) {{
+    {p}planes = Transpose<perm = [0, 3, 1, 2]>({p}bytes)
+    {p}levels = Cast<to = 6>({p}planes)
+    {p}rows = Constant<value = int32[3, 1, 1] {{0, 256, 512}}>()
+    {p}places = Add({p}levels, {p}rows)
+    {p}rgb = Gather({p}table, {p}places)
+    {p}ordered = Gather<axis = 1>({p}rgb, {p}order)
+    {p}both = Concat<axis = 0>({p}ordered, {p}floats)
+    {p}channels = Constant<value = int64[{count}] {{{channels}}}>()
+    {p}taken = Gather<axis = 1>({p}both, {p}channels)
+    x = Cast<to = {kind}>({p}taken)
+}}"""
+"""What a GPU runs before the model. A batch comes as bytes or, if a client has preprocessed it, as floats."""
+
+_PREFIX: Final = "zoofleet_input_"
+
+
+def cause_of(error: Exception, *, is_on_gpu: bool) -> str:
+    """Return what an error is due to.
+
+    `memory`: the process's limit on the host. `limit`: its limit on the GPU. `full`: the GPU has no memory at the
+    moment. `device`: any other failure of CUDA or its libraries. `input`: the model or its input.
+    """
+    if isinstance(error, MemoryError):
+        return "memory"
+    causes = _GPU_CAUSES if is_on_gpu else {"memory": _HOST_MEMORY}
+    return next((cause for cause, pattern in causes.items() if pattern.search(str(error))), "input")
+
+
+def is_unsupported(error: Exception) -> bool:
+    """Return whether an error means that this GPU and these libraries can never run the model."""
+    return bool(_UNSUPPORTED.search(str(error)))
+
+
+def _session(graph: bytes, threads: int, *providers: Any) -> Any:
+    import onnxruntime  # not at the top, since the worker imports this module with telemetry still on
+
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = threads
+    options.log_severity_level = _LOG_FATAL_ONLY  # errors are raised as well
+    options.enable_mem_pattern = False  # it would keep a block for each shape of input
+    options.add_session_config_entry("session.force_spinning_stop", "1")  # the decoders need the cores between runs
+    session = onnxruntime.InferenceSession(graph, options, providers=[*providers, _CPU], enable_fallback=False)
+    vars(session)["_model_bytes"] = None  # a copy of the file, which only the fallback reads
+    return session
+
+
+class CpuSession:
+    """ONNX Runtime on the CPU.
+
+    Attributes:
+        dtype: the type of the float batches that `run` takes.
+        clock: the time that a run is measured with.
+    """
+
+    def __init__(self, graph: bytes, threads: int) -> None:
+        self._session = _session(graph, threads)
+        (self._input,) = self._session.get_inputs()
+        self.dtype = "float16" if self._input.type == "tensor(float16)" else "float32"
+        self.clock = time.thread_time if threads == 1 else time.perf_counter
+
+    def run(self, images: np.ndarray, names: Sequence[str] | None) -> list[Any]:
+        """Return the named outputs for images (N, 3, h, w)."""
+        images = np.ascontiguousarray(images[:, :1]) if self._input.shape[1:2] == [1] else images
+        return list(self._session.run(names, {self._input.name: images}))
+
+
+class OpenVinoSession:
+    """OpenVINO in bfloat16, used like `CpuSession`."""
+
+    def __init__(self, graph: bytes, threads: int) -> None:
+        self._graph = CompiledGraph(graph, threads)
+        self.dtype = self._graph.dtype.name
+        self.clock = time.process_time if threads == 1 else time.perf_counter  # it computes in threads of its own
+
+    def run(self, images: np.ndarray, names: Sequence[str] | None) -> list[Any]:
+        """Return the named outputs for images (N, 3, h, w)."""
+        return self._graph.run([np.ascontiguousarray(images[:, :1]) if self._graph.is_gray else images], names)
+
+
+class CudaSession:
+    """ONNX Runtime's CUDA provider, used like `CpuSession`. It also takes bytes, and normalizes them on the GPU.
+
+    Args:
+        graph: the ONNX file.
+        threads: CPU threads for the operators that the provider lacks.
+        gpu: the GPU's index.
+        limit: maximum bytes of its memory for weights and activations.
+        tf32: whether float32 may be multiplied in TF32.
+
+    Attributes:
+        has_provider: whether the provider has loaded. If not, the session must not be used.
+    """
+
+    dtype = "float32"
+    clock = staticmethod(time.perf_counter)
+
+    def __init__(self, graph: bytes, threads: int, gpu: int, limit: int, *, tf32: bool) -> None:
+        import onnxruntime
+
+        options = {"device_id": gpu, "gpu_mem_limit": limit, "arena_extend_strategy": "kSameAsRequested"}
+        options |= {"use_tf32": int(tf32), "cudnn_conv_algo_search": "HEURISTIC"}  # no search for each new shape
+        onnxruntime.preload_dlls()  # finds the libraries that were installed with torch
+        self._session = _session(_taking_bytes(graph), threads, (CUDA, options))
+        self.has_provider = CUDA in self._session.get_providers()
+        self._shrinking = onnxruntime.RunOptions()
+        self._shrinking.add_run_config_entry("memory.enable_memory_arena_shrinkage", f"gpu:{gpu}")
+        self._lock = threading.Lock()  # two runs at once would need twice the memory
+
+    def run(
+        self, images: np.ndarray, names: Sequence[str] | None, table: np.ndarray | None = None, *, bgr: bool = False
+    ) -> list[Any]:
+        """Return the named outputs for floats (N, 3, h, w), or for bytes (N, h, w, 3) and their values (768,)."""
+        if table is None:
+            feed = {"floats": images, "bytes": np.empty((0, *images.shape[2:], 3), np.uint8)}
+        else:
+            feed = {"bytes": images, "floats": np.empty((0, 3, *images.shape[1:3]), np.float32)}
+        feed["table"] = np.zeros(768, np.float32) if table is None else table
+        feed["order"] = np.array([2, 1, 0] if bgr else [0, 1, 2], np.int64)
+        feed = {_PREFIX + name: value for name, value in feed.items()}
+        with self._lock:
+            try:
+                return list(self._session.run(names, feed))
+            except Exception as error:
+                if cause_of(error, is_on_gpu=True) not in ("limit", "full"):
+                    raise
+                # The arena keeps the blocks of other shapes. It frees them after a run, also after one that fails.
+                for _ in range(2):
+                    try:
+                        return list(self._session.run(names, feed, self._shrinking))
+                    except Exception as again:
+                        if cause_of(again, is_on_gpu=True) == "device":
+                            raise
+                raise
+
+
+Session = CpuSession | OpenVinoSession | CudaSession
+
+
+def _taking_bytes(file: bytes) -> bytes:
+    """Return an ONNX file whose input is that of `_BYTES_INPUT`."""
+    import onnx.parser
+
+    model = onnx.load_from_string(file)
+    graph, weights = model.graph, {each.name for each in model.graph.initializer}
+    (given,) = (each for each in graph.input if each.name not in weights)
+    _, channels, height, width = (axis.dim_value for axis in given.type.tensor_type.shape.dim)
+    sizes = {"h": height if height > 0 else f"{_PREFIX}h", "w": width if width > 0 else f"{_PREFIX}w"}
+    taken = {"count": 1, "channels": "0"} if channels == 1 else {"count": 3, "channels": "0, 1, 2"}
+    text = _BYTES_INPUT.format(p=_PREFIX, kind=given.type.tensor_type.elem_type, **sizes, **taken)
+    first = onnx.parser.parse_model(text).graph
+    first.node[-1].output[0] = given.name
+    for index, node in enumerate(first.node):
+        graph.node.insert(index, node)
+    graph.value_info.append(given)  # its fixed lengths let ONNX Runtime simplify the graph
+    graph.input.remove(given)
+    graph.input.extend(first.input)
+    return bytes(model.SerializeToString())

@@ -30,10 +30,10 @@ RUN deploy/install "scheduler,azure,delta,gcs,parquet,s3,tracing${EXTRAS}" /pack
 
 FROM source AS worker-packages
 ARG TORCH_INDEX=
-RUN PIP_EXTRA_INDEX_URL="${TORCH_INDEX}" deploy/install "worker,azure,gcs,s3,tracing${EXTRAS}" /packages
+RUN PIP_EXTRA_INDEX_URL="${TORCH_INDEX}" deploy/install "worker,azure,gcs,openvino,s3,tracing${EXTRAS}" /packages
 
 FROM source AS worker-cuda-packages
-RUN ZOOFLEET_CUDA=ON deploy/install "worker,azure,gcs,s3,tracing${EXTRAS}" /packages
+RUN ZOOFLEET_CUDA=ON deploy/install "worker-gpu,azure,gcs,s3,tracing${EXTRAS}" /packages
 
 FROM ${SCHEDULER_IMAGE} AS scheduler
 LABEL org.opencontainers.image.title="Zoofleet scheduler" \
@@ -69,7 +69,7 @@ USER 65532:65532
 RUN ["python", "/packages/check-image", "worker"]
 
 FROM worker-base AS worker
-# The fastest plans for `precision: FAST` are compiled on the worker.
+# AOTInductor compiles plans for `precision: FAST` on the worker, if OpenVINO cannot be used on its CPU.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends g++ \

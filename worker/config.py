@@ -326,8 +326,7 @@ class WorkerConfig(LimitSettings):
     )
     onnx_gpu_bytes: int = setting(
         2048 * _MIB,
-        "Maximum GPU memory for the activations of an ONNX model. Each loaded ONNX model takes this much of the memory "
-        "budget, in addition to its weights and CUDA context.",
+        "Maximum GPU memory for the activations of an ONNX model. A batch that needs more is halved.",
         unit="bytes",
         minimum=1,
         panel=_DEVICE,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator
+from importlib.metadata import distributions
 from typing import Final
 
 import av
@@ -42,6 +43,9 @@ def _gpus() -> Iterator[Finding]:
         from zoofleet.worker.runtime.device.gpu_probe import probe
     except KernelLibraryError:  # reported for the CPU
         return
+    if all(any(distributions(name=name)) for name in ("onnxruntime", "onnxruntime-gpu")):
+        remedy = "pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]'"
+        yield Finding("ONNX Runtime", Verdict.RISK, "its CPU and GPU packages have overwritten each other", remedy)
     findings = [probe(index) for index in range(count or 1)]
     yield from dict.fromkeys(findings)  # a driver's problem is the same for all GPUs
     for index, finding in enumerate(findings):

@@ -151,7 +151,7 @@ class WorkerMetrics:
         )
         yield counter(
             "zoofleet_worker_onnx_process_failures_total",
-            "Processes of ONNX models that were lost or killed, by cause: crash, memory or timeout.",
+            "Processes of ONNX models that were lost or killed, by cause: crash, device, memory or timeout.",
             process.FAILURES,
             "cause",
         )

@@ -28,8 +28,8 @@ __all__ = ["PeerCheck", "WebServer", "certificate_names"]
 
 _log: Final = logging.getLogger(__name__)
 
-_IDLE_SECONDS: Final = 15.0
-"""How long a connection may be open without a request on it."""
+_IDLE_SECONDS: Final = 75.0
+"""How long a connection may be open without a request on it. Load balancers reuse theirs for 60 s."""
 
 
 class _Connection(H11Protocol):
@@ -118,6 +118,7 @@ class WebServer:
                 access_log=False,
                 server_header=False,
                 proxy_headers=False,
+                timeout_keep_alive=math.ceil(_IDLE_SECONDS),
                 timeout_graceful_shutdown=math.ceil(grace),
                 h11_max_incomplete_event_size=header_bytes,
                 **options,

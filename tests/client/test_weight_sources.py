@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, Thread
 import pytest
 
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
-from zoofleet._client.checkpoints import fetch_checkpoint
+from zoofleet._client.checkpoints import fetch_checkpoint, open_source
 from zoofleet._client.label_files import read_labels
 from zoofleet._client.timm_config import _described
 from zoofleet.errors import InvalidArgumentError, WeightsUnavailableError
@@ -165,3 +165,18 @@ def test_a_checkpoint_comes_from_a_uri(tmp_path, monkeypatch):
     for source in ("ftp://example/a.pth", "hf://resnet50"):
         with pytest.raises(InvalidArgumentError, match="accepted"):
             fetch(source)
+
+
+@pytest.mark.parametrize(
+    ("place", "revision", "file"),
+    [
+        ("@refs/pr/3", "refs/pr/3", ""),
+        ("@refs/pr/3/onnx/model.onnx", "refs/pr/3", "onnx/model.onnx"),
+        ("@refs%2Fpr%2F3/model.onnx", "refs/pr/3", "model.onnx"),
+        ("@v1/refs/a.pth", "v1", "refs/a.pth"),
+    ],
+)
+def test_a_revision_of_the_hub_may_have_slashes(monkeypatch, tmp_path, place, revision, file):
+    monkeypatch.setattr("huggingface_hub.list_repo_files", lambda repo, revision: [repo, revision])
+    with open_source(f"hf://acme/mine{place}", tmp_path, None) as source:
+        assert (source.files(), source.name) == (["acme/mine", revision], file)

@@ -11,20 +11,21 @@ from tests.support import onnx_graphs as graphs
 from tests.support.stand_in.faults import PROVIDER, VARIABLE, Faults
 from tests.support.waiting import until
 from tests.support.worker.on_gpu import serving
-from tests.support.worker.onnx_models import added
+from tests.support.worker.onnx_models import added, searched
 
 from zoofleet import Classify, Detect, Precision
 from zoofleet._values.weights import checked_spec
 from zoofleet.errors import ResourceExhaustedError
 from zoofleet.v1 import models_pb2
 from zoofleet.worker import WorkerConfig
+from zoofleet.worker.plans import onnx_plan
 from zoofleet.worker.runtime.cache.loading import make_runner
 from zoofleet.worker.runtime.cache.weights_cache import FILE, WeightsCache, name_of
 from zoofleet.worker.runtime.onnx import adding
 from zoofleet.worker.runtime.onnx.execution import run_batch
 from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.onnx.stored import write_graph
-from zoofleet.worker.runtime.runners.plan import EXACT, PlanState
+from zoofleet.worker.runtime.runners.plan import EXACT
 from zoofleet.worker.runtime.weights.conversion import UPLOAD
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gpu")]
@@ -155,13 +156,11 @@ async def test_two_batches_are_in_flight(tmp_path, faults):
         assert [result.outcome.labels[0] for result in await results] == [2, 2]
 
 
-async def test_only_fast_uses_tf32(tmp_path, faults):
+async def test_only_fast_uses_tf32(tmp_path, faults, monkeypatch):
+    monkeypatch.setattr(onnx_plan, "_CLEARLY_FASTER", float("inf"))
     async with gpu_worker(tmp_path) as served:
         name = str(await served.add(graphs.classifier()))
-        with faults("slow"):
-            await served.outcome(Classify(name, precision=Precision.FAST), BLUE)
-            runner = served.models.residents[0].runner
-            await until(lambda: runner.plans[()].state is not PlanState.BUILDING)
+        runner = await searched(served, Classify(name, precision=Precision.FAST), BLUE)
         assert runner.plans[()].plan.name == "ONNX Runtime CUDA TF32"
         has_tf32 = {event["pid"]: event["cuda"]["use_tf32"] for event in faults.events("open")}
         for precision in (Precision.FAST, Precision.EXACT):

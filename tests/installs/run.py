@@ -27,7 +27,9 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PYTHONS = [each.rpartition(" ")[2] for each in PROJECT["classifiers"] if "Python :: 3." in each]
 UV = (sys.executable, "-m", "uv", "--quiet")
 
-RUNTIME_EXTRAS = sorted(PROJECT["optional-dependencies"].keys() - {"cuda-build", "dev", "docs", "ray"})
+RUNTIME_EXTRAS = sorted(
+    PROJECT["optional-dependencies"].keys() - {"cuda-build", "dev", "docs", "gpu", "ray", "worker-gpu"}
+)
 """Ray has no minimum version, and Zoofleet does not import it."""
 
 MINIMUM_TESTS = """

@@ -33,7 +33,9 @@ from zoofleet.errors import (
 
 __all__ = ["Source", "fetch_checkpoint", "open_source"]
 
-_HUB: Final = re.compile(r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>[^/]+))?(?:/(?P<file>.*))?")
+_HUB: Final = re.compile(
+    r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>(?:refs/(?:pr|convert)/)?[^/]+))?(?:/(?P<file>.*))?"
+)
 _USUAL_FILES: Final = ("model.safetensors", "pytorch_model.bin")
 _INDEX: Final = ".index.json"
 _SHARD: Final = re.compile(r"-(\d{5})-of-(\d{5})(\.\w+)$")
@@ -183,7 +185,7 @@ def _hub(uri: str) -> Iterator[Source]:
         from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
     except ImportError:
         raise FailedPreconditionError("hf:// needs huggingface_hub: pip install '.[huggingface]'") from None
-    repo, revision = match["repo"], match["revision"]
+    repo, revision = match["repo"], match["revision"] and unquote(match["revision"])
 
     def fetch(name: str) -> Path | None:
         try:

@@ -21,7 +21,7 @@ __all__ = ["SUBJECT", "check_onnx_provider"]
 SUBJECT: Final = "ONNX models"
 
 _SHAPE: Final = (2, 3, 32, 32)
-_REMEDY: Final = "pip uninstall onnxruntime, then pip install onnxruntime-gpu for torch's version of CUDA"
+_REMEDY: Final = "pip uninstall onnxruntime onnxruntime-gpu, then pip install '.[gpu]', which needs CUDA 13"
 
 
 def check_onnx_provider(device: torch.device) -> Finding:
@@ -30,7 +30,7 @@ def check_onnx_provider(device: torch.device) -> Finding:
     with tempfile.TemporaryDirectory() as folder:
         write_graph(path := Path(folder, "model"), _graph())
         for each in (device, torch.device("cpu")):
-            with contextlib.closing(ModelProcess("the test model", path, each, WorkerConfig())) as process:
+            with contextlib.closing(ModelProcess("the test model", path, each, WorkerConfig(), _SHAPE)) as process:
                 if process.fallback:
                     return Finding(SUBJECT, Verdict.RISK, f"they run on the CPU: {process.fallback}", _REMEDY)
                 outputs += process.run(_SHAPE, lambda area: area.copy_(batch), ["y"])

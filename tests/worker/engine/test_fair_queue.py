@@ -259,3 +259,13 @@ def test_a_batch_is_full_while_as_many_items_are_being_prepared() -> None:
     load = Load(most=8)
     load.add(load.runner(QUICK, 1.0), count=8)
     assert len(load.turns.take(2, coming=8).batch) == 8
+
+
+def test_on_a_gpu_bulk_stays_with_one_shape_for_several_batches_but_not_forever():
+    load = Load()
+    load.turns = Turns(lambda group: 4, is_steady=True)
+    runner = load.runner(QUICK, 0.01)
+    for key in ((1,), (2,)):
+        load.add(runner, bulk=True, key=key, count=8)
+    runs = itertools.groupby(load.step().group[2] for _ in range(32))
+    assert [len(list(run)) for _, run in runs] == [8] * 4

@@ -57,7 +57,7 @@ def main() -> None:
     import torch
 
     import zoofleet.worker.plans.search_process
-    from zoofleet.worker.plans.candidates import Rung
+    from zoofleet.worker.plans.candidates import OPENVINO, Rung
 
     child: Any = zoofleet.worker.plans.search_process
     assemble = child.assemble
@@ -75,6 +75,8 @@ def main() -> None:
         child._Builder.trial = crashing
     if FAULT == "compiles":  # one rung, since each takes a minute
         child.ladder = lambda *_, **__: (Rung("compiled float32", "float32", ("compiled",)),)
+    if FAULT == "openvino":
+        child.ladder = lambda *_, **__: (OPENVINO,)
     if FAULT in ("strays", "slow", "eager"):  # without the export to ONNX, which takes ten seconds
         child.ladder = lambda *_, **__: (Rung("float32", "float32"),)
     request = json.loads(sys.argv[1])

@@ -34,7 +34,7 @@ def installed_version() -> str | None:
 def import_openvino() -> Any:
     """Import OpenVINO without its telemetry, which would send an event at once. Never import it in another way."""
     sys.modules["openvino_telemetry"] = None  # type: ignore[assignment]  # OpenVINO then uses a stub
-    import openvino
+    import openvino  # noqa: TID251
 
     return openvino
 

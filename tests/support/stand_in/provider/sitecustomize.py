@@ -10,7 +10,6 @@ It takes effect in the children of a process that has this folder on its path. F
     busy        no CUDA session can be made
     full        runs of more images than the number in the file cannot allocate
     no_cudnn    sessions load, and every run fails
-    slow        runs without TF32 take ten times as long
     arena       sessions use ONNX Runtime's real arena, with the limit and strategy of the provider's options
 """
 
@@ -97,8 +96,7 @@ def patch(ort):
                 assert options.get_run_config_entry(SHRINK) == f"gpu:{self._cuda['device_id']}"
                 options = ort.RunOptions()
                 options.add_run_config_entry(SHRINK, "cpu:0")
-            if not self._cuda["use_tf32"]:
-                time.sleep(0.05 if has("slow") else 0.005)  # the same for any batch, so batches grow as on a GPU
+            time.sleep(0.005)  # the same for any batch, so batches grow as on a GPU
             return super().run(names, feed, options)
 
     ort.InferenceSession = Session

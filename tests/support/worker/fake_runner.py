@@ -32,6 +32,7 @@ class FakeRunner:
     """
 
     waits_for_device = False
+    has_process = False
 
     def __init__(self, name: str, clock: Clock, seconds: Callable[[int], float]) -> None:
         self.name = ModelName.parse(name)

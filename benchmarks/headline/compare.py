@@ -1,4 +1,4 @@
-"""Measures the main job, a folder of JPEGs to results, beside a DataLoader loop, Ray Data, Daft and ONNX Runtime.
+"""Measures the main job, a folder of JPEGs to results, beside a DataLoader loop, Ray Data, Daft and two scripts.
 
 All contestants get the same photos and weights, and take turns. In warm rows they stay alive between jobs. Cold rows
 time whole commands, and Zoofleet gets a new cluster with an empty plan cache for each. The first run installs the peers
@@ -12,6 +12,7 @@ import functools
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 import time
@@ -27,7 +28,7 @@ import psutil
 from benchmarks.harness.machine import Machine
 from benchmarks.headline import inputs
 from benchmarks.headline.contestants import Command, Contestant, Program, program, zoofleet_up
-from benchmarks.headline.protocol import CORES, DETECTOR, EMPTY, Record
+from benchmarks.headline.protocol import CORES, DETECTOR, EMPTY, YOLO, Record
 from benchmarks.headline.report import (
     COLD,
     DAFT,
@@ -35,6 +36,7 @@ from benchmarks.headline.report import (
     DEFAULT,
     FAST,
     NAMES,
+    OPENVINO,
     RAY,
     SCRIPT,
     WARM,
@@ -45,7 +47,13 @@ from benchmarks.headline.report import (
 from zoofleet import Client, PlanState
 
 HERE = Path(__file__).parent
-PEERS = {DATALOADER: "dataloader_loop", RAY: "ray_data", DAFT: "daft_frame", SCRIPT: "onnx_script"}
+PEERS = {
+    DATALOADER: "dataloader_loop",
+    RAY: "ray_data",
+    DAFT: "daft_frame",
+    SCRIPT: "onnx_script",
+    OPENVINO: "openvino_script",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +78,11 @@ ROWS = {
     "resnet-cold": Row("ResNet-50", "resnet50", 200, is_cold=True),
     "retinanet-web": Row("RetinaNet, web", DETECTOR, 3),
     "retinanet-cold": Row("RetinaNet", DETECTOR, 6, is_cold=True),
+    "yolo-web": Row("YOLO11n, web", YOLO, 16),
     "empty-web": Row("Empty model, web", EMPTY, 250),
 }
+ENTRANTS = {EMPTY: (DEFAULT, RAY, DAFT), YOLO: (FAST, DEFAULT, SCRIPT, OPENVINO), DETECTOR: NAMES[:-1]}
+"""The contestants of the models that not all of them run."""
 RESULTS, PAGE = Path("docs/data/headline.json"), Path("docs/benchmarks.md")
 WARMING_SECONDS = 4.0
 """How long jobs run at most until the default precision has taken a search's plan from the cache."""
@@ -86,12 +97,16 @@ def zoofleet(
 
     Without `searches`, the default precision gets the plan of an earlier search if the cache has one.
     """
-    environment = {"ZOOFLEET_PLAN_CACHE": str(cache / "plans")}
+    environment = {"ZOOFLEET_PLAN_CACHE": str(cache / "plans"), "ZOOFLEET_WEIGHTS_CACHE": str(cache / "weights")}
     if model == EMPTY:
         environment |= {"PYTHONPATH": str(HERE / "empty_model"), "ZOOFLEET_EXACT_ENGINE": "eager"}
     name = f"{'resnet50' if model == EMPTY else model}@random"
     with zoofleet_up(submit.log.with_name("up.log"), environment) as (up, address), Client(address) as client:
+        if model == YOLO:
+            client.add_weights(name := f"onnx_detector@{YOLO}", cache / f"{YOLO}.onnx")
         options = ["--address", address, "--model", name]
+        if model == YOLO:
+            options += ["--score-threshold", "0.25", "--max-detections", "300"]  # Ultralytics'
         if model == DETECTOR:
             options += ["--score-threshold", "0.05", "--max-detections", "300"]  # torchvision's
         fast = Contestant(submit, {"options": [*options, "--precision", "fast"]}, [up])
@@ -215,8 +230,14 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
     names = [name for name in NAMES if re.search(arguments.contestants, name, re.IGNORECASE)]
     if not rows or not names:
         raise SystemExit(f"nothing matches; the rows are {', '.join(ROWS)}, and the contestants {', '.join(NAMES)}")
+    if arguments.yolo.exists():
+        shutil.copy(arguments.yolo, cache / f"{YOLO}.onnx")
+    elif rows.pop("yolo-web", None):
+        print(
+            f"warning: no YOLO11n row without {arguments.yolo}, which scripts/bench onnx-speed exports", file=sys.stderr
+        )
     photos = {key: photos_of(row, arguments, cache) for key, row in rows.items()}
-    for model in sorted({row.model for row in rows.values()} - {EMPTY}):
+    for model in sorted({row.model for row in rows.values()} - {EMPTY, YOLO}):
         inputs.export(cache / f"{model}.pt", python)
     machine = Machine.here()
     hardware = f"{machine.cpu} ({machine.isa}), {machine.cores} cores"
@@ -233,7 +254,7 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
                     searches = arguments.prepare or FAST in names
                     ours, plans = cluster.enter_context(zoofleet(model, submit, sample, cache, searches=searches))
                 job = {"weights": str(cache / f"{model}.pt")}
-                entered = [name for name in names if model != EMPTY or name in (DEFAULT, RAY, DAFT)]
+                entered = [name for name in names if name in ENTRANTS.get(model, NAMES)]
                 for key in [] if arguments.prepare or not entered else keys:
                     row, others = rows[key], [name for name in entered if name in PEERS]
                     if row.is_cold:
@@ -273,6 +294,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=2, metavar="N")
     parser.add_argument("--seconds", type=float, default=5.0, help="approximate duration of a classifier's warm job")
     parser.add_argument("--photos-per-row", type=int, metavar="N", help="number of distinct photos in each row")
+    parser.add_argument("--yolo", type=Path, default=Path("build/onnx-exports/yolo11n/best.onnx"), help="its export")
     parser.add_argument("--prepare", action="store_true", help="only make the mosaics, ONNX exports and plans")
     parser.add_argument("--json", type=Path, default=RESULTS, help=f"results file; the default one also updates {PAGE}")
     parser.add_argument("--peers", type=Path, required=True, help=argparse.SUPPRESS)

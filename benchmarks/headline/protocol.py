@@ -13,6 +13,8 @@ CORES = len(os.sched_getaffinity(0))
 EMPTY = "empty"
 """The name of a classifier that takes no time."""
 DETECTOR = "retinanet_resnet50_fpn"
+YOLO = "yolo11n"
+"""An ONNX file, which only Zoofleet and the scripts run."""
 
 Record = dict[str, Any]
 """The result for one photo: `labels` and `scores`, best first, and a detector's `boxes`."""

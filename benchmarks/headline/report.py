@@ -9,12 +9,14 @@ from typing import Any
 
 FAST, DEFAULT = "Zoofleet FAST", "Zoofleet default"
 DATALOADER, RAY, DAFT, SCRIPT = "DataLoader", "Ray Data", "Daft", "ONNX Runtime script"
-NAMES = (FAST, DEFAULT, DATALOADER, RAY, DAFT, SCRIPT)
+OPENVINO = "OpenVINO script"
+NAMES = (FAST, DEFAULT, DATALOADER, RAY, DAFT, SCRIPT, OPENVINO)
 COLD, WARM = "Zoofleet cold", "Zoofleet warm, no pictures"
 """What stands for the default precision in the rows that time whole commands."""
 
 RATIOS = {
     "FAST / script": (FAST, (SCRIPT,)),
+    "FAST / OpenVINO": (FAST, (OPENVINO,)),
     "Default / script": (DEFAULT, (SCRIPT,)),
     "Default / best other": (DEFAULT, (DATALOADER, RAY, DAFT)),
     "Cold / warm": (COLD, (WARM,)),

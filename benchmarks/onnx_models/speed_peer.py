@@ -19,26 +19,30 @@ import numpy as np
 import onnxruntime
 
 SIDE, GRAY, THRESHOLD, IOU = 640, 114, 0.25, 0.7
+cv2.setNumThreads(1)
 
 
 @cache
 def session() -> onnxruntime.InferenceSession:
-    cv2.setNumThreads(1)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     return onnxruntime.InferenceSession(sys.argv[2], options)
 
 
-def detect(path: Path) -> list[Any]:
+def run_session(pixels: np.ndarray) -> Any:
+    return session().run(None, {"images": pixels})
+
+
+def detect(path: Path, run: Callable[[np.ndarray], Any] = run_session) -> list[Any]:
     """The tuned script: one process per core runs this with a one-thread session."""
-    model, image = session(), cv2.imread(str(path))
+    image = cv2.imread(str(path))
     scale = SIDE / max(image.shape[:2])
     height, width = (round(side * scale) for side in image.shape[:2])
     top, left = (SIDE - height) // 2, (SIDE - width) // 2
     canvas = np.full((SIDE, SIDE, 3), GRAY, np.uint8)
     canvas[top : top + height, left : left + width] = cv2.resize(image, (width, height))
     pixels = np.multiply(canvas.transpose(2, 0, 1)[None, ::-1], np.float32(1 / 255), order="C")
-    output = model.run(None, {"images": pixels})[0][0]
+    output = run(pixels)[0][0]
     rows = output[:, output[4:].max(axis=0) > THRESHOLD].T
     scores, labels = rows[:, 4:].max(axis=1), rows[:, 4:].argmax(axis=1)
     boxes = np.hstack([rows[:, :2] - rows[:, 2:4] / 2 - (left, top), rows[:, 2:4]]) / scale

@@ -2,52 +2,71 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from multiprocessing import Pool
 from pathlib import Path
 
 import numpy as np
 import onnxruntime
-from benchmarks.headline.protocol import CORES, DETECTOR, Record, serve_peer
+from benchmarks.headline.protocol import CORES, DETECTOR, YOLO, Record, serve_peer
+from benchmarks.onnx_models import speed_peer
 from PIL import Image
 
 RESIZE, CROP = {"mobilenet_v3_large": 232, "resnet18": 256, "resnet50": 232}, 224  # of the default weights
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)[:, None, None] * 255
 STD = np.array([0.229, 0.224, 0.225], np.float32)[:, None, None] * 255
 
+Run = Callable[[np.ndarray], Sequence[np.ndarray]]
+Load = Callable[[Path], Run]
+
 
 @lru_cache(maxsize=1)
-def session(weights: Path) -> onnxruntime.InferenceSession:
+def session(weights: Path) -> Run:
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
-    return onnxruntime.InferenceSession(weights.with_suffix(".onnx"), options)
+    model = onnxruntime.InferenceSession(weights.with_suffix(".onnx"), options)
+    name = model.get_inputs()[0].name
+    return lambda pixels: model.run(None, {name: pixels})
 
 
 def planes(image: Image.Image) -> np.ndarray:
     return np.asarray(image).transpose(2, 0, 1).astype(np.float32, order="C")
 
 
-def classify(weights: Path, path: Path) -> Record:
+def classify(load: Load, weights: Path, path: Path) -> Record:
     image, resize = Image.open(path), RESIZE[weights.stem]
     image.draft("RGB", (resize, resize))
     x, y, half = image.width / 2, image.height / 2, min(image.size) * CROP / resize / 2
     box = (x - half, y - half, x + half, y + half)
     pixels = planes(image.convert("RGB").resize((CROP, CROP), Image.Resampling.BILINEAR, box=box))
-    logits = session(weights).run(None, {"input": ((pixels - MEAN) / STD)[None]})[0][0]
+    logits = load(weights)(((pixels - MEAN) / STD)[None])[0][0]
     scores = np.exp(logits - logits.max())
     labels = np.argsort(-logits)[:5]
     return {"path": str(path), "labels": labels.tolist(), "scores": (scores[labels] / scores.sum()).tolist()}
 
 
-def detect(weights: Path, path: Path) -> Record:
-    boxes, scores, labels = session(weights).run(None, {"input": planes(Image.open(path).convert("RGB")) / 255})
+def detect(load: Load, weights: Path, path: Path) -> Record:
+    boxes, scores, labels = load(weights)(planes(Image.open(path).convert("RGB")) / 255)
     return {"path": str(path), "labels": labels.tolist(), "scores": scores.tolist(), "boxes": boxes.tolist()}
 
 
-if __name__ == "__main__":
+def yolo(load: Load, weights: Path, path: Path) -> Record:
+    found = sorted(speed_peer.detect(path, load(weights)), key=lambda each: -each[1])
+    return {"path": str(path)} | {
+        key: [each[at] for each in found] for at, key in enumerate(("boxes", "scores", "labels"))
+    }
+
+
+def main(load: Load) -> None:
+    steps = {DETECTOR: detect, YOLO: yolo}
     with Pool(CORES) as pool:
         serve_peer(
             lambda weights, folder: pool.imap_unordered(
-                partial(detect if weights.stem == DETECTOR else classify, weights), sorted(folder.iterdir())
+                partial(steps.get(weights.stem, classify), load, weights), sorted(folder.iterdir())
             )
         )
+
+
+if __name__ == "__main__":
+    main(session)

@@ -86,13 +86,14 @@ def data_bytes() -> int:
     return 0
 
 
-def limit_memory(size: int) -> None:
-    """Limit this process's private writable memory to `size` bytes. A child may call it to set a limit per request."""
+def limit_memory(size: int, *, is_final: bool = False) -> None:
+    """Limit this process's private writable memory to `size` bytes. A limit that `is_final` can never be raised."""
     if sys.platform == "linux":  # macOS counts all that is mapped, and Windows has no such limit
         import resource
 
         hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-        resource.setrlimit(resource.RLIMIT_DATA, (min(size, sys.maxsize if hard < 0 else hard), hard))
+        size = min(size, sys.maxsize if hard < 0 else hard)
+        resource.setrlimit(resource.RLIMIT_DATA, (size, size if is_final else hard))
 
 
 def _main() -> None:

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -96,6 +97,13 @@ async def server(folder):
     assert f"zoofleet {zoofleet.__version__}" in console.file.getvalue()
 
 
+class Function(str):
+    """Source code that unpickles as the function that it defines. The fork server cannot import this module."""
+
+    def __reduce__(self):
+        return eval, (str(self),)
+
+
 @pytest.fixture
 def scripts(tmp_path):
     """A folder of scripts that leave a file when they are imported."""
@@ -130,6 +138,17 @@ async def test_a_child_is_isolated_and_limited(start, scripts, tmp_path, monkeyp
     else:
         assert "hunter2" not in environment.values()
         assert (score, core) == (1000, 0) and 0 < memory < 64 * 1024**3
+
+
+def test_a_video_decoder_cannot_raise_its_memory_limit(monkeypatch):
+    monkeypatch.setattr(forkserver, "_server", None)
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        code = "import json, resource; given[0].send(json.dumps(resource.getrlimit(resource.RLIMIT_DATA)).encode())"
+        forkserver.fork(Function(f"lambda *given: exec({code!r})"), theirs, [], 1 << 28, bulk=False)
+        soft, hard = json.loads(ours.recv(1024))
+        forkserver._server.close()
+    assert 1 << 28 < soft == hard < 1 << 31
 
 
 def test_python_m_zoofleet_does_not_import_from_the_current_folder(tmp_path):

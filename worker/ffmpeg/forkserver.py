@@ -155,7 +155,7 @@ class _Server:
             if bulk:
                 os.nice(_NICENESS)
             # Of what is its own: files and libraries do not count, nor what the kernel shares.
-            _launcher.limit_memory(_launcher.data_bytes() + max_bytes)
+            _launcher.limit_memory(_launcher.data_bytes() + max_bytes, is_final=True)
             work(connection, files)
             code = 0
         except (BrokenPipeError, ConnectionResetError):

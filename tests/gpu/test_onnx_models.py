@@ -101,6 +101,15 @@ def test_bytes_normalized_in_the_graph_equal_those_normalized_on_the_host(tmp_pa
     assert [event["dtype"] for event in faults.events("run") if event["cuda"]] == ["uint8", "float32"]
 
 
+def test_an_unknown_error_that_only_the_gpu_gives_is_not_the_inputs_fault(tmp_path, faults):
+    write_graph(tmp_path / "model", graphs.model("y", "y = Neg(x)"))
+    with faults("no_cudnn", "Invalid handle"):
+        process = ModelProcess("m", tmp_path / "model", GPU, WorkerConfig(threads=1), (1, 3, 8, 8))
+    with contextlib.closing(process):
+        assert "Invalid handle" in process.fallback
+        assert process.run((1, 3, 8, 8), lambda batch: batch.fill_(2), ["y"])[0].eq(-2).all()
+
+
 def test_the_blocks_of_smaller_batches_are_freed_for_a_larger_one(tmp_path, faults):
     write_graph(tmp_path / "model", WIDE)
     config = WorkerConfig(threads=1, onnx_gpu_bytes=220 << 20)

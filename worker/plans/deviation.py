@@ -248,11 +248,11 @@ class _Output:
         return self.plan.error / (_FLOAT32_ERROR + _YARDSTICK * self.yardstick.error)
 
 
-def cosine(wanted: Tensor, given: Tensor, origin: Tensor) -> float:
-    """Return the cosine of two outputs, measured from an origin. -1 if their shapes differ or one is not finite."""
+def similarity(wanted: Tensor, given: Tensor, origin: Tensor | float) -> float:
+    """Return the cosine of two outputs from an origin if their norms are equal, and less if they are not."""
     distance = _Distance()
     distance.add(wanted, given, origin)
-    return distance.cosine
+    return 1 - distance.error**2 / 2
 
 
 def rounding(wanted: Any, given: Any) -> float:

@@ -5,9 +5,10 @@ It serves only if it is faster than the first process, and within tolerance of i
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Sequence
+from itertools import chain, cycle, islice
 from typing import Final
 
 import torch
@@ -15,17 +16,18 @@ from torch import Tensor
 
 from zoofleet._values.results import Detections
 from zoofleet._values.tasks import Precision
-from zoofleet.errors import InternalError, InvalidArgumentError
+from zoofleet.errors import InternalError, InvalidArgumentError, ResourceExhaustedError
 from zoofleet.worker.plans.candidates import has_openvino
 from zoofleet.worker.plans.deviation import (
     MIN_COSINE,
     MIN_DETECTIONS,
     MIN_PIXELS,
-    cosine,
     same_detections,
     same_labels,
     same_signs,
+    similarity,
 )
+from zoofleet.worker.runtime.device.openvino_cpu import GROUP
 from zoofleet.worker.runtime.images.pictures import drawn_pictures
 from zoofleet.worker.runtime.onnx.execution import TRIAL_SIZE, _OnnxRunner
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState
@@ -41,9 +43,8 @@ _MIN_VALUE_COSINE: Final = 0.998
 """For embeddings and other outputs that users get as they are."""
 
 _MIN_IMAGES: Final = 2
-_MAX_IMAGES: Final = 8
 _SECONDS: Final = 3.0
-"""Images beyond the minimum are compared until this time has passed."""
+"""Further samples are compared until this time has passed."""
 
 _TF32_CAPABILITY: Final = (8, 0)
 
@@ -68,31 +69,34 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
     Raises:
         ZoofleetError: the plan cannot be started or run. The caller must end it with `serve_fast`.
     """
-    exact, drawn = runner.process, _drawn(runner)
-    runner.outputs([first := next(drawn)], EXACT)
-    if exact.cpu_seconds < _MIN_SECONDS:
+    pictures = islice(drawn_pictures(1, TRIAL_SIZE), _MIN_IMAGES)
+    drawn = [runner.prepare([picture], runner.default_options()) for picture in pictures]
+    runner.outputs(drawn[:1], EXACT)
+    if runner.process.cpu_seconds < _MIN_SECONDS:
         runner.serve_fast(None, message=f"the model is too small to gain from {plan.name}")
         return
     fast = runner.start_process(is_fast=True)
     runner.serve_fast(fast, state=PlanState.BUILDING)
     samples = [item for item in list(runner.samples) if item.inputs[0].min() < item.inputs[0].max()]
-    least, times, start = 1.0, [], time.monotonic()
-    for item in islice(chain(samples, [first], drawn), _MAX_IMAGES):
-        if len(times) >= _MIN_IMAGES and time.monotonic() - start > _SECONDS:
-            break
-        try:
-            wanted = runner.outputs([item], EXACT)
-        except InvalidArgumentError:  # the item's own run reports it
-            continue
-        try:
-            similarity, problem = _compared(runner, plan, item, wanted, runner.outputs([item], plan))
-        except FloatingPointError as error:
-            similarity, problem = 0.0, str(error)
-        if problem:
-            runner.serve_fast(None, message=f"{plan.name} is outside the tolerance of EXACT: {problem}")
-            return
-        least = min(least, similarity)
-        times.append((exact.cpu_seconds * 1e3, fast.cpu_seconds * 1e3))
+    least, times, compared, start = 1.0, [], [], time.monotonic()
+    try:
+        for item in chain(samples, drawn):
+            if len(times) >= _MIN_IMAGES and time.monotonic() - start > _SECONDS:
+                break
+            with contextlib.suppress(InvalidArgumentError):  # the item's own run reports it
+                compared.append((item, wanted := runner.outputs([item], EXACT)))
+                least = min(least, _compare(runner, item, wanted, runner.outputs([item], plan)))
+                times.append((runner.process.cpu_seconds * 1e3, fast.cpu_seconds * 1e3))
+        # Several images at once run other code than one.
+        same = (pair for pair in compared if pair[0].key == compared[0][0].key)
+        batch = list(islice(cycle(same), min(GROUP, drawn[0].max_batch)))
+        with contextlib.suppress(ResourceExhaustedError):
+            given = runner.outputs([item for item, _ in batch], plan)
+            for row, (item, wanted) in enumerate(batch):
+                _compare(runner, item, wanted, [each[row : row + 1] for each in given])
+    except FloatingPointError as error:
+        runner.serve_fast(None, message=f"{plan.name} is outside the tolerance of EXACT: {error}")
+        return
     exact_ms, fast_ms = map(min, zip(*times, strict=True))
     if fast_ms > _CLEARLY_FASTER * exact_ms:
         runner.serve_fast(None, message=f"{plan.name} is no faster: {fast_ms:.1f} ms instead of {exact_ms:.1f} ms")
@@ -102,35 +106,33 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
         runner.serve_fast(fast, plan=plan, milliseconds=fast_ms, exact_milliseconds=exact_ms, deviation=1 - least)
 
 
-def _drawn(runner: _OnnxRunner) -> Iterator[Prepared]:
-    return (runner.prepare([picture], runner.default_options()) for picture in drawn_pictures(1, TRIAL_SIZE))
-
-
-def _compared(
-    runner: _OnnxRunner, plan: Plan, item: Prepared, wanted: list[Tensor], given: list[Tensor]
-) -> tuple[float, str]:
-    """Return the least cosine of one image's outputs, and what is wrong with them, if anything."""
-    task, has_sigmoid = runner.name.info.task, runner.name.has_sigmoid
-    has_classes = task in ("classification", "segmentation") and len(runner.categories) > 1
-    least = 1.0
+def _compare(runner: _OnnxRunner, item: Prepared, wanted: Sequence[Tensor], given: Sequence[Tensor]) -> float:
+    """Return the least similarity of one image's outputs. Raises FloatingPointError if they are outside tolerance."""
+    task, has_sigmoid, least = runner.name.info.task, runner.name.has_sigmoid, 1.0
     for index, (one, other) in enumerate(zip(wanted, given, strict=True)):
-        origin, limit = torch.zeros(()), _MIN_VALUE_COSINE
         if task == "detection":  # sorted, since near ties change the order of a detector's rows
-            one, other, origin, limit = one.sort(dim=1).values, other.sort(dim=1).values, one.mean(), MIN_COSINE
-        elif has_classes and index == 0:
-            origin, limit = origin if has_sigmoid else one.mean(dim=1, keepdim=True), MIN_COSINE
-        least = min(least, similarity := cosine(one, other, origin))
-        if similarity < limit:
-            return least, f"cosine {similarity:.5f} (at least {limit})"
-    agreement, enough = 1.0, MIN_PIXELS
+            found = _at_least(MIN_COSINE, similarity(one.sort(dim=1).values, other.sort(dim=1).values, one.mean()))
+        elif one.shape == other.shape and one.equal(one.round()):  # labels, indices or counts
+            found = _at_least(MIN_PIXELS, 1 - int(one.ne(other).sum()) / max(one.numel(), 1), "agreement")
+        elif index == 0 and task in ("classification", "segmentation") and len(runner.categories) > 1:
+            found = _at_least(MIN_COSINE, similarity(one, other, 0.0 if has_sigmoid else one.mean(1, keepdim=True)))
+            _at_least(MIN_PIXELS, (same_signs if has_sigmoid else same_labels)(one, other), "agreement")
+        else:
+            found = _at_least(_MIN_VALUE_COSINE, similarity(one, other, 0.0))
+        least = min(least, found)
     if task == "detection":
-        agreement, enough = same_detections(_found(runner, item, EXACT), _found(runner, item, plan)), MIN_DETECTIONS
-    elif has_classes:
-        agreement = (same_signs if has_sigmoid else same_labels)(wanted[0], given[0])
-    return least, f"agreement {agreement:.3f} (at least {enough})" if agreement < enough else ""
+        _at_least(MIN_DETECTIONS, same_detections(*(_found(runner, item, each) for each in (wanted, given))), "boxes")
+    return least
 
 
-def _found(runner: _OnnxRunner, item: Prepared, plan: Plan) -> dict[str, Tensor]:
-    found = runner.finish(item, runner.forward([item], plan)[0], runner.default_options())
+def _at_least(limit: float, value: float, name: str = "cosine") -> float:
+    if not value >= limit:
+        raise FloatingPointError(f"{name} {value:.5f} (at least {limit})")
+    return value
+
+
+def _found(runner: _OnnxRunner, item: Prepared, outputs: Sequence[Tensor]) -> dict[str, Tensor]:
+    raw = {name: each[0] for name, each in zip(("first", "second"), outputs, strict=False)}
+    found = runner.finish(item, raw, runner.default_options())
     assert isinstance(found, Detections)  # noqa: S101 - it is a detector
     return {name: torch.tensor(getattr(found, name)) for name in ("boxes", "scores", "labels")}

@@ -17,12 +17,13 @@ from zoofleet.models.ops import FrozenBatchNorm2d
 from zoofleet.models.vision_transformer import VisionTransformer
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import Folds, Part, part_of
-from zoofleet.worker.plans.candidates import Rung, compiler
+from zoofleet.worker.plans.candidates import OPENVINO, Rung
 from zoofleet.worker.plans.engines.compiled import CompiledCode
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
 from zoofleet.worker.runtime.cache.loading import make_runner
+from zoofleet.worker.runtime.device.openvino_cpu import installed_version
 
 pytestmark = pytest.mark.slow
 
@@ -74,15 +75,13 @@ def test_a_region_takes_lists_and_any_length_of_what_varies() -> None:
     assert given[0][1].is_contiguous(memory_format=torch.channels_last)
 
 
-@pytest.mark.skipif(compiler() is None, reason="there is no C++ compiler")
-@pytest.mark.timeout(900)  # it compiles for minutes
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method:DeprecationWarning")  # of inductor's own
-def test_a_compiled_detector_equals_exact(tmp_path: Path) -> None:
+@pytest.mark.skipif(not installed_version(), reason="OpenVINO is for x86-64")
+def test_a_detector_in_openvino_is_within_tolerance(tmp_path: Path) -> None:
     """At two sizes, and in batches of several items and of one: `_Builder` compares on both, as for all plans."""
     name = "ssdlite320_mobilenet_v3_large@SHAPES_V1"
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
     builder = _Builder(runner, Request(name, (), "cpu", torch.get_num_threads(), str(tmp_path)))
-    trial = builder.trial(Rung("compiled bfloat16", "bfloat16", ("compiled",)))
+    trial = builder.trial(OPENVINO)
     assert trial.is_valid, trial.message
     assert {part.path for part in trial.parts} == set(region_paths(kind_of(runner.name), runner.module))
     assert all((tmp_path / str(part.package)).is_dir() for part in trial.parts)

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 import numpy as np
 
-__all__ = ["CompiledGraph", "import_openvino", "installed_version"]
+__all__ = ["GROUP", "CompiledGraph", "import_openvino", "installed_version"]
 
 _STREAMS: Final = 2
 """Runs that compute at once if each has one thread. They share the weights."""
 
-_GROUP: Final = 4
+GROUP: Final = 4
 _SMALL_BYTES: Final = 32 << 20
 _SMALL_VALUES: Final = 3 * 256 * 256
 """A graph with weights and images up to these sizes runs that many images at once: MobileNetV3 then takes a quarter
@@ -65,7 +65,7 @@ class CompiledGraph:
         counts = [0]  # any
         if not others and shape[:2] == [0, 3] and all(shape[1:]):
             size = sum(each.get_byte_size() for each in model.get_ops() if each.get_type_name() == "Constant")
-            counts = [_GROUP, 1] if size <= _SMALL_BYTES and math.prod(shape[1:]) <= _SMALL_VALUES else [1]
+            counts = [GROUP, 1] if size <= _SMALL_BYTES and math.prod(shape[1:]) <= _SMALL_VALUES else [1]
         self._compiled: dict[int, tuple[Any, list[Any]]] = {}  # with its idle requests
         for count in counts:
             if count:

@@ -53,34 +53,34 @@ def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
     if not report["has_cuda"]:
         report["fallback"] = "this ONNX Runtime has no CUDA provider; install the extra `gpu`"
         return CpuSession(graph, threads)
+    session, trial = None, np.zeros(settings["trial"], np.float32)
     try:
         session = CudaSession(graph, threads, settings["gpu"], settings["gpu_bytes"], tf32=settings["is_fast"])
-        if session.has_provider and settings["trial"]:
-            _try(session, settings["trial"])  # cuDNN and the kernels load only now
+        if not session.has_provider:
+            report["fallback"] = "the CUDA provider cannot load CUDA or cuDNN"
+            return CpuSession(graph, threads)
+        if trial.ndim:
+            session.run(trial, None)  # cuDNN and the kernels load only now
     except Exception as error:
         if (cause := cause_of(error, is_on_gpu=True)) != "input" and not is_unsupported(error):
             report["cause"] = cause
             raise
-        report["fallback"] = f"the CUDA provider failed: {error}"[:500]
-        return CpuSession(graph, threads)
-    if not session.has_provider:
-        report["fallback"] = "the CUDA provider cannot load CUDA or cuDNN"
-        return CpuSession(graph, threads)
-    if settings["trial"] and settings["measures"]:  # on the CPU: a GPU's free memory changes with its other users
+        on_cpu = CpuSession(graph, threads)
+        if session is None or is_unsupported(error) or _runs(on_cpu, trial):  # or else the model rejects zeros
+            report["fallback"] = f"the CUDA provider failed: {error}"[:500]
+            return on_cpu
+    if trial.ndim and settings["measures"]:  # on the CPU: a GPU's free memory changes with its other users
         on_cpu, process = CpuSession(graph, threads), psutil.Process()
         before = process.memory_info().rss
-        _try(on_cpu, settings["trial"])
+        _runs(on_cpu, trial)
         report["activation_bytes"] = max(process.memory_info().rss - before, 0)
     return session
 
 
-def _try(session: Session, shape: list[int]) -> None:
-    """Run a batch of zeros. It is no error if the model rejects them."""
-    try:
-        session.run(np.zeros(shape, session.dtype), None)
-    except Exception as error:
-        if cause_of(error, is_on_gpu=True) != "input" or is_unsupported(error):
-            raise
+def _runs(session: CpuSession, images: np.ndarray) -> bool:
+    with contextlib.suppress(Exception):
+        return bool(session.run(images.astype(session.dtype), None))
+    return False
 
 
 def _run(session: Session, area: mmap.mmap, request: dict[str, Any]) -> dict[str, Any]:

@@ -30,7 +30,7 @@ _GPU_CAUSES: Final = {
     "device": re.compile(r"\bCU[A-Z_]+ (failure|error)|\bCU[A-Z]+_STATUS_|cudaError|cuDNN is unavailable"),
 }
 _UNSUPPORTED: Final = re.compile(
-    "no kernel image|NOT_IMPLEMENTED|NOT_SUPPORTED|ARCH_MISMATCH|VERSION_MISMATCH|is insufficient|PTX|stub library"
+    "no kernel image|NOT_(IMPLEMENTED|SUPPORTED)|(ARCH|VERSION)_MISMATCH|LOADING_FAILED|is insufficient|PTX|stub lib"
 )
 
 _BYTES_INPUT: Final = """<ir_version: 8, opset_import: ["": 13]>

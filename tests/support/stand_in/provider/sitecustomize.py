@@ -9,7 +9,7 @@ It takes effect in the children of a process that has this folder on its path. F
     faulty      runs of images that are all white fail with a CUDA fault
     busy        no CUDA session can be made
     full        runs of more images than the number in the file cannot allocate
-    no_cudnn    sessions load, and every run fails
+    no_cudnn    sessions load, and every run fails, with the message in the file if it has one
     arena       sessions use ONNX Runtime's real arena, with the limit and strategy of the provider's options
 """
 
@@ -89,7 +89,8 @@ def patch(ort):
                 poisoned.append(True)
                 raise Fail("[ONNXRuntimeError] : 1 : FAIL : CUDA failure 700: an illegal memory access was encountered")
             if has("no_cudnn"):
-                raise Fail("[ONNXRuntimeError] : 9 : NOT_IMPLEMENTED : Conv: cuDNN is unavailable or disabled")
+                message = (STATE / "no_cudnn").read_text() or "NOT_IMPLEMENTED : Conv: cuDNN is unavailable or disabled"
+                raise Fail(f"[ONNXRuntimeError] : 9 : {message}")
             if len(images) > room():
                 raise RuntimeException("[ONNXRuntimeError] : 6 : Failed to allocate memory for requested buffer")
             if options is not None:

@@ -102,7 +102,7 @@ def test_bytes_normalized_in_the_graph_equal_those_normalized_on_the_host(tmp_pa
 
 
 def test_an_unknown_error_that_only_the_gpu_gives_is_not_the_inputs_fault(tmp_path, faults):
-    write_graph(tmp_path / "model", graphs.model("y", "y = Neg(x)"))
+    write_graph(tmp_path / "model", graphs.model("y", "y = Neg(x)", "N, 3, 8, 8"))
     with faults("no_cudnn", "Invalid handle"):
         process = ModelProcess("m", tmp_path / "model", GPU, WorkerConfig(threads=1), (1, 3, 8, 8))
     with contextlib.closing(process):

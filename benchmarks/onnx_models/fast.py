@@ -58,7 +58,7 @@ async def compare(client: AsyncClient, name: str, arguments: argparse.Namespace)
     model, photos = MODELS[name], spread(arguments.photos, arguments.count)
     source = exported(name, arguments) if model.startswith("onnx_") else f"hf://{name.replace('-', '/')}.a1_in1k"
     size = Preprocessing(input_size=384, max_size=640) if name == "detr" else None
-    await client.add_weights(model, source, preprocessing=size)
+    await client.add_weights(model, source, preprocessing=size, verify=size is None)
     task = Detect(model, score_threshold=0.25) if "detector" in model else Classify(model, embed=name == "dinov2")
 
     async def job(precision: Precision, part: list[Path]) -> list[Any]:

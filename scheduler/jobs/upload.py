@@ -287,7 +287,7 @@ class Upload:
             if job.columns and job.output.format == DELTA:  # now they have types
                 await check_output(job, config, rows=False)
             if self._has_shards:  # 0.3 chooses other columns, and knows neither braces nor lists of shards
-                self._spec.feature_level = max(self._spec.feature_level, _SHARD_LEVEL)
+                self._spec.feature_level = max(job.feature_level, _SHARD_LEVEL)
         self._spec.manifest_uri = uri
         self._items_digest = chained("manifest", uri, b"")
 

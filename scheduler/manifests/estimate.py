@@ -65,6 +65,7 @@ class Estimate:
     ) -> None:
         self._storage = storage
         self._spec = job.spec
+        self._table_version = job.table_version
         self._config = config
         self._surveys = surveys
         self._on_change = on_change
@@ -145,7 +146,8 @@ class Estimate:
 
     def _survey(self) -> None:
         uri, cursor, shard = self._spec.manifest_uri, self._cursor, self._shard
-        files = Listing(self._storage, self._spec).files(cursor) if cursor or is_listing(uri) else iter([uri])
+        listing = Listing(self._storage, self._spec, choices=Choices(self._spec, table_version=self._table_version))
+        files = listing.files(cursor) if cursor or is_listing(uri) else iter([uri])
         if shard:
             self._survey_shards(list(islice(files, _MAX_SHARDS)))
         elif is_listing(uri) and not cursor:

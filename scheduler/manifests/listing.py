@@ -6,10 +6,12 @@ import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
-from itertools import chain, dropwhile
+from functools import cached_property
+from itertools import chain, dropwhile, islice
 from typing import Final
 from urllib.parse import unquote
 
+from zoofleet._formats.table_formats import UNCOMMITTED
 from zoofleet._media.braces import expand, has_braces, unquote_braces
 from zoofleet._media.discovery import (
     HEAD_BYTES,
@@ -23,16 +25,18 @@ from zoofleet._media.discovery import (
 )
 from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
 from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
+from zoofleet._serving.manifests.formats.columns import positions
 from zoofleet._serving.manifests.formats.members import Repeats
 from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet._serving.manifests.formats.rows import to_row
 from zoofleet._serving.manifests.shards import Shards
-from zoofleet._serving.manifests.source import ManifestItem, read_parts, to_item
+from zoofleet._serving.manifests.source import ManifestItem, read_parts, require_unique_ids, to_item
 from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
+from zoofleet.scheduler.manifests.tables import DeltaManifest, Tables
 from zoofleet.v1 import jobs_pb2
 
 _NOTHING: Final = "{}"
@@ -47,6 +51,7 @@ class Listing:
     """The items of a job whose manifest is a folder or pattern, chosen by the same rules as on the command line.
 
     The items are those inside shards or lists if the manifest names such files, or if it has no other items.
+    The data files of a Delta table are shards or lists too.
 
     Args:
         storage: lists the files.
@@ -82,7 +87,19 @@ class Listing:
         folders = (job.output.uri, *job.result_folders, *job.skip_done)
         outputs = (self._decoded(uri).rstrip("/") + "/" for uri in folders if uri)
         self._left_out = output_folders(self._decoded(self._root), outputs)
+        self._tables = Tables(storage, self._root)
+        self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
         self.total = ""
+
+    @cached_property
+    def _table(self) -> DeltaManifest | None:
+        version = self._choices.table_version
+        is_table = version is not None or self._tables.is_delta(self._uri)
+        return DeltaManifest(self._storage, self._uri, version) if is_table else None
+
+    def described(self, shard: str) -> str:
+        """Return the URI of a shard that has been listed, as a `TableFile` if it is one. This does not block."""
+        return shard if self._choices.table_version is None or not self._table else next(self._table.files(shard))
 
     def items(
         self, start: int, after: str = "", skipped: str = "", skips: Callable[[str], bool] | None = None
@@ -98,6 +115,9 @@ class Listing:
         Raises:
             ZoofleetError: what `Storage.list` raises, also after some items.
         """
+        if self._table is not None:
+            yield from self._rows(self._table, start)
+            return
         if self.names_shards or self._names_lists:
             yield from self._contents(start)
             return
@@ -166,6 +186,25 @@ class Listing:
             yield from shards.items(uri, is_named=self.names_shards)
         self.total = json.dumps(counts)
 
+    def _rows(self, table: DeltaManifest, start: int) -> Iterator[ManifestItem]:
+        """Yield the items of a Delta table, and keep the job to this version."""
+        has_images = False
+        try:
+            for uri in islice(table.files(), 1):
+                next(read_rows(self._storage, uri, choices=self._choices), None)
+        except EmbeddedImagesError:
+            has_images = True
+        if has_images and "item_id" in positions(table.columns):
+            if self._choices.table_version is None:
+                require_unique_ids(self._storage, table.files())
+        elif has_images and self._is_updated:
+            self._choices.warn(
+                "the table has no item_id column, so an image whose data file is rewritten becomes a new item; add "
+                "that column, or use --prune to remove the earlier result"
+            )
+        self._choices.table_version = table.version
+        yield from self.members() if has_images else self._lists(start)
+
     def _contents(self, start: int) -> Iterator[ManifestItem]:
         """Yield the items inside the manifest's files: those of shards if there are any, otherwise those of lists."""
         is_file = not is_listing(self._uri) and not self._has_braces
@@ -199,12 +238,16 @@ class Listing:
 
     def _parts(self, counts: Counter[str], is_part: Callable[[str], bool], first: str = "") -> Iterator[str]:
         """Yield the manifest's shards or lists from `first` on, and count its other files."""
+        if self._table is not None:
+            yield from self._table.files(first)
+            return
         if self._has_braces or not is_listing(self._uri):
             yield from dropwhile(lambda uri: first and uri != first, self._expanded(self._uri))
             return
         for uri in chain([first] if first else [], self._storage.list(self._uri, first, everything=True)):
             kind = self._kind(uri)
-            if is_part(uri) and kind not in (FileKind.OUTPUT, FileKind.HIDDEN):
+            if is_part(uri) and kind not in (FileKind.OUTPUT, FileKind.HIDDEN, FileKind.UNCOMMITTED):
+                self._tables.require_plain(uri)
                 yield uri
             else:
                 counts[kind] += 1
@@ -223,10 +266,18 @@ class Listing:
         """Yield the files of a brace pattern, which may also be a glob."""
         seen = seen or Repeats()
         for each in expand(pattern) if is_brace_pattern(pattern) else (pattern,):
-            for uri in self._storage.list(each) if is_listing(each) else (each,):
+            for uri in self._matches(each) if is_listing(each) else (each,):
                 progress()
                 if seen.add(location(uri)) > 1:
                     raise InvalidArgumentError(f"{shown(uri)} is named twice; its items would have the same ids")
+                yield uri
+
+    def _matches(self, pattern: str) -> Iterator[str]:
+        root, _ = split_pattern(pattern)
+        tables = Tables(self._storage, root)
+        for uri in self._storage.list(pattern):
+            if not UNCOMMITTED.search(uri, len(root) - 1):
+                tables.require_plain(uri)
                 yield uri
 
     def describe_skipped(self) -> str:
@@ -246,6 +297,8 @@ class Listing:
             return FileKind.OUTPUT
         if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]):
             return FileKind.HIDDEN
+        if "/_" in uri and UNCOMMITTED.search(uri, len(self._root) - 1) and (is_shard(uri) or is_list(uri)):
+            return FileKind.UNCOMMITTED
         if uri.endswith(LINK_MARK):
             return FileKind.LINKED_FOLDER
         if self._is_named:

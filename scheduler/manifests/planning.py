@@ -14,6 +14,7 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet._catalog import ModelName
+from zoofleet._serving.manifests.ranges import shard_of
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._wire.levels import RANGES, level_of
 from zoofleet._wire.names import job_name
@@ -93,7 +94,9 @@ class Choosing(Expansion):
         job = jobs_pb2.Job(name=job_name(self._job.job_id), tenant=spec.tenant, tasks=spec.tasks, output=spec.output)
         job.image_column, job.member_suffix = spec.image_column, spec.member_suffix
         if shard:
-            whole = StagedItem(shard, ranges_pb2.Shard(uri=shard).SerializeToString())
+            listing = self._reader.listing
+            file = listing.described(shard) if listing is not None else shard
+            whole = StagedItem(shard, shard_of(file).SerializeToString())
             (first,) = await in_thread(partial(shard_ranges, self._storage, [whole], [1], 1, ""))
         else:
             plain = [StagedItem(items[0].item_id, items[0].content, items[0].status)]

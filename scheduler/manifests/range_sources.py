@@ -13,7 +13,7 @@ from typing import Final
 from zoofleet._formats.done_items import done_count
 from zoofleet._media.discovery import SHARD_SUFFIXES
 from zoofleet._serving.manifests.formats import Row, location
-from zoofleet._serving.manifests.ranges import MAX_RANGE_BYTES, RangeReader, pack, witness_of
+from zoofleet._serving.manifests.ranges import MAX_RANGE_BYTES, RangeReader, pack, shard_of, witness_of
 from zoofleet._serving.manifests.shards import shard_cursor
 from zoofleet._serving.manifests.source import ManifestItem
 from zoofleet._serving.reading.budget import keep
@@ -104,7 +104,7 @@ class ShardReader(ManifestReader):
         self._listing.total = json.dumps(counts)
 
     def _stage(self, entry: ManifestItem) -> StagedItem:
-        shard = ranges_pb2.Shard(uri=entry.item_id, is_named=self._listing.names_shards)
+        shard = shard_of(entry.item_id, is_named=self._listing.names_shards)
         if self._done:
             self.done_options = self.done_options or json.dumps(done_options(self._spec, self._config))
             names = {location(shard.uri), witness_of(self._storage, shard.uri).name}

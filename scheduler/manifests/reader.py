@@ -35,6 +35,7 @@ from zoofleet.errors import (
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
 from zoofleet.scheduler.manifests.selection import done_items
+from zoofleet.scheduler.manifests.tables import Tables
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns, budget_of, read_within_budget
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -47,6 +48,9 @@ _PARQUET_CHECK_SECONDS: Final = 2.0
 
 _CHECKED_FILES: Final = 8
 
+_TABLE_LEVEL: Final = 5
+"""Older schedulers read a Delta table without its log."""
+
 _UNTYPED_ITEMS: Final = 1000
 """Errors at the start of a job that are held back until a readable shard gives the columns their types."""
 
@@ -58,7 +62,7 @@ PAGE_BYTES: Final = 4 * 1024 * 1024
 
 
 async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerConfig) -> bool:
-    """Look whether a job's manifest can be read, as far as that shows at once, and set its columns' types.
+    """Look whether a job's manifest can be read, as far as that shows at once, and set its columns' types and level.
 
     Returns:
         Whether it seems to have shards or parts, which older schedulers read differently or not at all.
@@ -76,6 +80,9 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
     choices = Choices(job)
 
     def look() -> bool:
+        if uri.endswith("/") and Tables(storage, uri).is_delta(uri):
+            job.feature_level = max(job.feature_level, _TABLE_LEVEL)
+            return True
         if is_listing(uri):
             return any(is_shard(each) or is_list(uri) for each in islice(storage.list(uri), _CHECKED_FILES))
         if is_tar(uri):
@@ -120,7 +127,7 @@ class ManifestReader:
         is_filtered = is_listing(job.spec.manifest_uri) and bool(job.skipped or not job.items)
         has_parts = is_tar(job.spec.manifest_uri) or is_brace_pattern(job.spec.manifest_uri)
         is_filtered |= bool(job.cursor) or (has_parts and not job.items)
-        self.choices = Choices(job.spec, job.warnings)
+        self.choices = Choices(job.spec, job.warnings, job.table_version)
         """The job's options, and what reading has found out."""
         self._new_listing = functools.partial(Listing, storage, job.spec, config.max_item_bytes, self.choices)
         self.listing = self._new_listing() if is_filtered else None

@@ -85,6 +85,7 @@ class JobRecord:
         skipped: `Job.skipped` up to its last item, as JSON; never empty if its items are from a filtered folder.
         cursor: the `StagedItem.cursor` of that item.
         warnings: the notes on unused parts of its manifest.
+        table_version: the version that it reads, if its manifest is a Delta table.
         mode: a value of the enum `Job.Mode`.
         mode_reason: why it has that mode.
         ranges: how far its ranges are; None if it has none.
@@ -116,6 +117,7 @@ class JobRecord:
     skipped: str = ""
     cursor: str = ""
     warnings: tuple[str, ...] = ()
+    table_version: int | None = None
     mode: jobs_pb2.Job.Mode.ValueType = jobs_pb2.Job.MODE_UNSPECIFIED
     mode_reason: str = ""
     ranges: RangeState | None = None
@@ -158,6 +160,7 @@ class JobRecord:
             skipped=fields.get(b"skipped", b"").decode(),
             cursor=fields.get(b"cursor", b"").decode(),
             warnings=tuple(findings.get("warnings", ())),
+            table_version=findings.get("table_version"),
             mode=_MODES.get(fields.get(b"mode"), jobs_pb2.Job.MODE_RANGES),
             mode_reason=fields.get(b"mode:reason", b"").decode(),
             ranges=RangeState.parse(fields),

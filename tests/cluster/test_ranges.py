@@ -7,8 +7,10 @@ import shutil
 from collections import Counter
 from contextlib import closing
 
+import pyarrow as pa
 import pytest
 import redis
+from deltalake import write_deltalake
 from grpc import insecure_channel
 from tests.support.range_cluster import (
     ALWAYS_FAILS,
@@ -20,6 +22,7 @@ from tests.support.range_cluster import (
     image,
     rows_of,
 )
+from tests.support.scheduler.delta_tables import delete_by_vectors
 from tests.support.scheduler.shards import parquet_of, tar_of
 from tests.support.waiting import block_until
 
@@ -223,3 +226,32 @@ def test_pause_cancel_and_a_changed_shard(cluster, tmp_path, redis_server):
         job = client.wait_output(job.name, timeout=120)
         assert isinstance(job.error, DataLossError) and "has changed since the job started" in str(job.error)
     assert not list(tmp_path.rglob("*staged-*"))
+
+
+def test_a_delta_table_gives_its_current_rows_in_both_modes(cluster, tmp_path):
+    numbers = range(10, 70)
+    cells = [{"bytes": image(n, FAILS_ONCE if n == 20 else 8), "path": "a.png"} for n in numbers]
+    for n, cell in zip(numbers, cells, strict=True):
+        (tmp_path / f"{n}.png").write_bytes(cell["bytes"])
+    sources = {"image": cells, "uri": [(tmp_path / f"{n}.png").as_uri() for n in numbers]}
+    cluster.start_schedulers(1, *RANGES)
+    cluster.start_worker("a")
+    with Client(cluster.addresses[0]) as client:
+        for kind, media in sources.items():
+            table, mapped = tmp_path / kind, {"delta.columnMapping.mode": "name"}
+            columns = {"item_id": numbers, kind: media, "odd": [n % 2 for n in numbers]}
+            write_deltalake(table, pa.table(columns), partition_by=["odd"], configuration=mapped)
+            delete_by_vectors(table, lambda n: n % 3 == 0)
+            manifest = Manifest(f"{table.as_uri()}/", columns=["odd"])
+            output = Output(f"{table.as_uri()}-out", OutputFormat.DELTA, prune=True)
+            expected = [(str(n), [n], n % 2) for n in numbers if n % 3]
+            for done in (0, len(expected)):
+                job, rows, _ = run(client, manifest, [Classify(CLASSIFIER)], output)
+                assert (job.mode, job.skipped.get("done", 0)) == (JobMode.RANGES, done)
+                assert sorted((row["item"], row["labels"], row["odd"]) for row in rows) == expected
+            results = client.read_results(client.create_job(manifest, [Classify(CLASSIFIER)]).name, follow=True)
+            assert sorted(each.item_id for each in results) == [item for item, *_ in expected]
+            shutil.rmtree(table)
+            write_deltalake(table, pa.table(columns).slice(0, 2))
+            job, rows, _ = run(client, manifest, [Classify(CLASSIFIER)], output)
+            assert job.mode is JobMode.ITEMS and sorted(row["item"] for row in rows) == ["10", "11"]

@@ -19,7 +19,7 @@ from zoofleet.errors import NotFoundError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import item_parts, keys_in, mask_of, of_models
 from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
 from zoofleet.scheduler.outputs.names import UNREADABLE_MARK, HashSet, Inventory
-from zoofleet.v1 import jobs_pb2
+from zoofleet.scheduler.queue.records import JobRecord
 
 _UNNAMED: Final = np.dtype([("item", f"S{ITEM_DIGITS}"), ("is_gone", np.bool_)])
 
@@ -31,7 +31,7 @@ class Pruner:
     """Compares a table with all that a job names.
 
     Args:
-        spec: the job's spec.
+        job: the job.
         inventory: its items, from a complete listing.
         inputs: the files that its manifest may name.
         folder: the table's folder.
@@ -41,16 +41,16 @@ class Pruner:
         warning: after `gone`, why nothing is pruned; empty if that is not so.
     """
 
-    def __init__(self, spec: jobs_pb2.Job, inventory: Inventory, inputs: Storage, folder: Folder) -> None:
+    def __init__(self, job: JobRecord, inventory: Inventory, inputs: Storage, folder: Folder) -> None:
         self.others, self.warning = 0, ""
         self._inventory = inventory
         self._folder = folder
-        self._spec = spec
+        self._spec = spec = job.spec
         self._named = inventory.to_set()
         self._inputs = inputs
         scopes = list(spec.output.prune_scope)
         self._manifest = "" if scopes else uri_name(spec.manifest_uri)
-        self._is_listing = bool(scopes) or _is_listing(spec.manifest_uri)
+        self._is_listing = bool(scopes) or (_is_listing(spec.manifest_uri) and job.table_version is None)
         if self._is_listing and not scopes:
             root, pattern = split_pattern(spec.manifest_uri)
             scopes = [(folder_uri(inputs.real_path(root)) if root.startswith("file:") else root) + pattern]

@@ -119,7 +119,7 @@ class TableSink:
             return Ending()
         self.table.ensure()
         waiting = _uncommitted(parts)
-        pruner = None if inventory is None else Pruner(self._job.spec, inventory, inputs, self.table.folder)
+        pruner = None if inventory is None else Pruner(self._job, inventory, inputs, self.table.folder)
 
         def plan(snapshot: Snapshot, change: Change) -> None:
             self._merge(snapshot, change, waiting, pruner, is_last=True)

@@ -179,9 +179,11 @@ class Snapshot:
     Attributes:
         version: its number.
         schema: the table's `pyarrow.Schema`.
-        stored: each column as data files have it, as a `pyarrow.Field`. Column mapping gives it another name.
+        is_mapped: whether it uses column mapping, which gives columns other names in data files.
+        stored: each column as data files have it, as a `pyarrow.Field`.
         files: its data files, oldest first.
         partitions: the values of the partition columns, by the name of a data file.
+        vectors: the descriptors of the deletion vectors, by the name of a data file.
         transactions: as in `LogCopy`.
     """
 
@@ -198,15 +200,15 @@ class Snapshot:
             check_readable(self._table)
             self.version = self._table.version()
             self.schema = pa.schema(self._table.schema().to_arrow())
-            is_mapped = self._table.metadata().configuration.get("delta.columnMapping.mode", "none") != "none"
-            self.stored = {each.name: _physical(each) if is_mapped else each for each in self.schema}
+            self.is_mapped = self._table.metadata().configuration.get("delta.columnMapping.mode", "none") != "none"
+            self.stored = {each.name: physical_field(each) if self.is_mapped else each for each in self.schema}
             actions = pa.table(self._table.get_add_actions())
             wanted = ("path", "size_bytes", "num_records", "modification_time", "partition", "deletion_vector")
             actions = actions.select([name for name in wanted if name in actions.column_names])
             added = actions.sort_by([("modification_time", "ascending"), ("path", "ascending")]).to_pylist()
         self.files = [DataFile(unquote(row["path"]), row["size_bytes"], row["num_records"] or 0) for row in added]
         self.partitions = {unquote(row["path"]): row.get("partition") or {} for row in added}
-        self._vectors = {unquote(row["path"]): row["deletion_vector"] for row in added if row.get("deletion_vector")}
+        self.vectors = {unquote(row["path"]): row["deletion_vector"] for row in added if row.get("deletion_vector")}
         for file in self.files:
             if _OUTSIDE.search(file.name):
                 raise InvalidArgumentError(
@@ -215,11 +217,11 @@ class Snapshot:
 
     def check_writable(self) -> None:
         """Raise FailedPreconditionError if Zoofleet cannot update the table."""
-        check_writable(self._table, has_vectors=bool(self._vectors))
+        check_writable(self._table, has_vectors=bool(self.vectors))
 
     def deleted(self, file: DataFile) -> Any:
         """Return which rows of a data file its deletion vector removes, shape (rows,); None if it has none."""
-        if (vector := self._vectors.get(file.name)) is None:
+        if (vector := self.vectors.get(file.name)) is None:
             return None
         with damage(file.name), self._guard.memory("a deletion vector") as charge:
             charge(max(file.rows, 0) + max(vector["sizeInBytes"], 0))
@@ -315,15 +317,15 @@ def _keeping_logs() -> dict[str, Any]:
     return {"post_commithook_properties": PostCommitHookProperties(cleanup_expired_logs=False)}
 
 
-def _physical(field: Any) -> Any:
+def physical_field(field: Any) -> Any:
     """Return a `pyarrow.Field` with the names of column mapping, at every depth."""
     import pyarrow as pa
 
     kind = field.type
     if pa.types.is_struct(kind):
-        kind = pa.struct(map(_physical, kind))
+        kind = pa.struct(map(physical_field, kind))
     elif pa.types.is_map(kind):
-        kind = pa.map_(_physical(kind.key_field), _physical(kind.item_field))
+        kind = pa.map_(physical_field(kind.key_field), physical_field(kind.item_field))
     elif pa.types.is_list(kind):
-        kind = pa.list_(_physical(kind.value_field))
+        kind = pa.list_(physical_field(kind.value_field))
     return pa.field((field.metadata or {}).get(_PHYSICAL_NAME, field.name), kind, field.nullable)

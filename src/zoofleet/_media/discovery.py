@@ -55,6 +55,7 @@ class FileKind(StrEnum):
     OTHER_SUFFIX = "other_suffix"
     UNSUPPORTED = "unsupported"
     HIDDEN = "hidden"
+    UNCOMMITTED = "uncommitted"
     OUTPUT = "output"
     UNPAIRED = "unpaired"
     LINKED_FOLDER = "linked_folder"
@@ -74,6 +75,7 @@ _NOUNS: Final[Mapping[str, str]] = {
     FileKind.OTHER_SUFFIX: "member{s} with another suffix",
     FileKind.UNSUPPORTED: "file{s} of an unsupported type",
     FileKind.HIDDEN: "hidden file{s}",
+    FileKind.UNCOMMITTED: "uncommitted file{s} of a Spark job",
     FileKind.OUTPUT: "file{s} in the output folder",
     FileKind.UNPAIRED: "image{s} without a second frame in the same folder",
     FileKind.LINKED_FOLDER: "linked folder{s}",

@@ -77,10 +77,13 @@ class Shard(message.Message):
     URI_FIELD_NUMBER: builtins.int
     IS_NAMED_FIELD_NUMBER: builtins.int
     DONE_FIELD_NUMBER: builtins.int
+    TABLE_FILE_FIELD_NUMBER: builtins.int
     uri: builtins.str
     """Its URI."""
     is_named: builtins.bool
     """Whether the manifest asks for this type of file. Otherwise, Parquet without images is skipped."""
+    table_file: builtins.bytes
+    """For a data file of a Delta table: the table's columns, the file's partition values and its deletion vector."""
     @builtins.property
     def done(self) -> containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """Its members' results in each earlier output of `Job.skip_done`: JSON Lines in concatenated gzip members."""
@@ -91,10 +94,11 @@ class Shard(message.Message):
         uri: builtins.str = ...,
         is_named: builtins.bool = ...,
         done: abc.Iterable[builtins.bytes] | None = ...,
+        table_file: builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["done", b"done", "is_named", b"is_named", "uri", b"uri"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["done", b"done", "is_named", b"is_named", "table_file", b"table_file", "uri", b"uri"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,13 +44,13 @@ def spec_of(uri, task=None):
     return jobs_pb2.Job(manifest_uri=uri, tasks=[(task or Classify(MODEL)).to_proto()])
 
 
-def reader_of(storage, spec, items=(), **settings):
+def reader_of(storage, spec, items=(), table_version=None, **settings):
     """The reader of a scheduler that takes over a job with these items."""
     job = JobRecord.parse("job", {b"spec": spec.SerializeToString(), b"priority": b"0", b"ttl": b"1000"})
     if items:
         last = items[-1]
         job = replace(job, items=len(items), tail=digest(last), last=last.item_id)
-        job = replace(job, skipped=last.skipped, cursor=last.cursor)
+        job = replace(job, skipped=last.skipped, cursor=last.cursor, table_version=table_version)
     return ManifestReader(storage, job, SchedulerConfig(**settings), Turns())
 
 
@@ -68,9 +68,9 @@ async def finished(reader):
     return reader
 
 
-async def rest_of(storage, spec, items):
+async def rest_of(storage, spec, items, table_version=None):
     """The items and final counts of a scheduler that takes over a job with these items."""
-    reader = await finished(reader_of(storage, spec, items))
+    reader = await finished(reader_of(storage, spec, items, table_version))
     return reader.page, json.loads(reader.skipped or "{}")
 
 
@@ -84,6 +84,7 @@ class Read:
         self.spec.MergeFrom(jobs_pb2.Job(columns=[Column.parse(each).to_proto() for each in columns], **options))
         reader = await finished(reader_of(self.storage, self.spec, **settings or {}))
         self.page, self.skipped = reader.page, json.loads(reader.skipped or "{}")
+        self.table_version = reader.choices.table_version
         self.warnings, self.types = reader.choices.warnings, [each.type for each in reader.choices.columns]
         self.media, self.errors, self.sources = {}, {}, {}
         for staged in reader.page:
@@ -106,4 +107,5 @@ class Read:
         for column, kind in zip(self.spec.columns, self.types, strict=True):
             column.type = Column(column.name, kind).to_proto().type
         for start in range(1, len(self.page) + 1):
-            assert await rest_of(self.storage, self.spec, self.page[:start]) == (self.page[start:], self.skipped)
+            rest = await rest_of(self.storage, self.spec, self.page[:start], self.table_version)
+            assert rest == (self.page[start:], self.skipped)

@@ -20,6 +20,7 @@ from zoofleet._formats.done_items import DoneItems
 from zoofleet._formats.identity import Entry
 from zoofleet._serving.manifests.formats import is_tar, location
 from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.table_rows import TableFile
 from zoofleet._serving.manifests.identities import Identities
 from zoofleet._serving.manifests.selection import Selection
 from zoofleet._serving.manifests.shards import Shards, shard_cursor
@@ -84,6 +85,15 @@ class RangeItem(NamedTuple):
         return self.message().SerializeToString() if self.is_embedded else self.stored
 
 
+def shard_of(uri: str, *, is_named: bool = False) -> ranges_pb2.Shard:
+    """Return the message for a shard's URI, which may be a `TableFile`."""
+    return ranges_pb2.Shard(uri=uri, is_named=is_named, table_file=getattr(uri, "description", b""))
+
+
+def _uri_of(shard: ranges_pb2.Shard) -> str:
+    return TableFile(shard.uri, shard.table_file) if shard.table_file else shard.uri
+
+
 def pack(items: Sequence[RangeItem | StagedItem], shard: str = "") -> ranges_pb2.Range:
     """Return a range of items. They must be `RangeItem`s of `shard` if that is given."""
     packed = ranges_pb2.RangeItems(
@@ -94,7 +104,7 @@ def pack(items: Sequence[RangeItem | StagedItem], shard: str = "") -> ranges_pb2
     if members := [item for item in items if isinstance(item, RangeItem)] if shard else []:
         packed.positions.extend(item.position for item in members)
         packed.offsets.extend(item.offset for item in members)
-    shards = [ranges_pb2.Shard(uri=shard)] if shard else []
+    shards = [shard_of(shard)] if shard else []
     return ranges_pb2.Range(shards=shards, items=zlib.compress(packed.SerializeToString(), 1), item_count=len(items))
 
 
@@ -254,7 +264,7 @@ class RangeReader:
             reader.damaged = self._damaged
             selection = Selection(self._storage, partial(self._done_in, shard))
             selection.counts = self._skipped
-            entries = reader.items(shard.uri, is_named=shard.is_named)
+            entries = reader.items(uri := _uri_of(shard), is_named=shard.is_named)
             if resumed:
                 if (last := next(entries, None)) is None or _place_of(number, last) != resumed:
                     raise _changed(shard.uri)
@@ -266,7 +276,7 @@ class RangeReader:
                 place = _place_of(number, entry)
                 if selection.keeps(entry) and (member := entry.member) is not None:
                     staged = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
-                    item = RangeItem(entry.item_id, staged.data, staged.status, shard.uri, member.position)
+                    item = RangeItem(entry.item_id, staged.data, staged.status, uri, member.position)
                     if staged.data and not member.link and isinstance(member.content, bytes):
                         source = staged.data[-staged.source_bytes :]
                         item = item._replace(stored=source, offset=member.offset, content=member.content)
@@ -283,7 +293,7 @@ class RangeReader:
             packed = ranges_pb2.RangeItems.FromString(zlib.decompress(self._range.items))
         except (zlib.error, DecodeError):
             raise InvalidArgumentError("the range's items are not compressed RangeItems", "range.items") from None
-        shard = self._range.shards[0].uri if self._range.shards else ""
+        shard = _uri_of(self._range.shards[0]) if self._range.shards else ""
         selection, statuses = Selection(self._storage), dict(packed.statuses)
         with ExitStack() as stack:
             members = _Members(stack, self._storage, shard, lambda at: self._shards(shard, at, Counter()))

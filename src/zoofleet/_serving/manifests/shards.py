@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from zoofleet._media.discovery import FileKind
@@ -13,6 +14,7 @@ from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
 from zoofleet._serving.manifests.formats.embedded import NoImagesError, read_embedded
 from zoofleet._serving.manifests.formats.members import Member
 from zoofleet._serving.manifests.formats.rows import to_row
+from zoofleet._serving.manifests.formats.table_rows import TableFile, TableRows, table_root
 from zoofleet._serving.manifests.formats.tar import read_tar
 from zoofleet._serving.manifests.identities import Identities
 from zoofleet._serving.manifests.source import ManifestItem, to_item
@@ -81,7 +83,8 @@ class Shards:
             FailedPreconditionError: pyarrow is not installed.
         """
         source, _ = self._identities.of(location(uri))
-        for member in self._members(uri, is_named=is_named):
+        folder = table_root(uri) or uri[: location(uri).rfind("/") + 1]
+        for member in self._members(uri, is_named=is_named or isinstance(uri, TableFile)):
             content = member.content
             if isinstance(content, FileKind):
                 self._counts[content] += 1
@@ -92,7 +95,7 @@ class Shards:
             if refusal is not None and not isinstance(content, ZoofleetError):
                 item = refusal
             elif member.link:
-                row = to_row(member.position, member.link, uri[: location(uri).rfind("/") + 1])
+                row = to_row(member.position, member.link, folder)
                 linked = to_item(row._replace(columns=columns))
                 item, uris = linked.item, linked.uris
             elif isinstance(content, bytes):
@@ -103,7 +106,7 @@ class Shards:
             else:
                 item = self._noted(uri, content) if isinstance(content, DataLossError) else content
             cursor = shard_cursor(uri, member.position, self.damaged)
-            item_id = shortened(location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
+            item_id = shortened(member.given_id or location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
             yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns, member)
 
     def _encoded(self, member: Member) -> tuple[bytes, InvalidArgumentError | None]:
@@ -127,7 +130,8 @@ class Shards:
                 if is_tar(uri):
                     yield from read_tar(file, start, self._max_item_bytes, self._choices)
                 else:
-                    yield from read_embedded(file, start, self._max_item_bytes, self._choices)
+                    opened = partial(TableRows, self._storage, uri, self._choices.names)
+                    yield from read_embedded(file, start, self._max_item_bytes, self._choices, opened)
             except NoImagesError as error:
                 yield Member(0, "", InvalidArgumentError(f"{shown(uri)}: {error}") if is_named else FileKind.SIDECAR)
             except ChoiceError as error:

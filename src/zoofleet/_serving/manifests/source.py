@@ -17,15 +17,17 @@ from zoofleet._media.discovery import SHARD_SUFFIXES
 from zoofleet._serving.manifests.formats import Row, is_listing, is_shard, location, read_rows, shortened
 from zoofleet._serving.manifests.formats.choices import Choices
 from zoofleet._serving.manifests.formats.members import Member
-from zoofleet._serving.manifests.formats.rows import to_row
+from zoofleet._serving.manifests.formats.rows import id_text, to_row
+from zoofleet._serving.manifests.formats.table_rows import TableFile, TableRows
 from zoofleet._serving.reading.budget import keep
+from zoofleet._serving.reading.parquet_file import UnreadableError
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import redacted
+from zoofleet._serving.storage.uris import redacted, shown
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
-__all__ = ["ManifestItem", "ShardListError", "read_manifest", "read_parts", "to_item"]
+__all__ = ["ManifestItem", "ShardListError", "read_manifest", "read_parts", "require_unique_ids", "to_item"]
 
 _BLOCK_ITEMS: Final = 8192
 _BLOCK_BYTES: Final = 4 * 1024 * 1024
@@ -127,7 +129,7 @@ def read_parts(
             name = unquote(name) if uri.startswith("file:") else name
             firsts.append(before := line)
             names.append(name)
-            folder = name[: name.rfind("/") + 1]
+            folder = "" if isinstance(uri, TableFile) else name[: name.rfind("/") + 1]
             for row in read_rows(storage, uri, choices=choices):
                 line = before + row.line
                 if row.error is not None:
@@ -140,6 +142,21 @@ def read_parts(
                     yield row._replace(line=line)
 
     return _unique_items(rows(), start, place)
+
+
+def require_unique_ids(storage: Storage, files: Iterable[TableFile]) -> None:
+    """Raise InvalidArgumentError unless a table's ids are valid and unique. Workers each see only some of them."""
+    ids = _Ids()
+    for uri in files:
+        with storage.open(uri) as file, suppress(UnreadableError):  # damage becomes the error of its rows
+            table = TableRows(storage, uri, (), file)
+            for _, _, columns in table.read([table.id_column]):
+                try:
+                    texts = [] if isinstance(columns, ZoofleetError) else list(filter(None, map(id_text, columns[0])))
+                    for position in ids.add(texts, [1] * len(texts)):
+                        raise ValueError(f"item_id {redacted(texts[position])!r} is used twice; accepted: unique ids")
+                except ValueError as error:
+                    raise InvalidArgumentError(f"{shown(uri)}: {error}") from None
 
 
 def _is_relative_path(row: Row, manifest: str) -> bool:

@@ -81,13 +81,15 @@ def _describe(table: Any) -> None:
             features = dict(json.loads(text)["info"]["features"])
     leaves = (table.schema.column(place).path for place in range(len(table.schema)))
     paths = {match[1]: leaf for leaf in leaves if (match := _PATH_LEAF.fullmatch(leaf))}
-    columns = [
-        (each.name, _media_kind(each.type), _column_type(each.type), paths.get(each.name, ""))
-        for each in table.schema_arrow
-    ]
+    columns = [(*described(each), paths.get(each.name, "")) for each in table.schema_arrow]
     if len(pickle.dumps(columns)) > _BATCH_BYTES:
         raise ValueError(f"its schema has more than {_BATCH_BYTES} bytes")
     _send("done", columns, features, table.metadata.num_rows)
+
+
+def described(field: Any) -> tuple[str, str, str]:
+    """Return the first three fields of the `ParquetColumn` of a `pyarrow.Field`."""
+    return field.name, _media_kind(field.type), _column_type(field.type)
 
 
 def _media_kind(kind: Any) -> str:
@@ -174,7 +176,7 @@ def _decode(
             else:
                 columns = dict(zip(batch.schema.names, batch.slice(max(start - row, 0)).columns, strict=True))
                 arrays = columns.values() if len(names) == 1 else map(columns.__getitem__, names)  # one may be a leaf
-                own += _send_rows(max(row, start), list(map(_values, arrays)), max_bytes)
+                own += _send_rows(max(row, start), list(map(python_values, arrays)), max_bytes)
             row += len(batch)
             if row >= stop:
                 _send("done")
@@ -192,7 +194,8 @@ def _decode(
     _send("done")
 
 
-def _values(array: Any) -> list[Any]:
+def python_values(array: Any) -> list[Any]:
+    """Return the values of an Arrow array."""
     import pyarrow as pa
 
     if pa.types.is_timestamp(array.type):  # as UTC, and without nanoseconds, which only pandas can hold

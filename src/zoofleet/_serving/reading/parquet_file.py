@@ -130,6 +130,7 @@ class ParquetFile:
         *,
         batch_rows: int = 8192,
         max_bytes: int = DEFAULT_MAX_ITEM_BYTES,
+        schema: Any = None,
     ) -> Iterator[Rows]:
         """Yield the rows from `start` on. A damaged or oversized row group costs only its own unread rows.
 
@@ -139,12 +140,12 @@ class ParquetFile:
             stop: the row from which on none is needed.
             batch_rows: the maximum rows that are decoded at once.
             max_bytes: the size of an item above which a row is not read.
+            schema: a `pyarrow.Schema` to cast the rows to. Each block is then a single value, an Arrow stream.
         """
         # A row may have several images, so smaller limits are left to the caller.
         row_bytes = max(max_bytes, DEFAULT_MAX_ITEM_BYTES) + _BLOCK_BYTES
-        return self._read(
-            names, start, stop, batch_rows, row_bytes, VALUES, lambda size: item_too_large(size, max_bytes)
-        )
+        form = VALUES if schema is None else schema
+        return self._read(names, start, stop, batch_rows, row_bytes, form, lambda size: item_too_large(size, max_bytes))
 
     def batches(self, schema: Any, batch_rows: int) -> Iterator[Any]:
         """Yield all rows as `pyarrow.RecordBatch`es that have a few MiB or one row.

@@ -17,6 +17,7 @@ from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
 from zoofleet._serving.manifests.formats.json_files import looks_like_json, read_json, settle_types
 from zoofleet._serving.manifests.formats.parquet import read_parquet
 from zoofleet._serving.manifests.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
+from zoofleet._serving.manifests.formats.table_rows import TableRows, partitions_of, table_root
 from zoofleet._serving.manifests.formats.tables import looks_like_table, read_table
 from zoofleet._serving.manifests.formats.text import decode, parse_lines
 from zoofleet._serving.storage.uris import redacted, shown
@@ -85,9 +86,10 @@ def read_rows(
         choices.require_none("a video", columns=True, image=True, suffix=True)
         yield to_row(1, uri, "")
         return
+    folder = table_root(uri).removesuffix("/") or folder
     with storage.open(uri) as file:
         try:
-            entries = _entries(file, suffix, choices)
+            entries = _entries(storage, uri, file, suffix, choices)
             choices.require_none("a list of items", suffix=True)
             if choices.columns:
                 yield from (with_columns(to_row(line, value, f"{folder}/"), value, choices) for line, value in entries)
@@ -98,7 +100,7 @@ def read_rows(
             raise kind(f"manifest {shown(uri)}: {redacted(str(error))}") from None
 
 
-def _entries(file: BinaryIO, suffix: str, choices: Choices) -> Entries:
+def _entries(storage: Storage, uri: str, file: BinaryIO, suffix: str, choices: Choices) -> Entries:
     """Choose the parser by the file's suffix, or by its content if the suffix names no format."""
     magic = file.read(5)
     file.seek(0)
@@ -106,18 +108,21 @@ def _entries(file: BinaryIO, suffix: str, choices: Choices) -> Entries:
     if magic.startswith(b"\x1f\x8b"):
         file = cast(BinaryIO, gzip.GzipFile(fileobj=file))
     if suffix == ".parquet" or magic == b"PAR1\x15":
-        return read_parquet(file, choices)
+        return read_parquet(file, choices, partial(TableRows, storage, uri, choices.names))
+    partitions = partitions_of(uri, choices.names)
     head, rest = decode(file, suffix)
     blocks = chain([head], rest)
     if suffix in _JSON_SUFFIXES or looks_like_json(head):
-        read = partial(read_json, head, choices=choices, prefer_lines=suffix in _JSON_SUFFIXES[1:])
+        read = partial(
+            read_json, head, choices=choices, partitions=partitions, prefer_lines=suffix in _JSON_SUFFIXES[1:]
+        )
         if not choices.is_typed:  # JSON has no schema, so this takes a pass of its own
             settle_types(read(blocks), choices)
             file.seek(0)
             blocks = chain([head], decode(file, suffix)[1])
         return read(blocks)
     if suffix in _TABLE_SUFFIXES or looks_like_table(head):
-        return read_table(blocks, choices, prefer_tabs=suffix == ".tsv")
+        return read_table(blocks, choices, partitions, prefer_tabs=suffix == ".tsv")
     choices.require_none("a text file of URIs", columns=True, image=True)
     return parse_lines(blocks, _unquoted)
 

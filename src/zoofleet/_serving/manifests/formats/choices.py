@@ -33,6 +33,7 @@ class Choices:
     Args:
         job: the job's spec; None for no options.
         warnings: those of the schedulers that have read the manifest before.
+        table_version: the version of a Delta table that they have read.
 
     Attributes:
         wanted: the kind of the files that are items.
@@ -40,12 +41,15 @@ class Choices:
         suffixes: the suffixes of the tar members that are items, in lower case; empty for all.
         columns: the pass-through columns.
         warnings: notes on unused parts of the manifest.
+        table_version: the version that the job reads; None unless its manifest is known to be a Delta table.
 
     Raises:
         InvalidArgumentError: an option is malformed.
     """
 
-    def __init__(self, job: jobs_pb2.Job | None = None, warnings: Iterable[str] = ()) -> None:
+    def __init__(
+        self, job: jobs_pb2.Job | None = None, warnings: Iterable[str] = (), table_version: int | None = None
+    ) -> None:
         job = job or jobs_pb2.Job()
         takes_videos = any(task.HasField("video") or task.HasField("classify_clip") for task in job.tasks)
         self.wanted = FileKind.VIDEO if takes_videos else FileKind.IMAGE
@@ -53,6 +57,7 @@ class Choices:
         self.suffixes = [each.strip(" .").lower() for each in job.member_suffix.split(",") if job.member_suffix]
         self.columns = [Column.from_proto(each) for each in job.columns]
         self.warnings = list(warnings)
+        self.table_version = table_version
         names = self.names
         if len(names) > _MAX_COLUMNS or len(set(names)) < len(names):
             raise InvalidArgumentError(f"columns are {listed(names)}; accepted: up to {_MAX_COLUMNS} different names")
@@ -77,9 +82,11 @@ class Choices:
 
     @property
     def findings(self) -> str:
-        """The types and warnings as `JobRecord` parses them; empty if there are none."""
+        """The types, warnings and version as `JobRecord` parses them; empty if there are none."""
         types = [column.to_proto().type for column in self.columns]
-        return json.dumps({"types": types, "warnings": self.warnings}) if any(types) or self.warnings else ""
+        version = {} if self.table_version is None else {"table_version": self.table_version}
+        found = {"types": types, "warnings": self.warnings, **version}
+        return json.dumps(found) if any(types) or self.warnings or version else ""
 
     def warn(self, text: str) -> None:
         """Add a warning unless the job has it."""

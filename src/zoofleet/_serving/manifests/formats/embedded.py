@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO, Final
 
 from zoofleet._media.discovery import HEAD_BYTES, FileKind, kind_of
 from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices, listed, position_of
 from zoofleet._serving.manifests.formats.columns import positions
 from zoofleet._serving.manifests.formats.members import Member, Repeats
+from zoofleet._serving.manifests.formats.rows import id_text
+from zoofleet._serving.manifests.formats.table_rows import TableRows
 from zoofleet._serving.reading.parquet_file import ParquetColumn, ParquetFile, UnreadableError
 from zoofleet.errors import DataLossError, InvalidArgumentError, ZoofleetError
 
@@ -94,7 +96,13 @@ def passed_columns(table: ParquetFile, choices: Choices) -> list[str]:
     return [column.name for column in columns]
 
 
-def read_embedded(file: BinaryIO, start: int, max_bytes: int, choices: Choices) -> Iterator[Member]:
+def read_embedded(
+    file: BinaryIO,
+    start: int,
+    max_bytes: int,
+    choices: Choices,
+    opened: Callable[[BinaryIO], ParquetFile] = ParquetFile,
+) -> Iterator[Member]:
     """Yield the images from position `start` on. A damaged row group costs only its own unread rows.
 
     Raises:
@@ -104,7 +112,7 @@ def read_embedded(file: BinaryIO, start: int, max_bytes: int, choices: Choices) 
         ZoofleetError: the storage has failed, or the decoder keeps dying. Damage is not raised, but yielded.
     """
     try:
-        table = ParquetFile(file)
+        table = opened(file)
     except UnreadableError as error:
         yield Member(0, "", DataLossError(f"all rows are unreadable: {error}"))
         return
@@ -114,7 +122,8 @@ def read_embedded(file: BinaryIO, start: int, max_bytes: int, choices: Choices) 
             "binary or a struct with 'bytes'"
         )
     choices.require_none("a Parquet shard", suffix=True)
-    names = [column, *passed_columns(table, choices)]
+    is_delta, id_column = (table.is_delta, table.id_column) if isinstance(table, TableRows) else (False, "")
+    names = [column, *passed_columns(table, choices), *filter(None, [id_column])]
     start_row, repeats = start // ROW_POSITIONS, Repeats()
     if start_row and (leaf := next(each.path_leaf for each in table.columns if each.name == column)):
         _count_paths(table, leaf, start_row, repeats)
@@ -124,9 +133,17 @@ def read_embedded(file: BinaryIO, start: int, max_bytes: int, choices: Choices) 
             yield Member(first * ROW_POSITIONS, f"#{first}", lost)
             continue
         for row, (value, *values) in enumerate(zip(*columns, strict=True), first):
+            given_id = id_text(values.pop()) if id_column else ""
             for member in _members(row, value, values):
-                copies = repeats.add(member.name) if member.name else 1
-                if member.position >= start:
+                copies = repeats.add(member.name) if member.name and not is_delta else 1
+                if member.position < start:
+                    continue
+                if given_id:
+                    place = member.item_id.partition("/")[0]
+                    yield member._replace(name=place, given_id=given_id + place.removeprefix(f"#{row}"))
+                elif is_delta:  # its files never change, so the row identifies the image
+                    yield member._replace(name="")
+                else:
                     yield member if copies == 1 else member._replace(name=f"#{copies}{member.name}")
 
 

@@ -11,6 +11,7 @@ from typing import Final
 from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices, common_type, listed, type_of
 from zoofleet._serving.manifests.formats.columns import positions
 from zoofleet._serving.manifests.formats.rows import Entries, FormatError, short
+from zoofleet._serving.manifests.formats.table_rows import Partitions
 from zoofleet._serving.manifests.formats.text import MAX_LINE, parse_lines
 
 _DECODER: Final = json.JSONDecoder()
@@ -24,19 +25,22 @@ def looks_like_json(head: str) -> bool:
     return _START.match(head) is not None
 
 
-def read_json(head: str, blocks: Iterator[str], choices: Choices, *, prefer_lines: bool) -> Entries:
+def read_json(
+    head: str, blocks: Iterator[str], choices: Choices, partitions: Partitions, *, prefer_lines: bool
+) -> Entries:
     """Yield the lines of JSON Lines, or the elements of an array, numbered by their position.
 
     Args:
         head: the first of the blocks.
         blocks: the whole text.
         choices: the job's options.
+        partitions: the values of pass-through columns that an entry lacks.
         prefer_lines: whether a file with a single line is JSON Lines if it can be, so that two URIs are a pair.
 
     Raises:
         FormatError: a document is malformed or is not a list of items. In JSON Lines, only the line is an error.
     """
-    fields = partial(_chosen_fields, choices.image_column, choices.names) if choices.is_set else _fields
+    fields = partial(_chosen_fields, choices.image_column, choices.names, partitions) if choices.is_set else _fields
     if _is_document(head.strip(), prefer_lines=prefer_lines):
         return enumerate(map(fields, _Document(blocks).values(choices.image_column)), 1)
     return parse_lines(blocks, partial(_parse_line, fields))
@@ -85,10 +89,11 @@ def _parse_line(fields: Callable[[object], object], text: str) -> object:
     return fields(value)
 
 
-def _chosen_fields(uri_key: str, keys: Sequence[str], value: object) -> object:
+def _chosen_fields(uri_key: str, keys: Sequence[str], partitions: Partitions, value: object) -> object:
     """Return `_fields`, with the URI from `uri_key`, if given, and the values of the pass-through columns."""
     fields = _fields(value)
     if isinstance(value, dict) and isinstance(fields, dict):
+        value = {**partitions, **value} if partitions else value
         fields |= {"columns": [value.get(key) for key in keys], "present": [key in value for key in keys]}
         if uri_key:
             fields["uri"] = value.get(uri_key)

@@ -26,6 +26,7 @@ class Member(NamedTuple):
         link: the path or URI of media that are not embedded, in place of `content`.
         values: its value of each pass-through column, or a ValueError that says why it cannot be read.
         offset: where its bytes start in an uncompressed tar file; otherwise 0.
+        given_id: the item's whole id, if a Delta table has a column of them.
     """
 
     position: int
@@ -35,6 +36,7 @@ class Member(NamedTuple):
     link: str = ""
     values: Sequence[object] = ()
     offset: int = 0
+    given_id: str = ""
 
 
 class Repeats:

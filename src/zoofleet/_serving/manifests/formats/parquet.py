@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import BinaryIO
 
 from zoofleet._serving.manifests.formats.choices import Choices, field_positions
@@ -16,7 +17,7 @@ class EmbeddedImagesError(InvalidArgumentError):
     """The file is not a list but a dataset shard, which `read_embedded` reads."""
 
 
-def read_parquet(file: BinaryIO, choices: Choices) -> Entries:
+def read_parquet(file: BinaryIO, choices: Choices, opened: Callable[[BinaryIO], ParquetFile]) -> Entries:
     """Yield the rows of a Parquet file, reading only the columns that items need.
 
     Raises:
@@ -26,7 +27,7 @@ def read_parquet(file: BinaryIO, choices: Choices) -> Entries:
         FailedPreconditionError: pyarrow is not installed.
     """
     try:
-        table = ParquetFile(file)
+        table = opened(file)
     except UnreadableError as error:
         raise FormatError(f"not a valid Parquet file: {error}") from None
     if image_column(table, choices):

@@ -67,7 +67,7 @@ def to_row(line: int, value: object, folder: str) -> Row:
             texts: Sequence[str] = (text,)
         else:
             texts = _texts(text, given.get("uri2"))
-        item_id = _item_id(given.get("item_id")) or shortened(" ".join(texts), MAX_ITEM_ID_BYTES)
+        item_id = id_text(given.get("item_id")) or shortened(" ".join(texts), MAX_ITEM_ID_BYTES)
         if item_id.startswith("line ") and item_id[5:].isdecimal():
             raise ValueError(f"item_id is {item_id!r}, which is reserved for lines with errors")
         uris = [text if "://" in text else _joined(folder, text) for text in texts]
@@ -114,8 +114,8 @@ def _uri(text: object) -> str:
     raise ValueError(f"uri is {short(text)}, {_SAVE_AS_UTF8}")
 
 
-def _item_id(value: object) -> str:
-    """Return an id as text; empty if there is none."""
+def id_text(value: object) -> str:
+    """Return an id as text; empty if there is none. Raises ValueError if it is invalid."""
     if value is None or (isinstance(value, float) and math.isnan(value)):
         return ""
     # pandas stores an integer column that has gaps as floats.

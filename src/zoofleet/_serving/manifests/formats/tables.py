@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from zoofleet._serving.manifests.formats.choices import Choices, field_positions, position_of
 from zoofleet._serving.manifests.formats.columns import EXPECTED, match_columns, normalized
 from zoofleet._serving.manifests.formats.rows import Entries, FormatError, short
+from zoofleet._serving.manifests.formats.table_rows import Partitions, lacking
 from zoofleet._serving.manifests.formats.text import MAX_LINE, split_lines
 
 _Line = tuple[int, str]
@@ -49,12 +50,13 @@ def looks_like_table(head: str) -> bool:
     return len(header.names) > 1 or (header.line == 1 and _is_explicit(header.names))
 
 
-def read_table(blocks: Iterable[str], choices: Choices, *, prefer_tabs: bool) -> Entries:
+def read_table(blocks: Iterable[str], choices: Choices, partitions: Partitions, *, prefer_tabs: bool) -> Entries:
     """Yield the records below the header, numbered by their first line.
 
     Args:
         blocks: the text.
         choices: the job's options.
+        partitions: the values of pass-through columns that the header lacks.
         prefer_tabs: whether a header with a single column is tab-separated rather than comma-separated.
 
     Raises:
@@ -69,7 +71,9 @@ def read_table(blocks: Iterable[str], choices: Choices, *, prefer_tabs: bool) ->
         size += len(line[1])
     header = _find_header(top, choices.image_column, prefer_tabs=prefer_tabs)
     if header is not None:
-        yield from _Table(header, chain(top[header.line :], lines), choices).entries()
+        yield from _Table(
+            header, chain(top[header.line :], lines), choices, lacking(partitions, header.names)
+        ).entries()
     elif first := next(((number, text) for number, text in chain(top, lines) if text.strip()), None):
         expected = f"the column {choices.image_column!r} (--image-column)" if choices.image_column else EXPECTED
         raise FormatError(f"line {first[0]} is {short(first[1])}; accepted: a header with {expected}")
@@ -114,14 +118,20 @@ def _split(line: str, delimiter: str) -> list[str]:
     return [field[2] if field[1] is None else field[1].replace('""', '"') for field in fields]
 
 
+def _is_quoted(value: str, line: str) -> bool:
+    """Return whether a record that starts with this line has a value in quotes."""
+    return "\n" in value or '"' + value.replace('"', '""') + '"' in line
+
+
 class _Table:
     """Reads records. A quote that would swallow other rows is taken as text."""
 
-    def __init__(self, header: _Header, lines: Iterator[_Line], choices: Choices) -> None:
+    def __init__(self, header: _Header, lines: Iterator[_Line], choices: Choices, partitions: Partitions) -> None:
         self._delimiter = header.delimiter
         self._names = header.names
         self._columns = field_positions(header.names, choices)
-        self._passed = [position_of(name, header.names, "--column") for name in choices.names]
+        self._passed = [position_of(name, [*header.names, *partitions], "--column") for name in choices.names]
+        self._constants = list(partitions.values())
         choices.settle()
         self._lines = lines
         self._unread: deque[_Line] = deque()
@@ -138,14 +148,14 @@ class _Table:
                 record = self._quoted(line) if '"' in line[1] else line[1].split(self._delimiter)
                 cells = list(map(str.strip, record))
                 if any(cells) and cells != self._names:
-                    yield line[0], self._values(cells)
+                    yield line[0], self._values(cells, record, line[1])
             except ValueError as error:
                 yield line[0], ValueError(f"{short(line[1])} cannot be read: {error}")
 
     def _next(self) -> _Line | None:
         return self._unread.popleft() if self._unread else next(self._lines, None)
 
-    def _values(self, cells: Sequence[str]) -> dict[str, object]:
+    def _values(self, cells: Sequence[str], record: Sequence[str], line: str) -> dict[str, object]:
         width = len(self._names)
         if not self._are_leading and any(cells[width:]):
             raise ValueError(
@@ -153,7 +163,11 @@ class _Table:
             )
         values: dict[str, object] = {field: cells[at] for field, at in self._columns.items() if at < len(cells)}
         if self._passed:
-            values["columns"] = [cells[at] if at < len(cells) else None for at in self._passed]
+            kept = cells
+            if '"' in line and cells != record:  # spaces within quotes are part of the value
+                kept = [raw if _is_quoted(raw, line) else cell for cell, raw in zip(cells, record, strict=True)]
+            row = [*kept[:width], *[None] * (width - len(kept)), *self._constants]
+            values["columns"] = [row[at] for at in self._passed]
         return values
 
     def _quoted(self, first: _Line) -> list[str]:

@@ -53,7 +53,14 @@ def test_class_names_come_from_the_metadata(tmp_path):
         assert "by name" in dataset.class_matching and "without a label are ignored: 1" in dataset.notes[0]
     assert sent(open_dataset(MODEL, tmp_path, limit=2))[0] == [(0, 3), (2, 7)]
     parquet(tmp_path / "data" / "train-00000-of-00001.parquet", label=[0])
-    with pytest.raises(InvalidArgumentError, match="has shards of the splits test, train"):
+    for wanted, expected in {None: ("test", 3), "train": ("train", 1)}.items():
+        dataset = open_dataset(MODEL, tmp_path, split=wanted)
+        assert (dataset.split, len(dataset.samples)) == expected
+    with pytest.raises(InvalidArgumentError, match="no split 'val'; accepted: test, train, all"):
+        open_dataset(MODEL, tmp_path, split="val")
+    (tmp_path / "_delta_log").mkdir()
+    (tmp_path / "_delta_log" / f"{0:020}.json").touch()
+    with pytest.raises(InvalidArgumentError, match="is a Delta table"):
         open_dataset(MODEL, tmp_path)
 
 

@@ -35,7 +35,7 @@ def evaluate(
         ),
     ],
     images: Annotated[
-        Path, typer.Argument(metavar="IMAGES", help="A folder of images or clips, or labeled tar or Parquet shards.")
+        Path, typer.Argument(metavar="IMAGES", help="A folder of images or clips, a dataset's root, or labeled shards.")
     ],
     annotations: Annotated[
         Path | None,
@@ -43,6 +43,14 @@ def evaluate(
             callback=local_path,
             help="Detection: a COCO JSON file, or a folder of YOLO or Pascal VOC files. Segmentation: a folder of "
             "label maps. Flow: a folder of flows.",
+            rich_help_panel=_DATASET,
+        ),
+    ] = None,
+    split: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The split to score, such as test, or all. By default, the dataset's validation split.",
             rich_help_panel=_DATASET,
         ),
     ] = None,
@@ -130,6 +138,7 @@ def evaluate(
         images,
         annotations,
         limit=limit,
+        split=split,
         class_order=class_order,
         annotation_format=annotation_format,
         categories=categories,
@@ -252,6 +261,7 @@ def _number(value: float, *, sign: bool = False) -> str:
 
 def _summary(evaluation: Evaluation) -> str:
     of = evaluation.images + (f", {evaluation.annotations}" if evaluation.annotations else "")
+    of += f", split {evaluation.split}" if evaluation.split else ""
     counted = evaluation.item_count - len(evaluation.failures)
     failed = f", {len(evaluation.failures)} failed" if evaluation.failures else ""
     return (

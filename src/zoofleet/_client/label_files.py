@@ -74,7 +74,7 @@ def read_labels(source: Categories) -> Labels:
 def _read(path: Path) -> Labels:
     text, suffix = _text(path), path.suffix.lower()
     if suffix in (".yaml", ".yml") or _YAML.search(text):
-        return _labels(_yaml(path, text))
+        return _labels(parse_yaml(path, text))
     literal = _LITERAL.fullmatch(text)
     if literal or suffix == ".json":
         return _labels(_literal(path, literal[1] if literal else text))
@@ -127,7 +127,8 @@ def _literal(path: Path, text: str) -> Any:
         raise InvalidArgumentError(f"{path} is not valid JSON: {error}", "categories") from None
 
 
-def _yaml(path: Path, text: str) -> Any:
+def parse_yaml(path: Path, text: str) -> Any:
+    """Parse the text of a YAML file, with all scalars as text. Raises InvalidArgumentError."""
     import yaml
 
     class Loader(yaml.BaseLoader):

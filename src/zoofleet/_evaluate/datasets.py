@@ -24,6 +24,7 @@ from zoofleet._evaluate.flow_files import require_png_reader
 from zoofleet._evaluate.matching import ClassOrder, categories_of, finder, match_classifier
 from zoofleet._evaluate.metrics import EndPointError, MeanIou, Metric, Sample, TopK
 from zoofleet._evaluate.shards import find_shards, read_labeled
+from zoofleet._evaluate.splits import Split, find_split, select
 from zoofleet._media.discovery import FileKind, discover, frame_pairs, is_hidden
 from zoofleet._values.tasks import Classify, ClassifyClip, Detect, EstimateFlow, Segment, Task
 from zoofleet._values.weights import CustomWeights, described
@@ -50,6 +51,7 @@ class Dataset:
         new_metric: makes an empty metric for these items.
         notes: sentences on what does not count.
         class_matching: a sentence on how the classes are matched to the model's.
+        split: the name of the split that the items belong to. Empty if they are all in `images`.
     """
 
     task: Task
@@ -59,6 +61,7 @@ class Dataset:
     new_metric: Callable[[], Metric]
     notes: tuple[str, ...] = ()
     class_matching: str = ""
+    split: str = ""
 
     @property
     def model(self) -> ModelName:
@@ -104,16 +107,17 @@ def open_dataset(
     label_column: str | None = None,
     image_column: str | None = None,
     member_suffix: str | None = None,
+    split: str | None = None,
     **options: Any,
 ) -> Dataset:
     """Find the items of a dataset, and check its annotations. docs/evaluate.md describes the layouts.
 
     Args:
         model: a name such as `resnet50@IMAGENET1K_V2`, or custom weights from `Client.get_weights`.
-        images: the folder of images or clips. For classification, it has a folder per class, or is a labeled tar or
-            Parquet shard, a pattern of shards or a folder of them.
+        images: the folder of images or clips, or a dataset's root or `data.yaml`. For classification, it has a folder
+            per class, or is a labeled tar or Parquet shard, a pattern of shards or a folder of them.
         annotations: for detection, a COCO JSON file, or a folder of YOLO or Pascal VOC files. For segmentation, a
-            folder of label maps. For optical flow, a folder of flows. None for classification.
+            folder of label maps. For optical flow, a folder of flows. None for classification or a root.
         limit: number of items to measure, evenly spread over the dataset. None for all.
         class_order: how classes are matched to the model's: `name`, `text`, `number` or `index`. None to infer it.
         annotation_format: `coco`, `yolo` or `voc`, for a folder that has several.
@@ -121,6 +125,7 @@ def open_dataset(
         label_column: the Parquet column or tar member suffix of the labels. None to detect it.
         image_column: the Parquet column of the images. None to detect it.
         member_suffix: the suffix of the tar members that are the images. None if each sample has one image.
+        split: the split to measure, such as `test`, or `all`. None for the validation split, if the dataset has one.
         **options: options of the model's task, such as `precision` or `num_flow_updates`. None leaves one unset.
 
     Raises:
@@ -142,12 +147,16 @@ def open_dataset(
         raise InvalidArgumentError(f"limit is {limit}; accepted: 1 or more")
     if layout.annotations is None and source is not None:
         raise InvalidArgumentError(f"{name} is a classifier: its labels come from folder names, not from {source}")
-    shards = find_shards(images, layout.shards_of) if layout.shards_of else []
+    shards, shard_split = find_shards(images, layout.shards_of, split) if layout.shards_of else ([], "")
     if shards:
         shard_options = ("class_order", "label_column", "image_column", "member_suffix")
         layout = replace(layout, read=partial(_read_shards, shards, layout.shards_of), options=shard_options)
-    elif not images.is_dir():
-        raise InvalidArgumentError(f"{str(images)!r} is not a folder, or a shard for a classifier")
+        part = Split(images, None, shard_split, images if shard_split else None)
+    elif images.is_dir() or (layout.names_files and images.suffix.lower() in (".yaml", ".yml")):
+        part = find_split(images, source, split, kind_of(name))
+    else:
+        raise InvalidArgumentError(f"{str(images)!r} is not a folder, a data.yaml, or a shard for a classifier")
+    images, source = part.images, part.annotations
     if layout.annotations is not None and source is None:
         raise InvalidArgumentError(f"{name} needs annotations: {layout.annotations}")
     request = _Request(
@@ -167,11 +176,13 @@ def open_dataset(
     for option in sorted((given - set(layout.options)) | (options.keys() - {field.name for field in fields(task)})):
         raise InvalidArgumentError(f"--{option.replace('_', '-')} does not apply to {name} on {images}", option)
     found = layout.read(request)
-    samples = _spread(found.samples, limit)
+    selected, split, split_notes = select(part, found.samples, split)
+    samples = _spread(selected, limit)
     if layout.names_files:
         _require_files(samples, images, source)
-    notes = (*found.notes, *_skipped(images, [request.annotations, *found.files], found.samples))
-    return Dataset(replace(task, **options), images, source, samples, found.new_metric, notes, found.class_matching)
+    notes = (*split_notes, *found.notes, *_skipped(images, [request.annotations, *found.files], found.samples))
+    task = replace(task, **options)
+    return Dataset(task, images, source, samples, found.new_metric, notes, found.class_matching, split)
 
 
 def _choice(kind: type[_Choice], option: str, value: str | None) -> _Choice | None:

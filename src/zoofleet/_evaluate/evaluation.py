@@ -55,6 +55,7 @@ class Evaluation:
         worst: up to 12 items with the worst results, the worst first.
         score_threshold: for detection, the threshold with the best F1. `worst` and the classes' `precision` and
             `recall` are measured at it.
+        split: the split that was scored, such as `val`. Empty if the images were taken as given.
     """
 
     model: str
@@ -75,6 +76,7 @@ class Evaluation:
     curves: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
     worst: tuple[Mistake, ...] = ()
     score_threshold: float | None = None
+    split: str = ""
 
     def to_json(self) -> str:
         """Return a JSON text. Its format is stable: later versions add fields and change none.
@@ -93,8 +95,8 @@ class Evaluation:
               "duration_s": 812.4
             }
 
-        Values that were not measured are null. `class_matching`, `confusion`, `curves`, `worst` and `score_threshold`
-        follow unless they are empty.
+        Values that were not measured are null. `split`, `class_matching`, `confusion`, `curves`, `worst` and
+        `score_threshold` follow unless they are empty.
         """
         record: dict[str, object] = {
             "model": self.model,
@@ -110,6 +112,7 @@ class Evaluation:
             "duration_s": round(self.duration, 3),
         }
         details = {
+            "split": self.split,
             "class_matching": self.class_matching,
             "confusion": {name: dict(row) for name, row in self.confusion.items()},
             "curves": dict(self.curves),
@@ -155,6 +158,7 @@ class Evaluation:
                     Mistake(_typed(row["item"], str), _typed(row["summary"], str)) for row in record.get("worst", ())
                 ),
                 score_threshold=float(record["score_threshold"]) if "score_threshold" in record else None,
+                split=_typed(record.get("split", ""), str),
             )
         except OSError as error:
             raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from None

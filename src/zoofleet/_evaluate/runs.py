@@ -82,6 +82,7 @@ def evaluate(client: Client, dataset: Dataset, on_progress: Callable[[Progress],
         curves=scores.curves,
         worst=scores.worst,
         score_threshold=scores.score_threshold,
+        split=dataset.split,
     )
 
 

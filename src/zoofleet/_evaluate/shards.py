@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import glob
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from zoofleet._evaluate.details import Media, Shard, ShardImage
 from zoofleet._evaluate.files import listed
+from zoofleet._evaluate.splits import SPLIT_NAME, choose
+from zoofleet._formats.table_formats import UNCOMMITTED, table_format
 from zoofleet._media.braces import expand, has_braces
 from zoofleet._media.discovery import TAR_SUFFIXES, FileKind, describe, discover, kind_of
 from zoofleet._portable import slashed
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 
 _MAX_BYTES: Final = 1 << 28
 _LABEL_NAMES: Final = ("label", "labels", "cls", "class", "class_name", "class_id", "target", "category")
-_SPLIT: Final = re.compile(r"(?<![a-z])(train|validation|valid|val|test)(?![a-z])")
 
 
 @dataclass(slots=True)
@@ -44,28 +44,33 @@ class LabeledShards:
     notes: list[str] = field(default_factory=list)
 
 
-def find_shards(images: Path, wanted: FileKind) -> list[Path]:
-    """Return the shards that a file, a pattern or a folder without class folders stands for. Empty if it has none.
+def find_shards(images: Path, wanted: FileKind, split: str | None) -> tuple[list[Path], str]:
+    """Return the shards that a file, a pattern or a folder without class folders stands for, and their split, if any.
 
     Raises:
-        InvalidArgumentError: a folder has shards of several splits.
+        InvalidArgumentError: none has the split, or they are the data files of a table.
     """
-    if not images.is_dir():
+    shards = []
+    if is_folder := images.is_dir():
+        for name, kind in discover([str(images)]).left.items():
+            if kind is wanted and Path(name).parent != images:
+                return [], ""
+            if kind is FileKind.SHARD and not UNCOMMITTED.search(f"/{slashed(Path(name).relative_to(images))}"):
+                shards.append(Path(name))
+    else:
         names = expand(str(images)) if has_braces(str(images)) and not images.exists() else [str(images)]
         patterns = [name for name in names if kind_of(name) is FileKind.SHARD or glob.has_magic(name)]
-        return [Path(path) for path in discover(patterns).left if kind_of(path) is FileKind.SHARD]
-    shards = []
-    for name, kind in discover([str(images)]).left.items():
-        if kind is wanted and Path(name).parent != images:
-            return []
-        shards += [Path(name)] if kind is FileKind.SHARD else []
-    splits = {found[1] for path in shards if (found := _SPLIT.search(str(path.relative_to(images)).lower()))}
-    if len(splits) > 1:
-        raise InvalidArgumentError(
-            f"{images} has shards of the splits {listed(sorted(splits))}; choose one with a pattern such as "
-            f"'{shards[-1].parent}/*{shards[-1].suffix}' or 'data/test-*'"
-        )
-    return shards
+        shards = [Path(path) for path in discover(patterns).left if kind_of(path) is FileKind.SHARD]
+    for folder in {folder for path in shards if not _is_tar(path) and path != images for folder in path.parents}:
+        if table := table_format(lambda name, folder=folder: map(slashed, folder.glob(f"{name}/*"))):  # type: ignore[misc]
+            raise InvalidArgumentError(f"{folder} is {table}, whose files may hold deleted rows; export it as Parquet")
+    places = (SPLIT_NAME.search(slashed(path.relative_to(images)) if is_folder else path.name) for path in shards)
+    splits = [found[1].lower() if found else "" for found in places]
+    names = sorted(set(splits) - {""})
+    has_choice = shards and (split is not None or (is_folder and len(names) > 1))
+    if not has_choice or (split := choose(names, split, images)) is None:
+        return shards, ""
+    return [path for path, name in zip(shards, splits, strict=True) if name == split], split
 
 
 def read_labeled(shards: Sequence[Shard], label_column: str | None) -> LabeledShards:

@@ -24,7 +24,7 @@ def read_voc(files: Sequence[Path], root: Path, images: Path) -> CocoFile:
     listing: list[CocoImage] = []
     names: dict[str, int] = {}
     annotations: list[dict[str, Any]] = []
-    unpaired, difficult, rotated = [], [], []
+    unpaired, difficult, rotated, swapped = [], [], [], []
     for file in files:
         tree = _parse(file)
         if (image := _image(file, root, _text(tree, "filename"), images, stems)) is None:
@@ -35,7 +35,9 @@ def read_voc(files: Sequence[Path], root: Path, images: Path) -> CocoFile:
         at, size = len(listing), size_of([_text(tree, "size/height"), _text(tree, "size/width")])
         listing.append(CocoImage(at, image.relative_to(images).as_posix(), size, str(at)))
         for element in tree.iter("object"):
-            name, box = _object(file, element)
+            name, (x0, y0, x1, y1) = _object(file, element)
+            box = [min(x0, x1), min(y0, y1), abs(x1 - x0), abs(y1 - y0)]
+            swapped += [file] * (x1 < x0 or y1 < y0)
             is_difficult = _text(element, "difficult").lower() in ("1", "true")
             difficult += [file] * is_difficult
             rotated += [file] * any(
@@ -51,6 +53,7 @@ def read_voc(files: Sequence[Path], root: Path, images: Path) -> CocoFile:
     counts = {
         "Pascal VOC files without an image are ignored": unpaired,
         "Objects marked as difficult are ignored": difficult,
+        "xmax or ymax is below xmin or ymin, and may be a size. The corners of these boxes were swapped": swapped,
         "The rotation of boxes is ignored": rotated,
     }
     return CocoFile(
@@ -87,16 +90,16 @@ def _image(file: Path, root: Path, written: str, images: Path, stems: Mapping[st
 
 
 def _object(file: Path, element: ET.Element) -> tuple[str, list[float]]:
-    """Return an object's class, and its box as x, y, width and height."""
+    """Return an object's class, and its xmin, ymin, xmax and ymax."""
     name = _text(element, "name")
     written = [_text(element, f"bndbox/{side}") for side in ("xmin", "ymin", "xmax", "ymax")]
-    x0, y0, x1, y1 = corners = list(map(_number, written))
+    corners = list(map(_number, written))
     if not name or not all(map(math.isfinite, corners)):
         raise InvalidArgumentError(
             f"{file} has an object with the name {name[:80]!r} and the box {written!s:.80}; accepted: a name, and a "
             "bndbox with the numbers xmin, ymin, xmax and ymax"
         )
-    return name, [min(x0, x1), min(y0, y1), abs(x1 - x0), abs(y1 - y0)]
+    return name, corners
 
 
 def _text(element: ET.Element, path: str) -> str:

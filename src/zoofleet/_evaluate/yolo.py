@@ -55,7 +55,8 @@ def read_yolo(
     paired: dict[Path, Path] = {}
     unpaired = []
     for file in files:
-        if not (found := images_of(file, root, stems)):
+        mirrored = root / re.sub(r"^(.*/)?labels/", r"\1images/", file.relative_to(root).as_posix())
+        if not (found := images_of(file, root, stems) or images_of(mirrored, root, stems)):
             unpaired.append(file)
         elif (other := paired.setdefault(only(found), file)) != file:
             raise InvalidArgumentError(f"{other} and {file} are both labels of {found[0]}")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import unquote
 
-from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.sources import quoted
 from zoofleet.errors import NotFoundError
+
+if TYPE_CHECKING:
+    from zoofleet._serving.storage.storage import Storage
 
 
 class FolderFiles:

@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
-from typing import Any, BinaryIO, Final, Self
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
 from urllib.parse import unquote
 
 from zoofleet._formats.deletion_vectors import deleted_rows
@@ -17,9 +17,11 @@ from zoofleet._serving.reading.budget import keep
 from zoofleet._serving.reading.parquet_child import described, python_values
 from zoofleet._serving.reading.parquet_file import ParquetColumn, ParquetFile, Rows
 from zoofleet._serving.storage.folder_files import FolderFiles
-from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import shown
 from zoofleet.errors import ZoofleetError
+
+if TYPE_CHECKING:
+    from zoofleet._serving.storage.storage import Storage
 
 Partitions = Mapping[str, str | None]
 

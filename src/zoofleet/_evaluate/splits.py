@@ -1,0 +1,228 @@
+"""Finds a dataset's validation split, or another one, and the images and annotations under its root."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zoofleet._client.label_files import parse_yaml
+from zoofleet._evaluate.files import files_with, listed, locate, read_text
+from zoofleet._evaluate.metrics import Sample
+from zoofleet._media.sources import IMAGE_SUFFIXES
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.errors import InvalidArgumentError
+
+ALL: Final = "all"
+
+SPLIT_NAME: Final = re.compile(r"(?i)(?<![a-z])(train(?:ing)?|val(?:id|idation)?|test(?:ing)?)(\d{4})?(?![a-z])")
+
+_IMAGE_FOLDERS: Final = ("images", "JPEGImages")
+_ANNOTATION_FOLDERS: Final = {
+    TaskKind.DETECT: ("labels", "Annotations", "annotations"),
+    TaskKind.SEGMENT: ("SegmentationClass", "annotations", "masks", "labels"),
+}
+_YAML: Final = (".yaml", ".yml")
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """The part of a dataset that is evaluated.
+
+    Attributes:
+        images: the folder that has its images, and perhaps others.
+        annotations: the annotations of that folder.
+        name: the split's name; empty if the images are taken as given.
+        origin: the file or folder that defines it.
+        members: the `key_of` each of its images; None for all in `images`.
+    """
+
+    images: Path
+    annotations: Path | None
+    name: str = ""
+    origin: Path | None = None
+    members: frozenset[str] | None = None
+
+
+def key_of(image: Path) -> str:
+    """Return what identifies an image in a list, which may lack suffixes and may reach its folder through a link."""
+    return str(image.parent.resolve() / (image.stem if image.suffix.lower() in IMAGE_SUFFIXES else image.name))
+
+
+def choose(names: Sequence[str], wanted: str | None, where: Path) -> str | None:
+    """Return the split to evaluate: the wanted one, or else the validation split, or else the test split.
+
+    Raises:
+        InvalidArgumentError: there is no split of the wanted name.
+    """
+
+    def kind(name: str) -> str:
+        return name.lower()[:3] if SPLIT_NAME.fullmatch(name) else name
+
+    if wanted == ALL or wanted in names:
+        return None if wanted == ALL else wanted
+    defaults = ["val", "tes"] if "tra" in map(kind, names) else ["val"]
+    kinds = defaults if wanted is None else [kind(wanted)] * wanted.isalpha()
+    found = next((name for each in kinds for name in sorted(names) if kind(name) == each), None)
+    if found is None and wanted is not None:
+        raise InvalidArgumentError(
+            f"{where} has no split {wanted[:80]!r}; accepted: {', '.join([*sorted(names), ALL])[:500]}", "split"
+        )
+    return found
+
+
+def find_split(images: Path, annotations: Path | None, wanted: str | None, task: TaskKind) -> Split:
+    """Return the split to evaluate. `images` is a folder of images, a dataset's root, or its YAML file.
+
+    Raises:
+        InvalidArgumentError: the wanted split does not exist, or the dataset's YAML file is malformed.
+    """
+    if is_yaml := not images.is_dir():
+        config: Path | None = images
+        annotations, images = annotations or images, _base(images)
+    root, names = images, _ANNOTATION_FOLDERS.get(task, ())
+    given = [root, annotations] if annotations else [root]
+    places = [*given, *(Path(os.path.normpath(each / "..")) for each in given if not _subfolder(each, names))]
+    has_classes = task in (TaskKind.CLASSIFY, TaskKind.CLASSIFY_CLIP)
+    is_coco = annotations is not None and annotations.suffix.lower() == ".json"
+    if not is_yaml:
+        config = next(_configs(annotations, places), None) if task is TaskKind.DETECT and not is_coco else None
+    if inner := _subfolder(root, names):
+        if annotations is None or (task is TaskKind.SEGMENT and annotations.resolve() == root.resolve()):
+            annotations = inner if task is TaskKind.SEGMENT else root
+        images = root if is_coco else _subfolder(root, _IMAGE_FOLDERS) or root
+    elif task is TaskKind.SEGMENT and annotations is not None:
+        annotations = _subfolder(annotations, names[:1]) or annotations
+    if config is not None:
+        splits = _declared(config)
+    elif is_coco and _has_images(annotations, images):
+        splits = {}
+    else:
+        splits = (_lists(places, task) if names and not is_coco else {}) | _folders(images, has_classes=has_classes)
+    if annotations is None and splits and task is TaskKind.DETECT:
+        annotations = root
+    named = SPLIT_NAME.search(annotations.stem) if annotations and is_coco and splits else None
+    if (name := choose(list(splits), wanted or (named[0] if named else None), config or root)) is None:
+        return Split(images, annotations)
+    entries = splits[name]
+    if len(entries) == 1 and entries[0].is_dir() and (is_yaml or root.resolve() in entries[0].resolve().parents):
+        images = _subfolder(entries[0], _IMAGE_FOLDERS[:1] if names else ()) or entries[0]
+        return Split(images, annotations and _of_split(annotations, entries[0].name, task), name, entries[0])
+    members = frozenset(key_of(path) for entry in entries for path in _members(entry, images))
+    return Split(images, annotations, name, entries[0] if len(entries) == 1 else config, members)
+
+
+def select(split: Split, samples: Sequence[Sample], wanted: str | None) -> tuple[Sequence[Sample], str, list[str]]:
+    """Return the samples in a split, its name, and notes on the choice. If a default split has none, return all.
+
+    Raises:
+        InvalidArgumentError: the wanted split has none.
+    """
+    what = f"the split {split.name!r} ({split.origin})"
+    if split.members is None:
+        return samples, split.name, [f"Scored {what}; choose another with --split."] if split.origin else []
+    keys = [key_of(one.media) if isinstance(one.media, Path) else "" for one in samples]
+    kept = [one for one, key in zip(samples, keys, strict=True) if key in split.members]
+    if not kept:
+        if wanted is not None:
+            raise InvalidArgumentError(f"no annotated image in {split.images} belongs to {what}", "split")
+        return samples, "", [f"Scored all images in {split.images}, because none belongs to {what}."]
+    notes = [f"Scored {what}: {len(kept)} of {len(samples)} images; choose another with --split."]
+    notes = notes if len(kept) < len(samples) else []
+    if lacking := sorted(split.members.difference(keys)):
+        notes.append(f"Images of {what} that are missing or not annotated: {len(lacking)}, such as {lacking[0]}.")
+    return kept, split.name, notes
+
+
+def _subfolder(folder: Path, names: Sequence[str]) -> Path | None:
+    return next((folder / name for name in names if (folder / name).is_dir()), None)
+
+
+def _configs(annotations: Path | None, places: Sequence[Path]) -> Iterator[Path]:
+    """Yield Ultralytics' YAML files, best first."""
+    found = [annotations] if annotations and annotations.suffix.lower() in _YAML else []
+    for place in places if not found else ():
+        found += sorted(place.glob("[!.]*.y*ml"), key=lambda path: (path.stem not in ("data", "dataset"), path))
+    for path in found:
+        if len(set(re.findall(r"(?m)^(names|train|val\w*|test) *:", text := read_text(path)))) > 1 and "names" in text:
+            yield path
+
+
+def _settings(config: Path) -> Mapping[str, Any]:
+    content = parse_yaml(config, read_text(config))
+    return content if isinstance(content, dict) else {}
+
+
+def _base(config: Path) -> Path:
+    """Return the folder at which a YAML file's paths start. Its `path` is often that of another machine."""
+    path = config.parent / str(_settings(config).get("path") or "")
+    return Path(os.path.normpath(path)) if os.path.isdir(path) else config.parent  # noqa: PTH112 - never raises
+
+
+def _declared(config: Path) -> dict[str, list[Path]]:
+    """Return the folders and lists of each split in a YAML file."""
+
+    def place(entry: str) -> Path:
+        parts = [part for part in entry.replace("\\", "/").split("/") if part not in ("", "..")]
+        tails = (config.parent.joinpath(*parts[start:]) for start in range(len(parts)))
+        # Roboflow writes `../valid/images` for a folder next to the file.
+        found = [*tails, base / entry] if entry.startswith("..") else [base / entry, *tails]
+        return next(filter(os.path.exists, found), base / entry)
+
+    base = _base(config)
+    return {
+        name: [place(str(entry)) for entry in (value if isinstance(value, list) else [value])]
+        for name, value in _settings(config).items()
+        if value and value not in ("null", "~") and (SPLIT_NAME.fullmatch(name) or name == "minival")
+    }
+
+
+def _lists(places: Sequence[Path], task: TaskKind) -> dict[str, list[Path]]:
+    """Return the lists of Pascal VOC's `ImageSets`, or those of Darknet and of Ultralytics' `autosplit`."""
+    for place in places:
+        sets = place / "ImageSets" / ("Main" if task is TaskKind.DETECT else "Segmentation")
+        found = {path.stem: [path] for path in sets.glob("[!.]*.txt") if not re.search("_(train|val|test)", path.stem)}
+        loose = ((path.stem.removeprefix("autosplit_"), path) for path in place.glob("*.txt"))
+        if found := found or {name: [path] for name, path in loose if SPLIT_NAME.fullmatch(name)}:
+            return found
+    return {}
+
+
+def _folders(images: Path, *, has_classes: bool) -> dict[str, list[Path]]:
+    """Return the subfolders that are named as splits. A class may be named `train` too, but has no subfolders."""
+    found = [path for path in images.iterdir() if SPLIT_NAME.fullmatch(path.name) and path.is_dir()]
+    return {path.name: [path] for path in found if not has_classes or any(each.is_dir() for each in path.iterdir())}
+
+
+def _has_images(coco: Path | None, images: Path) -> bool:
+    """Return whether a COCO file's paths start at a folder, as far as the first one shows."""
+    first = re.search(r'"file_name"\s*:\s*"([^"]*)"', read_text(coco)) if coco and coco.is_file() else None
+    return first is None or os.path.isfile(images / locate(first[1], images, shorten=True))  # noqa: PTH113
+
+
+def _of_split(annotations: Path, name: str, task: TaskKind) -> Path:
+    """Return the part of the annotations that belongs to a split's folder. Detection finds most layouts itself."""
+    if task is not TaskKind.DETECT:
+        return _subfolder(annotations, [name]) or annotations
+    files = sorted(path for folder in (annotations, annotations / "annotations") for path in folder.glob("*.json"))
+    named = [path for path in files if (found := SPLIT_NAME.search(path.stem)) and found[0][:3] == name[:3]]
+    named = [path for path in named if name in path.stem] or named
+    named = [path for path in named if path.name.startswith("instances")] or named
+    if len(named) > 1:
+        raise InvalidArgumentError(f"the split {name!r} has the files {listed(named)}; choose one with --annotations")
+    return named[0] if named else annotations
+
+
+def _members(entry: Path, images: Path) -> Iterator[Path]:
+    """Yield the images in a folder or a list. Pascal VOC lists names without suffixes."""
+    if entry.is_dir():
+        yield from files_with(entry, *IMAGE_SUFFIXES)
+    for line in filter(None, map(str.strip, read_text(entry).splitlines())) if entry.is_file() else ():
+        if not line.lower().endswith(tuple(IMAGE_SUFFIXES)):
+            yield images / line
+            continue
+        found = (folder / locate(line, folder, shorten=True) for folder in (entry.parent, images))
+        yield next(filter(os.path.isfile, [entry.parent / line, *found]), images / line)

@@ -98,7 +98,7 @@ class SkippedUploads:
                     f"bytes and a version of at most {_MAX_VERSION_BYTES}"
                 )
         elif item.media and not is_segment and (self._spec.skip_done or self._spec.HasField("output")):
-            name, source.version = identity_of(item)
+            name, source.version = identity_of(item, "" if item_id == str(position) else item_id)
             source.name = name[: _MAX_NAME_BYTES // 4]
         own_id = span_of(item_id)[0] if is_segment else item_id
         if source.name and own_id == str(position) and not source.HasField("by_source"):

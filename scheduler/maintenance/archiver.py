@@ -126,9 +126,15 @@ class Archive:
             Redis has lost data or got another folder meanwhile.
         """
         tenant, most = job.spec.tenant, self._config.max_tenant_blob_bytes
-        archived, stored = await self._store.call_many(
-            [("HGET", keys.job(job.job_id), "archived"), ("HGET", keys.BLOB_BYTES, tenant)]
+        (archived, held), entries, stored = await self._store.call_many(
+            [
+                ("HMGET", keys.job(job.job_id), "archived", "result_bytes"),
+                ("XLEN", f"{keys.job(job.job_id)}:results"),
+                ("HGET", keys.BLOB_BYTES, tenant),
+            ]
         )
+        if entries < _SEGMENT_RESULTS and int(held or 0) < _SEGMENT_BYTES:  # one entry may stand for a range's step
+            return False
         results = await self._queue.read_held(job, int(archived or 0), _SEGMENT_RESULTS, _SEGMENT_BYTES)
         size = sum(len(result.data) for result in results)
         if len(results) < _SEGMENT_RESULTS and size < _SEGMENT_BYTES:

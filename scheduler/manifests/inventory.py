@@ -9,6 +9,7 @@ from typing import Final
 from google.rpc import status_pb2
 
 from zoofleet._serving.storage.storage import Storage
+from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.config import SchedulerConfig
@@ -45,7 +46,7 @@ async def named_items(
                 if error is not None and not isinstance(error, ItemTooLargeError):
                     if skips_errors:
                         continue
-                    raise DataLossError(f"{reader.uri}: {error}")
+                    raise DataLossError(f"{reader.uri}: {error} (item {redacted(item.item_id)!r})")
                 yield item.item_id, item.source
             reader.drop(len(reader.page))
     finally:

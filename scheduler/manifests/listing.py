@@ -6,6 +6,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from itertools import chain, dropwhile, islice
 from typing import Final
@@ -26,11 +27,14 @@ from zoofleet._media.discovery import (
 from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
 from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
 from zoofleet._serving.manifests.formats.columns import positions
+from zoofleet._serving.manifests.formats.embedded import passed_columns
 from zoofleet._serving.manifests.formats.members import Repeats
 from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
 from zoofleet._serving.manifests.formats.rows import to_row
+from zoofleet._serving.manifests.formats.table_rows import TableRows
 from zoofleet._serving.manifests.shards import Shards
 from zoofleet._serving.manifests.source import ManifestItem, read_parts, require_unique_ids, to_item
+from zoofleet._serving.reading.parquet_file import UnreadableError
 from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import LINK_MARK, redacted, shown, split_pattern
@@ -180,6 +184,7 @@ class Listing:
             raise InvalidArgumentError(
                 "shards cannot be used for optical flow or for the frames of videos; extract them and submit the folder"
             )
+        self._find_types(self.shards(Counter(), "", is_listed=is_listed))
         counts: Counter[str] = Counter(json.loads(skipped or _NOTHING))
         shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor)
         for uri in self.shards(counts, shards.first, is_listed=is_listed):
@@ -232,9 +237,26 @@ class Listing:
     def _lists(self, start: int) -> Iterator[ManifestItem]:
         counts: Counter[str] = Counter()
         is_part = is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri)
+        self._find_types(self._parts(Counter(), is_part))
         for entry in read_parts(self._storage, self._parts(counts, is_part), self._root, start, self._choices):
             yield ManifestItem(entry.item_id, entry.content, _NOTHING, _LISTS_CURSOR, entry.uris, entry.columns)
         self.total = json.dumps(counts)
+
+    def _find_types(self, parts: Iterator[str]) -> None:
+        """Give each pass-through column the type of the first part that has values. Reading reports any errors."""
+        choices, is_found = self._choices, False
+        while not choices.is_typed and (uri := next(parts, None)) and not is_tar(uri):
+            if self._storage.is_web(uri):  # it would be downloaded twice
+                break
+            with suppress(InvalidArgumentError, NotFoundError, PermissionDeniedError, UnreadableError):
+                if is_shard(uri):
+                    with self._storage.open(uri) as file:
+                        passed_columns(TableRows(self._storage, uri, choices.names, file), choices)
+                else:
+                    next(read_rows(self._storage, uri, choices=choices), None)
+                is_found = True
+        if is_found:
+            choices.settle()
 
     def _parts(self, counts: Counter[str], is_part: Callable[[str], bool], first: str = "") -> Iterator[str]:
         """Yield the manifest's shards or lists from `first` on, and count its other files."""

@@ -37,6 +37,8 @@ def cluster(*listed):
 def test_only_a_job_without_errors_is_green():
     states = [job_state(job("a", "STATE_SUCCEEDED", committed_count=3, error_count=count)) for count in (0, 1, 3)]
     assert states == ["[green]succeeded[/]", "[yellow]succeeded[/]", "[red]all failed[/]"]
+    rerun = job("a", "STATE_SUCCEEDED", committed_count=3, error_count=3, skipped={"done": 97})
+    assert job_state(rerun) == "[yellow]succeeded[/]"
 
 
 def test_a_job_is_found_by_a_prefix_of_its_id(monkeypatch):

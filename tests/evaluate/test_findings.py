@@ -130,7 +130,7 @@ def test_label_maps_without_objects(tmp_path, names, truth, miou, note):
 
 @pytest.mark.slow
 def test_plots_of_many_classes_with_odd_names_and_a_missing_image(tmp_path):
-    names = ("猫", "$x^$", "_a", "long " * 30, *map(str, range(36)))
+    names = ("猫\U00018b00", "$x^$", "_a", "long " * 30, *map(str, range(36)))
     (tmp_path / "val").mkdir()
     dataset = open_dataset(custom(names), folders(tmp_path / "val", names))
     scores = measured(dataset, lambda name: names.index(name) // 2)
@@ -139,7 +139,8 @@ def test_plots_of_many_classes_with_odd_names_and_a_missing_image(tmp_path):
     details = {"confusion": scores.confusion, "worst": scores.worst, "curves": dict.fromkeys(names, (0.5,) * 101)}
     now = datetime.now(UTC).replace(microsecond=0)
     evaluation = Evaluation("m", "classify", {}, "val", None, 40, (), {}, {}, (), now, "0", 1.0, "Hm.", **details)
-    written = save_plots(evaluation, tmp_path / "plots")
+    with pytest.warns(UserWarning, match="as boxes; install a font"):
+        written = save_plots(evaluation, tmp_path / "plots")
     assert [path.name for path in written] == ["confusion-matrix.png", "precision-recall.png", "worst.png"]
     (tmp_path / "a.json").write_text(evaluation.to_json(), encoding="utf-8")
     assert Evaluation.from_json(tmp_path / "a.json") == evaluation

@@ -1,12 +1,14 @@
 """A seeded state machine for second runs: it changes inputs, weights and options, and interrupts `zoofleet submit`.
 
 After each completed run, the output must hold exactly what a fresh run gives, and the results of all other items.
+Between runs, the source vanishes and returns, Redis is restored, and another writer edits the output.
 A `Target` says where the results go. A failure lists the steps so far.
 """
 
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import os
 import random
@@ -22,6 +24,8 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pytest
+import redis
+from deltalake import write_deltalake
 from PIL import Image
 from pyarrow import parquet
 from safetensors.numpy import load_file
@@ -56,25 +60,53 @@ runpy.run_module("zoofleet", run_name="__main__")
 """
 """Sends itself a signal just before its n-th operation on a file whose path starts with `folder`."""
 
+_DUMP = """
+local all = {}
+for _, key in ipairs(redis.call('KEYS', '*')) do
+  all[#all + 1] = {key, redis.call('PTTL', key), redis.call('DUMP', key)}
+end
+return all
+"""
+
 
 class Fleet:
-    """A cluster with the permissions of `zoofleet up`, whose scheduler can be killed."""
+    """A cluster with the permissions of `zoofleet up`, whose scheduler can be killed and whose Redis can be restored.
 
-    def __init__(self, cluster, folder):
-        self._cluster = cluster
+    Jobs with a manifest and an output run as ranges under every other scheduler, starting with the first.
+    """
+
+    def __init__(self, cluster, folder, store):
+        self._cluster, self._folder, self._store = cluster, folder, store
+        self._windows = itertools.cycle([("--manifest-window", "2"), ()])
         self._options = ("--callers", "own-user", "--uri-prefix", "file:///", "--output-prefix", "file:///")
         self._options += ("--blob-uri", str(folder / "blobs"))
         (folder / "blobs").mkdir()
         self.address = cluster.address
-        self._scheduler = cluster.start_scheduler(*self._options)
+        self._scheduler = cluster.start_scheduler(*self._options, *next(self._windows))
         cluster.start_worker("--uri-prefix", "file:///")
         self._version = 0
         self.retrain()
 
-    def kill_scheduler(self):
+    def kill_scheduler(self, backup=None):
         self._scheduler.kill()
         self._scheduler.wait()
-        self._scheduler = self._cluster.start_scheduler(*self._options)
+        if backup is not None:
+            self._store.flushall()
+            for key, milliseconds, data in backup[0]:
+                self._store.restore(key, max(milliseconds, 0), data)
+            shutil.rmtree(self._folder / "blobs")
+            shutil.copytree(backup[1], self._folder / "blobs")
+        self._scheduler = self._cluster.start_scheduler(*self._options, *next(self._windows))
+
+    def backup(self):
+        """Return a copy of Redis and of the blob store."""
+        blobs = self._folder / f"backup-{time.time_ns()}"
+        self._scheduler.send_signal(signal.SIGSTOP)
+        try:
+            shutil.copytree(self._folder / "blobs", blobs)
+            return self._store.eval(_DUMP, 0), blobs
+        finally:
+            self._scheduler.send_signal(signal.SIGCONT)
 
     def retrain(self):
         """Give `CUSTOM` another digest, and category names that show it."""
@@ -87,10 +119,10 @@ class Fleet:
 
 @contextmanager
 def fleet_in(folder):
-    with RedisServer(folder / "redis") as redis:
-        cluster = Cluster(redis.url, folder / "cluster.log")
+    with RedisServer(folder / "redis") as server, redis.Redis.from_url(server.url) as store:
+        cluster = Cluster(server.url, folder / "cluster.log")
         try:
-            yield Fleet(cluster, folder)
+            yield Fleet(cluster, folder, store)
         finally:
             cluster.close()
 
@@ -98,7 +130,7 @@ def fleet_in(folder):
 class Target:
     """An `--out` folder that is also `--skip-done`."""
 
-    kinds = ("folder", "folder manifest", "list", "parquet", "tar", "videos")
+    kinds = ("folder", "list", "folder manifest", "parquet", "tar", "videos", "delta")
 
     def arguments(self, folder, *, fresh=False):
         """Return the options that send a run's results to `folder`."""
@@ -113,6 +145,28 @@ class Target:
 
     def settle(self, client):
         """Wait for whatever an interrupted run still writes."""
+
+    def revived(self, job, folder):
+        """Return the command with which a user collects a job that a restore has revived, if there is one."""
+        return self.collection(job, folder)
+
+    def edit(self, folder, rng):
+        """As another program, add a key to all results, and delete those of one image."""
+        records = self.records(folder)
+        name = rng.choice(records).get("item")
+        for record in records:
+            for key in FILE_KEYS if name and record.get("item") == name else ():
+                (folder / record.get(key, "none")).unlink(missing_ok=True)
+        kept = (record | {"reviewed": True} for record in records if not name or record.get("item") != name)
+        (folder / "results.jsonl").write_text("".join(json.dumps(record) + "\n" for record in kept))
+
+    def remember(self, folder):
+        """Return what `roll_back` needs to bring back the present results."""
+        return shutil.copytree(folder, folder.with_name(f"copy-{time.time_ns()}"))
+
+    def roll_back(self, folder, earlier):
+        shutil.rmtree(folder)
+        shutil.copytree(earlier, folder)
 
     def records(self, folder):
         return [json.loads(line) for line in (folder / "results.jsonl").read_text().splitlines()]
@@ -142,6 +196,7 @@ class Dataset:
             "folder": ["DCIM"],
             "folder manifest": ["--manifest", "DCIM"],
             "list": ["--manifest", "skus.csv"],
+            "delta": ["--manifest", "skus"],
             "parquet": ["--manifest", "train.parquet"],
             "tar": ["--manifest", "train.tar"],
             "videos": ["DCIM", "--frame-step", "10"],
@@ -190,12 +245,26 @@ class Dataset:
                 if self._written.get(name) != data:
                     (self.folder / "DCIM" / name).write_bytes(data)
             self._written = dict(files)
-        if self.kind == "list":  # each change adds an id, for a file that may have one already, and moves another
+        if self.kind in (
+            "list",
+            "delta",
+        ):  # each change adds an id, for a file that may have one already, and moves another
             names = list(self._written)
             for number in (len(self.skus), self._rng.randrange(len(self.skus) + 1)):
                 self.skus[f"sku-{self.folder.name}-{number}"] = self._rng.choice(names)
             lines = [f"DCIM/{name},{sku}" for sku, name in self.skus.items()]
             (self.folder / "skus.csv").write_text("\n".join(["path,item_id", *lines]))
+        if self.kind == "delta":
+            uris = [str(self.folder / "DCIM" / name) for name in self.skus.values()]
+            write_deltalake(self.folder / "skus", pa.table({"uri": uris, "item_id": list(self.skus)}), mode="overwrite")
+
+    @contextmanager
+    def vanished(self):
+        """Take the images away, and leave any list of them."""
+        path = self.folder / {"parquet": "train.parquet", "tar": "train.tar"}.get(self.kind, "DCIM")
+        path.rename(self.folder / "away")
+        yield
+        (self.folder / "away").rename(path)
 
 
 class SecondRuns:
@@ -212,23 +281,69 @@ class SecondRuns:
         self._models, self._top_k = [CUSTOM], 2
         self._settled = {}
         self._interrupted = set()
+        self._backups, self._versions = [], []
+        self.modes = set()
         self._steps = [f"seed {seed}"]
 
     def run(self, rounds=6):
-        """In each round, make some changes, interrupt some runs, and complete one."""
+        """In each round, make some changes, interrupt some runs, and complete one. Then something else happens."""
         rng = self._rng
+        events = [None, *rng.sample([self._vanish, self._restore, self._edit, self._roll_back], 4)]
         try:
             for number in range(rounds):
-                dataset = self._datasets[number] if number < 2 else rng.choice(self._datasets)
+                if number < 2 or events[number - 1] == self._restore or rng.random() < 0.3:
+                    dataset = self._datasets[number] if number < 2 else rng.choice(self._datasets)
                 for _ in range(rng.randrange(3)):
                     victim = dataset if rng.random() < 0.7 else rng.choice(self._datasets)
                     self._change(victim)
                     self._interrupt(victim)
                 self._change(dataset)
                 self._complete(dataset)
+                if number < len(events) and events[number]:
+                    self._steps.append(events[number].__name__)
+                    events[number](dataset)
+                    self._target.check_files(self._out)
+                    self._settled = self._results(self._out)
         except BaseException as error:
             error.add_note("\n".join(self._steps))
             raise
+
+    def _vanish(self, dataset):
+        with dataset.vanished():
+            self._finish(process := self._start(dataset, self._submit(dataset, self._out)))
+        assert process.returncode
+        found = self._results(self._out)
+        for key, records in self._settled.items():
+            assert found.get(key) == records or not _is_conclusive(records)
+
+    def _restore(self, _):
+        """Go back to a moment during an earlier run, whose job goes on, and may find a changed source."""
+        backup, dataset, then = self._rng.choice(self._backups[:-1])
+        self._fleet.kill_scheduler(backup)
+        with Client(self._fleet.address) as client:
+            jobs = [job.name for job in client.list_jobs()]
+            self._target.settle(client)
+        if arguments := jobs and self._target.revived(jobs[0], self._out):
+            self._finish(self._start(dataset, arguments))
+        found = self._results(self._out)
+        for key, records in self._settled.items():
+            assert not _is_conclusive(records) or _is_conclusive(found[key])
+            assert found.get(key) == records or then.get(key) == records or not _is_conclusive(records), "it was newer"
+
+    def _edit(self, _):
+        self._target.edit(self._out, self._rng)
+
+    def _roll_back(self, _):
+        self._target.roll_back(self._out, self._rng.choice(self._versions[:-1]))
+
+    def _backup_during(self, process):
+        """Return a backup from a random moment after a command has created its job."""
+        with Client(self._fleet.address) as client:
+            known = {job.name for job in client.list_jobs()}
+            while process.poll() is None and {job.name for job in client.list_jobs()} <= known:
+                time.sleep(0.05)
+        time.sleep(self._rng.random() ** 3)
+        return self._fleet.backup()
 
     def _change(self, dataset):
         rng = self._rng
@@ -289,7 +404,8 @@ class SecondRuns:
             job, errors = self._finish(self._start(dataset, [*arguments, "--detach"]))
             assert job.startswith("jobs/"), errors
             arguments = target.collection(job.strip(), self._out)
-        printed, errors = self._finish(self._start(dataset, arguments))
+        backup = self._backup_during(process := self._start(dataset, arguments))
+        printed, errors = self._finish(process)
         assert re.search("succeeded|all failed", printed), printed + errors
         shutil.rmtree(fresh_folder, ignore_errors=True)
         self._finish(self._start(dataset, self._submit(dataset, fresh_folder, fresh=True)))
@@ -309,6 +425,10 @@ class SecondRuns:
             assert self._interrupted, f"{key} has come from nowhere"
         self._settled = found
         self._interrupted.clear()
+        self._backups.append((backup, dataset, found))
+        self._versions.append(target.remember(self._out))
+        with Client(self._fleet.address) as client:
+            self.modes.update(job.mode for job in client.list_jobs())
 
     def _results(self, folder):
         """Return the records by item and model, and check that each is there once. Files stand in for their names."""
@@ -330,6 +450,10 @@ class SecondRuns:
         return results
 
 
+def _is_conclusive(records):
+    return (records[-1].get("error") or {}).get("type") in (None, "InvalidMediaError")
+
+
 def _assert_same(found, fresh):
     assert len(found) == len(fresh)
     for ours, theirs in zip(found, fresh, strict=True):
@@ -346,5 +470,5 @@ def _thumbnail(data):
 
 def _comparable(record):
     """Leave out what differs between two fresh runs."""
-    varying = ("duration", "scores", "pixels", "_job_time", *FILE_KEYS)
+    varying = ("duration", "scores", "pixels", "_job_time", "reviewed", *FILE_KEYS)
     return {key: value for key, value in record.items() if key not in varying}

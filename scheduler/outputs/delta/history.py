@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from zoofleet._formats.delta_log import DataFile, Snapshot
 from zoofleet._formats.precedence import is_newer
+from zoofleet._kinds import ATTACHMENTS
 from zoofleet._wire.names import job_name
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.outputs.delta.table import Table
@@ -20,7 +21,6 @@ END: Final = "/end"
 """Ends the name of a job's last transaction."""
 
 _TRANSACTION: Final = re.compile(r"zoofleet/(jobs/\w+)/")
-_ATTACHMENTS: Final = {"label_map": "label_maps", "flow": "flows"}
 
 
 def _transactions(snapshot: Snapshot) -> Iterator[tuple[str, bool, int, int]]:
@@ -49,13 +49,13 @@ def collect_attachments(table: Table) -> None:
     Those of unfinished jobs stay, because their rows are written later. After any error, the next job tries again.
     """
     with suppress(ZoofleetError):
-        unnamed = {name for each in _ATTACHMENTS.values() for name in table.folder.list(f"{TABLE_FILES}/{each}/*")}
+        unnamed = {name for each in ATTACHMENTS.values() for name in table.folder.list(f"{TABLE_FILES}/{each}/*")}
         if not unnamed:
             return
         with table.snapshot() as snapshot:
-            ended = ended_jobs(snapshot)
+            ended, columns = ended_jobs(snapshot), [name for name in ATTACHMENTS if name in snapshot.schema.names]
             names = {*table.folder.list("**/*.parquet"), *(file.name for file in snapshot.files)}
             for name in (name for name in names if not name.startswith("_")):
-                for batch in snapshot.batches(DataFile(name, 0, 0), list(_ATTACHMENTS)):
+                for batch in snapshot.batches(DataFile(name, 0, 0), columns):
                     unnamed.difference_update(*(values.drop_null().to_pylist() for values in batch.columns))
         table.delete(name for name in unnamed if job_name(name.rpartition("/")[2].partition("-")[0]) in ended)

@@ -152,7 +152,9 @@ def state(name: str) -> str:
 def job_state(job: Job) -> str:
     """Return a job's state and whether it is paused, as markup. A job with errors is never green."""
     if job.state.name == "SUCCEEDED" and job.error_count:
-        return "[red]all failed[/]" if job.error_count == job.committed_count else "[yellow]succeeded[/]"
+        has_done = any(count for reason, count in job.skipped.items() if reason.startswith("done"))
+        has_failed = job.error_count == job.committed_count and not has_done
+        return "[red]all failed[/]" if has_failed else "[yellow]succeeded[/]"
     return state(job.state.name) + (", [yellow]paused[/]" if job.paused else "")
 
 

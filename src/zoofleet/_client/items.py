@@ -322,7 +322,7 @@ class ItemReader:
         item_id, item = _read_one(source, self._position, self._limit)
         if isinstance(item, vision_pb2.Item):
             if identity is None and skipper.done is not None:
-                name, version = identity = identity_of(item)
+                name, version = identity = identity_of(item, own_id)
                 if skipper.skips(own_id, (name or item_id, version)):
                     return None
             if identity is not None:

@@ -7,6 +7,7 @@ import math
 import os
 import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -76,7 +77,7 @@ def save_plots(evaluation: Evaluation, folder: str | os.PathLike[str]) -> list[P
     }
     try:
         Path(folder).mkdir(parents=True, exist_ok=True)
-        with mpl.rc_context(_STYLE), warnings.catch_warnings():
+        with mpl.rc_context(_STYLE | {"font.family": _fonts_for(evaluation)}), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Glyph .* missing|Matplotlib currently does not support")
             for name, draw in plots.items():
                 if draw is None:
@@ -86,6 +87,26 @@ def save_plots(evaluation: Evaluation, folder: str | os.PathLike[str]) -> list[P
     except OSError as error:
         raise InvalidArgumentError(f"cannot write the plots to {folder}: {error.strerror}") from None
     return [Path(folder, name) for name, draw in plots.items() if draw is not None]
+
+
+def _fonts_for(evaluation: Evaluation) -> list[str]:
+    """Return installed fonts that have the letters of the class and item names, and warn if some are in none."""
+    from matplotlib import font_manager
+
+    names = (*evaluation.per_category, *evaluation.confusion, *(mistake.item for mistake in evaluation.worst))
+    missing, families = {ord(letter) for name in names for letter in name if letter.isalnum()}, []
+    fonts = (font for font in font_manager.fontManager.ttflist if "Last Resort" not in font.name)
+    for font in sorted(fonts, key=lambda font: (font.name != "DejaVu Sans", font.weight != 400, font.name)):
+        with suppress(OSError, RuntimeError):  # the font was removed, or is damaged
+            if missing and (found := missing & font_manager.get_font(font.fname).get_charmap().keys()):
+                missing -= found
+                families.append(font.name)
+    if missing:
+        warnings.warn(
+            f"the plots show letters such as {chr(min(missing))!r} as boxes; install a font that has them",
+            stacklevel=3,
+        )
+    return list(dict.fromkeys(["DejaVu Sans", *families]))
 
 
 def _figure(width: float, height: float) -> Figure:

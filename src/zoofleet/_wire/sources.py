@@ -19,6 +19,13 @@ _DIGEST_CHARACTERS: Final = 16
 
 _NEEDS_QUOTING: Final = re.compile(r"[^\w./~-]", re.ASCII).search
 
+_SIGNED: Final = re.compile(r"(?i)(^|&)((x-\w+-|q-)?signature|sig|hmac|token|__token__)=")
+_SIGNING: Final = re.compile(
+    r"(?i)x-(amz|goog|oss|tos)-[\w-]+|q-[\w-]+|\w*access\w*id|signature|hmac|_*token_*|exp(ires)?|policy|key-?(pair-id|name)"
+    r"|s(ig|[eiprstv]|ip|pr|rt|k[tesv]|k[ot]id)"
+)
+"""A query that is signed, and the parameters with which S3, GCS, Azure, CDNs and their like sign it."""
+
 Identity = tuple[str, str]
 """The name and version of a `Source`."""
 
@@ -49,12 +56,17 @@ def content_version(data: bytes) -> str:
     return f"{len(data)}-crc{zlib.crc32(data):08x}"
 
 
-def uri_name(uri: str) -> str:
-    """Return a URI as the name of a source. It has no password, and a query, which may be a signature, is hashed."""
+def uri_name(uri: str, item_id: str = "") -> str:
+    """Return a URI as the name of a source. It has no password, and a query, which may be a signature, is hashed.
+
+    If the item has an id that is not made from the URI, a known kind of signature is left out, because it expires.
+    """
     uri = re.sub(r"^(\w+://)[^/]*@", r"\1", uri) if "@" in uri else uri
     if not uri.startswith("http") or "?" not in uri:
         return uri
     location, _, query = uri.partition("?")
+    if item_id and "?" not in item_id and not re.search("~[0-9a-f]{16}$", item_id) and _SIGNED.search(query):
+        query = "&".join(each for each in query.split("&") if not _SIGNING.fullmatch(each.partition("=")[0]))
     return f"{location}?{hashlib.sha256(query.encode()).hexdigest()[:_DIGEST_CHARACTERS]}"
 
 
@@ -76,11 +88,13 @@ def joined(identities: Sequence[Identity]) -> Identity:
     return " ".join(name for name, _ in identities).strip(), " ".join(versions) if all(versions) else ""
 
 
-def identity_of(item: vision_pb2.Item) -> Identity:
-    """Return the item's source, or else the identity that its media alone give it."""
+def identity_of(item: vision_pb2.Item, item_id: str = "") -> Identity:
+    """Return the item's source, or else the identity that its media and its own id, if any, give it."""
     if item.HasField("source"):
         return item.source.name, item.source.version
-    return joined([(uri_name(each.uri), content_version(each.data) if each.data else "") for each in item.media])
+    return joined(
+        [(uri_name(each.uri, item_id), content_version(each.data) if each.data else "") for each in item.media]
+    )
 
 
 class LocalSources:

@@ -53,6 +53,38 @@ async def test_csv_is_text_unless_a_type_is_given(tmp_path):
     await read.check_takeovers()
 
 
+async def test_csv_values_arrive_unchanged(tmp_path):
+    rows = [
+        'a.jpg,1445078208190291973,4,"{""a"": 1}"," padded "',
+        "b.jpg,,NA,, plain ",
+        'c.jpg,#N/A,5,NA,"two\n lines "',
+    ]
+    (tmp_path / "a.csv").write_text("\n".join(["uri,post,age,meta,note", *rows]))
+    assert values(await Read.of(tmp_path, "a.csv", "post:int", "age:int", "meta:json", "note")) == [
+        [1445078208190291973, 4, {"a": 1}, " padded "],
+        [None, None, None, "plain"],
+        [None, 5, "NA", "two\n lines "],
+    ]
+    (tmp_path / "a.jsonl").write_text('{"uri": "a.jpg", "meta": "1"}')
+    assert values(await Read.of(tmp_path, "a.jsonl", "meta:json")) == [["1"]]
+
+
+@pytest.mark.parametrize("kind", ["uri", "image", "json"])
+async def test_a_part_of_nulls_does_not_set_the_type(tmp_path, kind):
+    for part, numbers in enumerate(([None] * 1100, [7])):
+        uris, none = [f"{part}-{place}.jpg" for place in range(len(numbers))], [None] * len(numbers)
+        if kind == "json":  # Spark leaves out the keys of nulls
+            rows = (
+                {"uri": uri, "n": n} if n else {"uri": uri, "none": n} for uri, n in zip(uris, numbers, strict=True)
+            )
+            (tmp_path / f"part-{part}.json").write_text("\n".join(map(json.dumps, rows)))
+        else:
+            media = uris if kind == "uri" else [JPEG] * len(uris)
+            (tmp_path / f"part-{part}.parquet").write_bytes(parquet_of({kind: media, "n": numbers, "none": none}))
+    read = await Read.of(tmp_path, "", "n", "none")
+    assert read.types == ["int", "string"] and values(read)[-2:] == [[None, None], [7, None]]
+
+
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json"])
 async def test_json_types_hold_every_row(tmp_path, name):
     rows = [{"uri": f"{number}.jpg", "n": number, "tags": [], "any": 1} for number in range(9000)]

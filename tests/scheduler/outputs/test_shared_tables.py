@@ -6,9 +6,10 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, Field
 from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
+from tests.support.scheduler.shards import parquet_of
 from tests.support.scheduler.tables import run, table_at, write_files
 
-from zoofleet import AsyncClient, Item, JobState, Manifest, Task, errors, read_output
+from zoofleet import AsyncClient, Item, JobState, Manifest, Task, Uri, errors, read_output
 
 pytestmark = pytest.mark.slow
 
@@ -117,6 +118,33 @@ async def test_a_row_is_pruned_once_no_list_names_it(night, tmp_path):
     assert (await left("monday.txt", "0"))[0] == "0123", "Tuesday's list still names them"
     assert (await left("tuesday.txt", "23"))[0] == "023"
     assert await left("wednesday.txt", "3", prune_all=True) == ("3", ())
+
+
+async def test_a_signed_url_with_an_id_is_done_under_a_new_signature(night, cluster, tmp_path):
+    def urls(day, size=1):
+        queries = (
+            f"X-Amz-Algorithm=AWS4&X-Amz-Date={day}&X-Amz-Signature={day}",
+            f"sv=2024&se={day}&sp=r&sig={day}&sku={size}",
+            f"Expires={day}&Signature={day}&Key-Pair-Id=K",
+            f"se={size}",
+        )
+        return {f"{number}.png": f"https://example.org/{number}.png?{each}" for number, each in enumerate(queries)}
+
+    def text(*arguments):
+        return "uri,item_id\n" + "".join(f"{uri},{name}\n" for name, uri in urls(*arguments).items())
+
+    await night("list.csv", text(1))
+    assert (await night("list.csv", text(2))).skipped == {"done_by_name": 4}
+    job = await run(cluster, [Item(Uri(uri), name) for name, uri in urls(3).items()], table_at(tmp_path / "t"))
+    assert job.skipped == {"done_by_name": 4}
+    assert (await night("list.csv", text(4, 2))).item_count == 2, "the rest of the query may choose the image"
+    assert len(values(tmp_path)) == 4
+
+
+async def test_a_row_without_an_image_that_blocks_pruning_is_named(night, cluster, tmp_path):
+    (tmp_path / "a.parquet").write_bytes(parquet_of({"image": [b"x", None]}))
+    job = await run(cluster, Manifest(f"{tmp_path.as_uri()}/*.parquet"), table_at(tmp_path / "t", prune=True))
+    assert "/a.parquet#1" in job.output.prune_warning
 
 
 async def test_a_list_whose_linked_folder_is_gone_prunes_nothing(night, tmp_path):

@@ -28,10 +28,10 @@ class Identities:
         self._storage = storage
         self._folder = lru_cache(1024)(self._find_folder)
 
-    def of(self, uri: str) -> Identity:
+    def of(self, uri: str, item_id: str = "") -> Identity:
         """Return the identity of a file. Its version is empty if the scheduler cannot examine the file."""
         if not uri.startswith("file:"):
-            return uri_name(uri), uri.version if isinstance(uri, Listed) else ""
+            return uri_name(uri, item_id), uri.version if isinstance(uri, Listed) else ""
         parent, _, quoted = uri.rpartition("/")
         is_plain = not _NEEDS_QUOTING.search(quoted)
         folder, name = self._folder(parent), quoted if is_plain else os.fsdecode(unquote_to_bytes(quoted))

@@ -67,7 +67,7 @@ class Selection:
         if item.source.name:
             name, version = item.source.name, item.source.version
         else:
-            name, version = joined([self._identities.of(uri) for uri in entry.uris])
+            name, version = joined([self._identities.of(uri, entry.item_id) for uri in entry.uris])
         version = version_with_columns(version, item.source)
         by_source = _is_listed_path(entry) and needs_by_source(entry.item_id, name)
         done = self.done if may_skip else None

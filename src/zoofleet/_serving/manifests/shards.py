@@ -91,7 +91,7 @@ class Shards:
                 continue
             item: vision_pb2.Item | ZoofleetError
             uris: Sequence[str] = ()
-            columns, refusal = self._encoded(member)
+            columns, refusal = self._encoded(member, is_json=is_tar(uri))
             if refusal is not None and not isinstance(content, ZoofleetError):
                 item = refusal
             elif member.link:
@@ -109,10 +109,10 @@ class Shards:
             item_id = shortened(member.given_id or location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
             yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns, member)
 
-    def _encoded(self, member: Member) -> tuple[bytes, InvalidArgumentError | None]:
+    def _encoded(self, member: Member, *, is_json: bool) -> tuple[bytes, InvalidArgumentError | None]:
         """Return a member's pass-through values, or why they cannot be passed."""
         try:
-            return self._choices.encode(member.values) if member.values else b"", None
+            return self._choices.encode(member.values, is_json=is_json) if member.values else b"", None
         except ValueError as error:
             return b"", InvalidArgumentError(str(error))
 

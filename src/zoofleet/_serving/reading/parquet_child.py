@@ -113,9 +113,10 @@ def _column_type(kind: Any) -> str:
     if types.is_dictionary(kind):
         return _column_type(kind.value_type)
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-        element = _column_type(kind.value_type)
+        element = _column_type(kind.value_type) or "string"
         return f"{element}_list" if element in ("string", "int", "float") else "json"
     checks = {
+        "": types.is_null,
         "json": types.is_nested,
         "int": lambda each: types.is_integer(each) and not types.is_uint64(each),
         "float": types.is_floating,

@@ -62,7 +62,7 @@ class ParquetColumn(NamedTuple):
         name: its name.
         media: `struct` for structs with `bytes`, `nested` for other structs, `binary`, or empty. Lists count as their
             elements.
-        type: its type as a pass-through column.
+        type: its type as a pass-through column; empty if the file only says that all values are null.
         path_leaf: the name by which only the `path` of its structs is read; empty if they have none.
     """
 

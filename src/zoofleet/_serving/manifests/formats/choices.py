@@ -17,6 +17,9 @@ from zoofleet.v1 import jobs_pb2, vision_pb2
 MAX_COLUMN_BYTES: Final = 64 * 1024
 """Maximum size of an item's pass-through values."""
 
+NULLS: Final = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "nat", "none", "null", "\\n"})
+"""How pandas, R, spreadsheets and databases write a missing value, in lower case."""
+
 _MAX_COLUMNS: Final = 64
 _MAX_NAME: Final = 256
 _MAX_WARNINGS: Final = 10
@@ -40,6 +43,7 @@ class Choices:
         image_column: the column with the images or their URIs; empty to detect it.
         suffixes: the suffixes of the tar members that are items, in lower case; empty for all.
         columns: the pass-through columns.
+        seen: the names of those that some JSON entry has, if only as null.
         warnings: notes on unused parts of the manifest.
         table_version: the version that the job reads; None unless its manifest is known to be a Delta table.
 
@@ -56,6 +60,7 @@ class Choices:
         self.image_column = job.image_column
         self.suffixes = [each.strip(" .").lower() for each in job.member_suffix.split(",") if job.member_suffix]
         self.columns = [Column.from_proto(each) for each in job.columns]
+        self.seen: set[str] = set()
         self.warnings = list(warnings)
         self.table_version = table_version
         names = self.names
@@ -109,8 +114,8 @@ class Choices:
         types = ["string"] * len(self.columns) if types is None else types
         self.columns = [Column(each.name, each.type or kind) for each, kind in zip(self.columns, types, strict=True)]
 
-    def encode(self, values: Sequence[object]) -> bytes:
-        """Return an item's values as a serialized `Source`.
+    def encode(self, values: Sequence[object], *, is_json: bool = False) -> bytes:
+        """Return an item's values as a serialized `Source`. Unless they are from JSON, text may hold a `json` value.
 
         Raises:
             ValueError: a value does not fit its column's type, or the values are too large.
@@ -120,7 +125,8 @@ class Choices:
             if isinstance(value, ValueError):
                 raise value
             try:
-                source.columns.add(name=column.name, **_field(column.type, value))
+                given = _from_text(value) if column.type == "json" and not is_json else value
+                source.columns.add(name=column.name, **_field(column.type, given))
             except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
                 raise ValueError(
                     f"column {column.name!r} is {repr(value)[:80]}, which does not fit its type, {column.type}; choose "
@@ -165,28 +171,38 @@ def field_positions(names: Sequence[str], choices: Choices) -> dict[str, int]:
 def type_of(value: object) -> str:
     """Return the type of a JSON value; empty for null, and `list` for a list without values."""
     if isinstance(value, list):
-        element = common_type({"json" if isinstance(each, list) else type_of(each) for each in value}, "")
+        element = common_type({"json" if isinstance(each, list) else type_of(each) for each in value})
         return "list" if not element else f"{element}_list" if element in ("string", "int", "float") else "json"
     if type(value) is int:
         return "int" if -(2**63) <= value < 2**63 else "json"
     return {type(None): "", bool: "bool", float: "float", str: "string"}.get(type(value), "json")
 
 
-def common_type(types: set[str], default: str = "string") -> str:
-    """Return the type that holds values of all these results of `type_of`."""
+def common_type(types: set[str]) -> str:
+    """Return the type that holds values of all these results of `type_of`; empty if all are null."""
     types = types - {""}
     if any(each.endswith("_list") for each in types):
         types -= {"list"}
     if types in ({"int", "float"}, {"int_list", "float_list"}):
         return min(types)
-    return default if not types else types.pop() if len(types) == 1 and "list" not in types else "json"
+    return "" if not types else types.pop() if len(types) == 1 and "list" not in types else "json"
+
+
+def _from_text(value: object) -> object:
+    """Return the value that a text holds as JSON, or else the value itself."""
+    try:
+        return (json.loads(value) if value else None) if isinstance(value, str) else value
+    except (ValueError, RecursionError):
+        return value
 
 
 def _field(kind: str, value: Any) -> dict[str, Any]:
     """Return the field of `ColumnValue` for a value, which is converted only if nothing is lost."""
-    is_missing = (isinstance(value, float) and math.isnan(value) and kind != "float") or (
-        value == "" and kind not in ("string", "json")
-    )
+    if isinstance(value, str) and kind not in ("string", "json"):
+        text = value.strip().lower()
+        is_missing = not value if kind == "bytes" else text in NULLS and (kind, text) != ("float", "nan")
+    else:
+        is_missing = isinstance(value, float) and math.isnan(value) and kind != "float"
     if value is None or is_missing:
         return {}
     if kind.endswith("_list"):

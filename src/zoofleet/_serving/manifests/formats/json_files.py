@@ -58,9 +58,10 @@ def settle_types(entries: Entries, choices: Choices) -> None:
             for seen, value, is_present in zip(types, entry["columns"], entry["present"], strict=True):
                 if is_present:
                     seen.add(type_of(value))
-    if missing := [name for name, seen in zip(choices.names, types, strict=True) if not seen]:
-        raise ChoiceError(f"--column {listed(missing)}: no entry has this key")
+    choices.seen.update(name for name, seen in zip(choices.names, types, strict=True) if seen)
     choices.settle(map(common_type, types))
+    if missing := [each.name for each in choices.columns if not each.type and each.name not in choices.seen]:
+        raise ChoiceError(f"--column {listed(missing)}: no entry has this key")
 
 
 def _is_document(head: str, *, prefer_lines: bool) -> bool:

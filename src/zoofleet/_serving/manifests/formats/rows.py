@@ -15,7 +15,7 @@ from uuid import UUID
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zoofleet._serving.manifests.formats.choices import Choices
+from zoofleet._serving.manifests.formats.choices import NULLS, Choices
 from zoofleet._serving.manifests.formats.times import parse_time
 from zoofleet._serving.storage.schemes import BUCKETS
 from zoofleet._serving.storage.uris import redacted
@@ -24,9 +24,6 @@ from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
 _MAX_URI: Final = 16 * 1024
 """Maximum characters in a URI. Web servers accept about 8 KiB."""
-
-_NULLS: Final = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "nat", "none", "null", "\\n"})
-"""How pandas, R, spreadsheets and databases write a missing value, in lower case."""
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 """Marks bytes that are not valid UTF-8."""
@@ -78,15 +75,15 @@ def to_row(line: int, value: object, folder: str) -> Row:
 
 def with_columns(row: Row, value: object, choices: Choices) -> Row:
     """Return a row with its entry's pass-through values, or as an error if they cannot be passed."""
-    values = value.get("columns") if isinstance(value, dict) else None
+    values, is_json = (value.get("columns"), "present" in value) if isinstance(value, dict) else (None, False)
     try:
-        return row._replace(columns=choices.encode(values or [None] * len(choices.columns)))
+        return row._replace(columns=choices.encode(values or [None] * len(choices.columns), is_json=is_json))
     except ValueError as error:
         return Row(row.line, f"line {row.line}", error=row.error or InvalidArgumentError(f"line {row.line}: {error}"))
 
 
 def _is_missing(value: object) -> bool:
-    return not value or (isinstance(value, str | float) and str(value).lower() in _NULLS)
+    return not value or (isinstance(value, str | float) and str(value).lower() in NULLS)
 
 
 def _texts(uri: object, second: object) -> list[str]:

@@ -12,7 +12,7 @@ from tests.support.video_files import KINDS, UNUSUAL_KINDS, edited, video
 from zoofleet._media.video.containers import recognise
 from zoofleet._media.video.cutting import read_index
 from zoofleet._media.video.hdr import tone_map
-from zoofleet._media.video.videos import VideoReader
+from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet.errors import InvalidMediaError
 
 INPUTS = Path(__file__).parents[1] / "data" / "inputs"
@@ -101,6 +101,24 @@ def test_hdr_reference_levels_map_to_sdr_levels(transfer, gray, white):
 def test_hdr10_looks_like_its_sdr_original():
     hdr, sdr = (frames((INPUTS / name).read_bytes())[0].pixels().astype(int) for name in ("hdr10.mp4", "scene.mp4"))
     assert np.abs(hdr - sdr).mean() < 8  # 36 without tone mapping
+
+
+@pytest.mark.parametrize(
+    ("pixel_format", "matrix", "color_range", "transfer"),
+    [
+        *(("yuv420p", *colors, 2) for colors in ((2, 0), (1, 1), (1, 2))),
+        ("yuvj420p", 1, 2, 2),
+        ("yuv422p", 1, 1, 2),
+        *(("yuv420p10le", 9, 1, transfer) for transfer in (1, PQ, HLG)),
+    ],
+)
+def test_reduced_frames_keep_their_colors(pixel_format, matrix, color_range, transfer):
+    for seed in range(2):  # the second frame reuses the first one's filters
+        blocks = np.random.default_rng(seed).integers(0, 256, (4, 6, 3), np.uint8)
+        source = av.VideoFrame.from_ndarray(blocks.repeat(32, 0).repeat(32, 1)).reformat(format=pixel_format)
+        source.colorspace, source.color_range, source.color_trc = matrix, color_range, transfer
+        frame = Frame(0, 0.0, 0, True, source)
+        np.testing.assert_allclose(frame.pixels(64)[8::16, 8::16], frame.pixels()[16::32, 16::32].astype(int), atol=3)
 
 
 def test_a_camcorder_file_is_decoded_while_it_arrives():

@@ -47,6 +47,7 @@ def test_resized_yuv_equals_resized_rgb(matrix, pixel_format, color_range):
     planes = np.random.default_rng(matrix).integers(0, 256, (810, width), np.uint8)
     source = av.VideoFrame.from_ndarray(planes, pixel_format)
     source.colorspace, source.color_range = matrix, color_range
+    source.color_primaries = source.color_trc = 1 if matrix % 2 else 2  # tags that the conversion must ignore
     frame = Frame(0, 0.0, 0, True, source)
     image = YuvImage(np.empty_like(planes), *colors_of(frame))
     copy_planes(source, image.planes.ravel())

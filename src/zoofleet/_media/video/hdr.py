@@ -34,8 +34,8 @@ _TO_BT709: Final = np.array(
 )
 
 _MAX_CODE: Final = 65535
-_STRIP_ROWS: Final = 16
-"""Rows converted at once, which bounds the memory for floats."""
+_STRIP_PIXELS: Final = 32_000
+"""Pixels converted at once, which bounds the memory for floats."""
 
 
 def tone_map(pixels: npt.NDArray[np.uint16], transfer: int, primaries: int) -> npt.NDArray[np.uint8]:
@@ -49,8 +49,9 @@ def tone_map(pixels: npt.NDArray[np.uint16], transfer: int, primaries: int) -> n
         primaries: the color primaries as numbered in ITU-T H.273. Anything but BT.709 is treated as BT.2020.
     """
     result = np.empty(pixels.shape, np.uint8)
-    for row in range(0, len(pixels), _STRIP_ROWS):
-        strip = pixels[row : row + _STRIP_ROWS]
+    rows = max(_STRIP_PIXELS // pixels.shape[1], 1)
+    for row in range(0, len(pixels), rows):
+        strip = pixels[row : row + rows]
         light = _linear(transfer).take(strip.reshape(-1, 3)).T.copy()  # (3, N)
         # einsum rather than matmul: BLAS threads and buffers do not fit the decoder process's memory limit.
         if transfer == _HLG:
@@ -60,7 +61,7 @@ def tone_map(pixels: npt.NDArray[np.uint16], transfer: int, primaries: int) -> n
         peak = np.maximum(light.max(axis=0), _KNEE)  # one gain for all channels preserves the hue
         excess = peak - _KNEE
         light *= (_KNEE + excess / (1 + excess / (1 - _KNEE))) / peak * _MAX_CODE
-        result[row : row + _STRIP_ROWS] = _sdr_codes().take(light.astype(np.uint16)).T.reshape(strip.shape)
+        result[row : row + rows] = _sdr_codes().take(light.astype(np.uint16)).T.reshape(strip.shape)
     return result
 
 

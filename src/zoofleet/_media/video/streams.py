@@ -25,6 +25,9 @@ _DEFAULT_PIXELS: Final = 5_000_000
 _LISTED_STREAMS: Final = 8
 _LOG_LOCK: Final = threading.Lock()
 
+_IDLE_GRAPHS: Final[dict[tuple[object, ...], Graph]] = {}
+"""Filter graphs for the next frames. One that is in use, or has failed, is not here."""
+
 
 def select_stream(container: InputContainer, number: int | None, *, legacy: bool = False) -> VideoStream:
     """Return a video stream by its number, or else the default or largest one. With `legacy`, the first one.
@@ -80,19 +83,25 @@ def cropped(frame: VideoFrame, crop: Sequence[int]) -> VideoFrame:
 
 def filtered(frame: VideoFrame, *filters: tuple[str, str | None]) -> VideoFrame:
     """Pass a frame through FFmpeg filters, each given by its name and arguments."""
-    graph = Graph()
-    graph.threads = 1  # by default, each graph starts a thread per core
-    source = graph.add(
-        "buffer",
-        video_size=f"{frame.width}x{frame.height}",
-        pix_fmt=frame.format.name,
-        time_base=str(frame.time_base or Fraction(1, 25)),
-        colorspace=str(int(frame.colorspace)),
-        range=str(int(frame.color_range)),
-    )
-    graph.link_nodes(source, *(graph.add(*each) for each in filters), graph.add("buffersink")).configure()
-    source.push(frame)
-    return cast(VideoFrame, graph.pull())
+    buffer = {
+        "video_size": f"{frame.width}x{frame.height}",
+        "pix_fmt": frame.format.name,
+        "time_base": str(frame.time_base or Fraction(1, 25)),
+        "colorspace": str(int(frame.colorspace)),
+        "range": str(int(frame.color_range)),
+    }
+    key = (*buffer.values(), *filters)
+    if (graph := _IDLE_GRAPHS.pop(key, None)) is None:
+        graph = Graph()
+        graph.threads = 1  # by default, each graph starts a thread per core
+        nodes = (graph.add("buffer", **buffer), *(graph.add(*each) for each in filters), graph.add("buffersink"))
+        graph.link_nodes(*nodes).configure()
+    graph.vpush(frame)
+    result = graph.vpull()
+    if len(_IDLE_GRAPHS) > 1:  # one for the crop and one for the conversion; each keeps a frame's memory
+        _IDLE_GRAPHS.clear()
+    _IDLE_GRAPHS[key] = graph
+    return result
 
 
 def _moving(container: InputContainer) -> list[VideoStream]:

@@ -108,6 +108,55 @@ def test_hevc_skips_the_frames_of_its_highest_layer(container, parameters, share
     assert found == expected and not missing and decoded < share * total
 
 
+def mpeg(container, codec="mpeg2video", size=(96, 64), start=0, **options):
+    return video(
+        container, codec, options={"g": "9", "sc_threshold": "1000000000"} | options, count=120, size=size, start=start
+    )
+
+
+def with_empty_frames():
+    """MPEG-4 in which some frames are not coded, as Xvid writes repeated ones."""
+    file = io.BytesIO()
+    with av.open(io.BytesIO(mpeg("matroska", "mpeg4"))) as source, av.open(file, "w", format="matroska") as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for position, packet in enumerate(each for each in source.demux() if each.size):
+            if position in (30, 31, 70):  # a P-frame, its time in 5 bits between markers, not coded, padding
+                empty = av.Packet(b"\0\0\1\xb6" + int(f"0101{position % 25:05b}1001111", 2).to_bytes(2))
+                empty.pts, empty.dts, empty.time_base = packet.pts, packet.dts, packet.time_base
+            (sent := empty if position in (30, 31, 70) else packet).stream = stream
+            target.mux(sent)
+    return file.getvalue()
+
+
+MPEG_KINDS = {
+    "open groups": lambda: mpeg("mpegts", bf="2"),
+    "closed groups": lambda: mpeg("matroska", bf="2", flags="+cgop"),
+    "interlaced": lambda: mpeg("mpegts", bf="2", flags="+ildct+ilme"),
+    "starts between key frames": lambda: mpeg("mpegts", bf="2")[188 * 50 :],
+    "joined": lambda: 2 * mpeg("mpegts", bf="2"),
+    "changes its size": lambda: mpeg("mpegts", bf="2", start=1) + mpeg("mpegts", size=(128, 96), start=5.8, bf="2"),
+    "lacks packets": lambda: without(mpeg("matroska", bf="2"), "matroska", (20, 43, 44)),
+    "mpeg-4": lambda: mpeg("mp4", "mpeg4", bf="2"),
+    "mpeg-4 in avi": lambda: mpeg("avi", "mpeg4"),
+    "mpeg-4 with empty frames": with_empty_frames,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", MPEG_KINDS)
+def test_mpeg_2_and_4_are_decoded_only_around_irregular_places(kind):
+    data = MPEG_KINDS[kind]()
+    (task,) = video_tasks([VideoTask(Classify("resnet18"), frame_step=37)])
+    options = [task.video.SerializeToString()]
+    expected, total, _ = read(VideoReader(io.BytesIO(data)), options)
+    found, decoded, length = read(SparseReader(io.BytesIO(data), 10**6, None, Takers(options).of), options)
+    assert found == expected and length == total and decoded < 0.5 * total
+    index, full = (read_index(io.BytesIO(data), legacy=legacy) for legacy in (False, True))
+    assert (index.packets.tolist(), index.is_key.tolist()) == (full.packets.tolist(), full.is_key.tolist())
+    found, _, missing = read_segments(data, task)
+    assert found == expected and not missing
+
+
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 def test_a_live_source_skips_unreferenced_frames_and_keeps_the_others(kind):
     whole = {frame.index: described(frame) for frame in iter(VideoReader(io.BytesIO(encoded(*kind))).next, None)}

@@ -4,12 +4,30 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
 
 from av.packet import Packet
 
-__all__ = ["LossDetector", "is_disposable"]
+__all__ = ["MPEG_CODECS", "LossDetector", "is_disposable"]
+
+
+class _Syntax(NamedTuple):
+    """The start codes of a codec's header with the frame size and of a frame, and what follows that of a B-frame."""
+
+    header: bytes
+    frame: bytes
+    is_b_frame: Callable[[bytes], bool]
+
+
+MPEG_CODECS: Final = {
+    "mpeg2video": _Syntax(b"\0\0\1\xb3", b"\0\0\1\0", lambda frame: frame[1] >> 3 & 7 == 3),
+    "mpeg4": _Syntax(b"\0\0\1\x20", b"\0\0\1\xb6", lambda frame: frame[0] >> 6 == 2),
+}
+"""Codecs whose packets give one frame each, also if interlaced, unless a `LossDetector` objects."""
+
+_EMPTY_FRAME_BYTES: Final = 8
+"""An MPEG-4 frame that is not coded is shorter, and the decoder may return nothing for it."""
 
 _START_CODE: Final = re.compile(b"\0\0\1(.)", re.DOTALL)
 
@@ -79,7 +97,8 @@ class LossDetector:
     After a loss, skipping any frame can change the pixels of the others, and which of them the decoder returns.
 
     Args:
-        codec: the codec, as FFmpeg names it. In H.265, only a change of the temporal layers counts as a loss.
+        codec: the codec, as FFmpeg names it. In H.265, only a change of the temporal layers counts as a loss. In
+            `MPEG_CODECS`, a change of size counts too, and so does a packet that may not give exactly one frame.
         extradata: the stream's, with its parameter sets.
     """
 
@@ -87,10 +106,12 @@ class LossDetector:
         self._is_h264 = codec == "h264"
         self._is_hevc = codec == "hevc"
         self._has_other_layers = False
+        self._mpeg = MPEG_CODECS.get(codec)
+        self._header = b""
         self._extradata = extradata
         self._number_bits = 0
         self._reference: int | None = None
-        """The `frame_num` of the last reference frame."""
+        """The `frame_num` of the last reference frame; in `MPEG_CODECS`, its time."""
         if self._is_h264 and extradata:
             # In MP4's configuration record, the first sequence parameter set starts at byte 8.
             self._read(iter([extradata[8:]]) if _length_bytes(extradata) else _units(None, extradata))
@@ -104,7 +125,19 @@ class LossDetector:
                 elif unit[0] >> 1 < _HEVC_SEQUENCE_PARAMETERS - 1:  # the first slice
                     break
             return self._has_other_layers
+        if self._mpeg:
+            return self._is_irregular(self._mpeg, bytes(packet), getattr(packet, "pts", None) or 0)
         return self._is_h264 and self._read(_units(self._extradata, bytes(packet)))
+
+    def _is_irregular(self, syntax: _Syntax, data: bytes, pts: int) -> bool:
+        before, frame = self._header, data.partition(syntax.frame)[2]
+        if (at := data.find(syntax.header)) >= 0:
+            self._header = data[at : at + 16]
+        if len(frame) < _EMPTY_FRAME_BYTES or syntax.frame in frame:
+            return True
+        if not syntax.is_b_frame(frame):
+            self._reference = pts
+        return before not in (b"", self._header) or pts > (self._reference or 0)  # a B-frame precedes its reference
 
     def _read(self, units: Iterator[bytes]) -> bool:
         try:

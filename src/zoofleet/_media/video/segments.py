@@ -215,14 +215,17 @@ def _frames(context: VideoCodecContext, packet: Packet[Any] | None) -> Iterator[
             yield frame.opaque.number, frame
 
 
-def is_predictable(stream: VideoStream) -> bool:
-    """Return whether each packet of a video gives one frame, and its time says which one."""
+def is_predictable(stream: VideoStream, also: Container[str] = ()) -> bool:
+    """Return whether each packet of a video gives one frame, and its time says which one.
+
+    Args:
+        stream: the video.
+        also: further codecs, whose packets the caller checks one by one.
+    """
     context = stream.codec_context
-    return (
-        context.codec.canonical_name in _PREDICTABLE
-        and context.field_order in _PROGRESSIVE
-        and not (context.has_b_frames and stream.container.format.name in _UNTIMED)
-    )
+    name = context.codec.canonical_name
+    is_untimed = context.has_b_frames and stream.container.format.name in _UNTIMED
+    return (name in also or (name in _PREDICTABLE and context.field_order in _PROGRESSIVE)) and not is_untimed
 
 
 def stands_alone(codec: Codec, packet: Packet[Any], max_pixels: int) -> bool:

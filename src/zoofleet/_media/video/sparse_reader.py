@@ -14,7 +14,7 @@ from av.packet import Packet
 from av.video.frame import VideoFrame
 
 from zoofleet._media.video.arriving import ArrivingVideo
-from zoofleet._media.video.references import LossDetector, is_disposable
+from zoofleet._media.video.references import MPEG_CODECS, LossDetector, is_disposable
 from zoofleet._media.video.segments import CHECKED_KEYS, Codec, is_predictable, stands_alone
 from zoofleet._media.video.times import Times
 from zoofleet._media.video.videos import VideoReader
@@ -64,7 +64,7 @@ class SparseReader(VideoReader):
 
     def _want(self, wanted: Callable[[Times], object]) -> None:
         self._wanted = wanted
-        self._is_regular = is_predictable(self._stream)
+        self._is_regular = is_predictable(self._stream, MPEG_CODECS)
         self._key_count = 0
         """Key frames that were found to need no others."""
         self._undecided: list[tuple[int, bool]] = []
@@ -237,7 +237,8 @@ class SparseReader(VideoReader):
         self._last_given = time
         if self._awaited is not None and time >= self._awaited:
             self._awaited = None
-        if source.interlaced_frame:  # packets may have a field each
+        # Packets may have a field each.
+        if source.interlaced_frame and self._stream.codec_context.codec.canonical_name not in MPEG_CODECS:
             self._is_regular = False
             self._lose_count()
         if self._next_index is None:

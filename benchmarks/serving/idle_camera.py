@@ -25,12 +25,13 @@ from zoofleet._local.conda_forge import program
 FFMPEG = ("ffmpeg", "-nostdin", "-loglevel", "error")
 
 
-def static_clip(folder: Path) -> Path:
+def static_clip(folder: Path, b_frames: int) -> Path:
     """Four seconds of a photograph with sensor noise: H.264 at 4 Mbit/s."""
     (photo,) = make_images(folder, 1, (1920, 1080))
     source = ("-loop", "1", "-r", "25", "-t", "4", "-i", photo, "-vf", "format=yuv420p,noise=alls=8:allf=t")
-    codec = ("-c:v", "libx264", "-preset", "veryfast", "-bf", "0", "-g", "50", "-b:v", "4M", "-maxrate", "4M")
-    subprocess.run([*FFMPEG, *source, *codec, "-bufsize", "8M", folder / "static.mp4"], check=True)
+    codec = ("-c:v", "libx264", "-preset", "veryfast", "-bf", str(b_frames), "-b_strategy", "0", "-g", "50")
+    bits = ("-b:v", "4M", "-maxrate", "4M", "-bufsize", "8M")
+    subprocess.run([*FFMPEG, *source, *codec, *bits, folder / "static.mp4"], check=True)
     return folder / "static.mp4"
 
 
@@ -50,7 +51,7 @@ async def cores(seconds: float, others: set[int], ffmpeg: psutil.Process) -> tup
     return (after[0] - before[0]) / seconds, (after[1] - before[1]) / seconds
 
 
-async def run(folder: Path, model: str, rate: float, seconds: float) -> None:
+async def run(folder: Path, model: str, rate: float, seconds: float, b_frames: int) -> None:
     address = f"127.0.0.1:{free_port()}"
     url = f"rtsp://{address}/static"
     os.environ |= {"ZOOFLEET_URI_PREFIXES": f"rtsp://{address}/", "ZOOFLEET_URI_NETWORKS": "127.0.0.0/8"}
@@ -58,7 +59,8 @@ async def run(folder: Path, model: str, rate: float, seconds: float) -> None:
     config |= {"rtspAddress": address, "rtspTransports": ["tcp"], "paths": {"all_others": {}}}
     (folder / "mediamtx.yml").write_text(json.dumps(config))
     tcp, log = ("-rtsp_transport", "tcp"), folder / "camera.log"
-    publish = [*FFMPEG, "-re", "-stream_loop", "-1", "-i", str(static_clip(folder)), "-c", "copy", "-f", "rtsp"]
+    clip = str(static_clip(folder, b_frames))
+    publish = [*FFMPEG, "-re", "-stream_loop", "-1", "-i", clip, "-c", "copy", "-f", "rtsp"]
     with process(log, [str(program("mediamtx", "mediamtx=1.17")), str(folder / "mediamtx.yml")], {}) as server:
         async with cluster(folder, workers=1, threads=1) as running:
             with process(log, [*publish, *tcp, url], {}) as camera:
@@ -86,10 +88,13 @@ def main() -> None:
     parser.add_argument("--model", default="ssdlite320_mobilenet_v3_large@random")
     parser.add_argument("--frames-per-second", type=float, default=2)
     parser.add_argument("--seconds", type=float, default=20)
+    parser.add_argument("--b-frames", type=int, default=0, help="B-frames in a row")
     arguments = parser.parse_args()
     print(Machine.here())
     with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(run(Path(folder), arguments.model, arguments.frames_per_second, arguments.seconds))
+        asyncio.run(
+            run(Path(folder), arguments.model, arguments.frames_per_second, arguments.seconds, arguments.b_frames)
+        )
 
 
 if __name__ == "__main__":

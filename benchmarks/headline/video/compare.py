@@ -1,4 +1,4 @@
-"""Measures a 1080p H.264 file through a detector, beside PyAV and OpenCV loops around ONNX Runtime.
+"""Measures 1080p files through a detector, beside PyAV and OpenCV loops around ONNX Runtime.
 
 All contestants get the same video and weights, are warmed up, and take turns. The first run installs the peers and
 caches the video, the ONNX export and the plans in build/headline-video-peers, or in $BENCH_PEERS.
@@ -34,8 +34,14 @@ COMMANDS = {
     "`video`, FAST": ("video", "fast"),
     "`video`": ("video", "exact"),
 }
-ROWS = {"Every frame": (inputs.RATE, 2), "2 frames/s": (2, 8)}
-"""The frames per second to analyze, and the video's length in groups of frames per core."""
+ROWS = {
+    "Every frame": ("h264", inputs.RATE, 2),
+    "2 frames/s": ("h264", 2, 8),
+    "HEVC, 2 frames/s": ("hevc", 2, 8),
+    "HEVC, every frame": ("hevc", inputs.RATE, 2),
+    "HLG, every frame": ("hlg", inputs.RATE, 2),
+}
+"""The kind of file, the frames per second to analyze, and the video's length in groups of frames per core."""
 
 WARMING_SECONDS = 90
 PAGE, DATA = Path("docs/benchmarks.md"), Path("docs/data/headline-video.json")
@@ -115,8 +121,9 @@ def run(arguments: argparse.Namespace) -> dict[str, Any]:
     cache.mkdir(exist_ok=True)
     model, sample = inputs.onnx_model(cache), inputs.video(1, cache)
     videos = {
-        title: inputs.video(max(round(groups * arguments.length), 1) * CORES, cache)
-        for title, (_, groups) in ROWS.items()
+        title: (inputs.video(max(round(groups * arguments.length), 1) * CORES, cache, codec), rate)
+        for title, (codec, rate, groups) in ROWS.items()
+        if re.search(arguments.rows, title)
     }
     with (
         tempfile.TemporaryDirectory(prefix="headline-video-") as folder,
@@ -135,25 +142,23 @@ def run(arguments: argparse.Namespace) -> dict[str, Any]:
         chosen = {name: each for name, each in everyone.items() if re.search(arguments.contestants, name)}
         for contestant in chosen.values():
             contestant.run(sample, 2)
-        rows = {title: measure(chosen, videos[title], rate, arguments.rounds) for title, (rate, _) in ROWS.items()}
+        rows = {title: measure(chosen, video, rate, arguments.rounds) for title, (video, rate) in videos.items()}
     return {"date": date.today().isoformat(), "machine": str(Machine.here()), "plans": plans, "rows": rows}
 
 
 def table(rows: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return the analyzed frames per second, with the ratio to the best loop, and the CPU time per analyzed frame."""
+    """Return the CPU milliseconds per analyzed frame, each with the speed that this means relative to the best loop."""
 
-    def per_frame(figures: Mapping[str, Any], field: str) -> float:
-        return sum(each[field] for each in figures["rounds"]) / sum(each["frames"] for each in figures["rounds"])
+    def milliseconds(figures: Mapping[str, Any]) -> float:
+        rounds = figures["rounds"]
+        return 1000 * sum(each["cpu_seconds"] for each in rounds) / sum(each["frames"] for each in rounds)
 
-    lines = [["", *(f"{title}: {unit}" for title in rows for unit in ("frames/s", "ratio", "CPU ms"))]]
-    lines.append(["---", *["--:"] * 3 * len(rows)])
-    for name in next(iter(rows.values())):
-        lines.append([name])
-        for row in rows.values():
-            seconds = per_frame(row[name], "seconds")
-            best = min((per_frame(row[loop], "seconds") for loop in LOOPS if loop in row), default=None)
-            ratio = "" if best is None else f"{best / seconds:.2f}"
-            lines[-1] += [f"{1 / seconds:.1f}", ratio, f"{1000 * per_frame(row[name], 'cpu_seconds'):.1f}"]
+    names = list(next(iter(rows.values())))
+    lines = [["", *names], ["---", *["--:"] * len(names)]]
+    for title, row in rows.items():
+        costs = {name: milliseconds(figures) for name, figures in row.items()}
+        best = min((costs[loop] for loop in LOOPS if loop in row), default=0)
+        lines.append([title, *(f"{cost:.0f}" + f" ({best / cost:.2f})" * bool(best) for cost in costs.values())])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -167,6 +172,7 @@ def write_page(results: Mapping[str, Any]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench headline-video", description=__doc__)
     parser.add_argument("--contestants", default="", help="regular expression that selects contestants")
+    parser.add_argument("--rows", default="", help="regular expression that selects files and rates")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=2, metavar="N")
     parser.add_argument("--length", type=float, default=1.0, help="factor for the length of the videos")
     parser.add_argument("--prepare", action="store_true", help="only make the video, the ONNX export and the plans")

@@ -12,12 +12,20 @@ RATE = 25
 GROUP = 50
 """Frames from one key frame to the next."""
 
+_X265 = {"preset": "superfast", "x265-params": "log-level=none"}
+CODECS = {
+    "h264": ("libx264", "yuv420p", {}),
+    "hevc": ("libx265", "yuv420p", _X265),
+    "hlg": ("libx265", "yuv420p10le", _X265 | {"color_trc": "arib-std-b67", "color_primaries": "bt2020"}),
+}
+"""The encoder, pixel format and options of each kind of file. Phones record HDR as `hlg`."""
 
-def video(groups: int, cache: Path) -> Path:
-    """Return a 1080p H.264 file that repeats one group of frames with moving shapes."""
-    path, group = cache / f"shapes-{groups}.mp4", cache / "group.mp4"
+
+def video(groups: int, cache: Path, codec: str = "h264") -> Path:
+    """Return a 1080p file that repeats one group of frames with moving shapes."""
+    path, group = cache / f"{codec}-{groups}.mp4", cache / f"{codec}.mp4"
     if not group.exists():
-        _encode(partial := cache / "partial.mp4")
+        _encode(partial := cache / "partial.mp4", *CODECS[codec])
         partial.replace(group)
     if not path.exists():
         with av.open(partial := cache / "partial.mp4", "w") as writer:
@@ -34,17 +42,17 @@ def video(groups: int, cache: Path) -> Path:
     return path
 
 
-def _encode(path: Path) -> None:
+def _encode(path: Path, encoder: str, pixel_format: str, options: dict[str, str]) -> None:
     from demo import world
 
     # At the size of its training images, the detector is sure enough for different scalers to agree.
     scene = world.scene(5, count=(4, 4), speed=1.0, frames=GROUP)
     with av.open(path, "w") as writer:
-        stream = writer.add_stream("libx264", rate=RATE, options={"g": str(GROUP), "b": "5M"})  # else x264's defaults
-        stream.width, stream.height, stream.pix_fmt = 1920, 1080, "yuv420p"
+        stream = writer.add_stream(encoder, rate=RATE, options={"g": str(GROUP), "b": "5M", **options})
+        stream.width, stream.height, stream.pix_fmt = 1920, 1080, pixel_format
         for index in range(GROUP):
             frame = av.VideoFrame.from_ndarray(scene.frame(index).image, format="rgb24")
-            writer.mux(stream.encode(frame.reformat(1920, 1080, "yuv420p", interpolation="BICUBIC")))
+            writer.mux(stream.encode(frame.reformat(1920, 1080, pixel_format, interpolation="BICUBIC")))
         writer.mux(stream.encode(None))
 
 

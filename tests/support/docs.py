@@ -16,6 +16,7 @@ NOT_RUN: Final = {
     "helm install": "a cluster: make test-kubernetes installs the chart",
     "kubectl -n zoofleet": "a cluster",
     "redis-cli ACL": "nothing more: tests/scheduler/store/test_redis_access.py runs a scheduler under these rules",
+    "import json\nfrom http.server": "paho-mqtt and an MQTT broker",
     "grpcurl ": "grpcurl",
     "dataset = ray.data": "Ray and a bucket; tests/cluster/test_ecosystem.py calls the Predictor directly",
     **dict.fromkeys(

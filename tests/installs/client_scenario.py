@@ -76,6 +76,15 @@ def names_that_differ_in_case() -> None:
     assert "2 items already done" in run("submit", "cased", "-m", CLASSIFIER, "--skip-done", "cased/o*")
 
 
+def results_that_another_program_has_open() -> None:
+    second = ("submit", "cased", "-m", CLASSIFIER, "--out", "cased/out", "--skip-done", "cased/out")
+    os.utime("cased/Cat.jpg", (5, 5))
+    with Path("cased/out/results.jsonl").open("rb"):
+        run(*second, code=1 if WINDOWS else 0)
+    assert "2 items already done" in run(*second)
+    assert len(records("cased/out/results.jsonl")) == len(list(Path("cased/out/annotated").iterdir())) == 2
+
+
 def ctrl_c() -> None:
     """Interrupt a job that waits for a worker. Until then, its folder is locked."""
     arguments = ("submit", PHOTOS, "-m", CLASSIFIER, "--out", "résultats 1")
@@ -107,7 +116,7 @@ def own_weights_and_evaluations() -> None:
     for images in (PHOTOS, "shard.tar", "shard.parquet"):
         run("evaluate", "mobilenet_v3_small@own", images, "--json", "report.json")
         report = json.loads(Path("report.json").read_bytes())
-        assert max(report["metrics"].values()) > 0.8, report
+        assert report["metrics"]["acc@1"] > 0.9, report
 
 
 def a_video() -> None:
@@ -133,8 +142,8 @@ def other_commands() -> None:
 
 if __name__ == "__main__":
     for step in (
-        *(a_call, a_folder_with_spaces_and_accents, a_second_run, names_that_differ_in_case, ctrl_c),
-        *(own_weights_and_evaluations, a_video, other_commands),
+        *(a_call, a_folder_with_spaces_and_accents, a_second_run, names_that_differ_in_case),
+        *(results_that_another_program_has_open, ctrl_c, own_weights_and_evaluations, a_video, other_commands),
     ):
         print(f"    {step.__name__.replace('_', ' ')}", flush=True)
         step()

@@ -86,6 +86,10 @@ class ResultFile:
             self._file.close()
             try:
                 other.replace(self.path)
+            except PermissionError:
+                raise FailedPreconditionError(
+                    f"cannot replace {self.path}, which another program may have open; close it and run again"
+                ) from None
             finally:
                 self._file = _open_locked(self.path)
             return

@@ -115,16 +115,17 @@ def test_a_timm_config_that_cannot_be_followed_is_refused(config, timm, message,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("status", "expected"), [(404, "absent"), (403, "cannot download"), (503, "cannot download")])
-def test_only_the_hubs_not_found_means_that_there_is_no_config(status, expected, tmp_path):
+@pytest.mark.parametrize(("status", "is_mirror"), [(404, False), (404, True), (403, True), (503, True)])
+def test_only_the_hubs_not_found_means_that_there_is_no_config(status, is_mirror, tmp_path):
     pytest.importorskip("huggingface_hub")
+    expected = "absent" if status == 404 else "cannot download"
 
     class Hub(BaseHTTPRequestHandler):
         def do_HEAD(self):
             is_config = self.path.endswith("config.json")
             self.send_response(status if is_config else 200)
             headers = {"X-Repo-Commit": "a" * 40, "ETag": '"b"', "Content-Length": "0" if is_config else "7"}
-            for header in (headers | ({"X-Error-Code": "EntryNotFound"} if status == 404 else {})).items():
+            for header in (headers | ({} if is_mirror else {"X-Error-Code": "EntryNotFound"})).items():
                 self.send_header(*header)
             self.end_headers()
 

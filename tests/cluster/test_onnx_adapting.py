@@ -3,18 +3,30 @@
 import json
 import signal
 from dataclasses import replace
+from itertools import product
 
 import av
 import numpy as np
-import onnx
 import pytest
-from onnx import helper, numpy_helper
 from PIL import Image
 from safetensors.numpy import save_file
 from tests.support.client.up import Up
 from tests.support.onnx_graphs import SQUASH, UNIT, picture
+from tests.support.onnx_text import KERNEL, LINEAR, ONE_LOGIT, fixed, graph, rows
 
-from zoofleet import Client, Infer, OnnxRecipe, Output, OutputFormat, Preprocessing, Tensors, Videos, read_output
+from zoofleet import (
+    Client,
+    Infer,
+    JobMode,
+    Manifest,
+    OnnxRecipe,
+    Output,
+    OutputFormat,
+    Preprocessing,
+    Tensors,
+    Videos,
+    read_output,
+)
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ItemTooLargeError
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -22,34 +34,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 THREE, TWO = ("bolt", "nut", "washer"), ("good", "defect")
 BLUE, YELLOW = picture((64, 64), "blue"), picture((64, 64), "yellow")
 HALVES = picture((64, 64), "blue", red=(0, 0, 32, 64))
-LINEAR = "m = GlobalAveragePool(x) f = Flatten(m) z = MatMul(f, w)"
-ONE_LOGIT = [[8], [0], [-8]]
-KERNEL = np.reshape(ONE_LOGIT, (1, 3, 1, 1))
-
-
-def graph(outputs, body, inputs="float[1, 3, 64, 64] x", metadata=None, opset=17, **constants):
-    outputs = outputs if "[" in outputs else ", ".join(f"float[] {name}" for name in outputs.split())
-    model = onnx.parser.parse_model(
-        f'<ir_version: 8, opset_import: ["": {opset}]> g ({inputs}) => ({outputs}) {{{body}}}'
-    )
-    for name, values in constants.items():
-        model.graph.initializer.append(numpy_helper.from_array(np.asarray(values, np.float32), name))
-    helper.set_model_props(model, metadata or {})
-    return model.SerializeToString()
-
-
-def fixed(metadata=None, last="Identity", **outputs):
-    """A graph that gives the same outputs for every image."""
-    body = "m = ReduceMean<keepdims = 0>(x) none = Mul(m, zero)"
-    body += "".join(f" {name}_sum = Add({name}_value, none) {name} = {last}({name}_sum)" for name in outputs)
-    values = {f"{name}_value": each for name, each in outputs.items()}
-    return graph(" ".join(outputs), body, metadata=metadata, zero=0, **values)
-
-
-def rows(shape, *first, fill=0.01):
-    values = np.full((1, *shape), float(fill))
-    values[0, : len(first)] = first
-    return values
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +43,7 @@ def home(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def client(redis_installed, home, tmp_path_factory):
-    up = Up(tmp_path_factory.mktemp("up"), "--allow-output", str(home), ZOOFLEET_WEIGHTS_CACHE=str(home / "cache"))
+    up = Up(tmp_path_factory.mktemp("up"), ZOOFLEET_WEIGHTS_CACHE=str(home / "cache"), ZOOFLEET_MANIFEST_WINDOW="16")
     with Client(up.address) as client:
         yield client
     up.stop(signal.SIGTERM)
@@ -200,6 +184,7 @@ def test_a_proof_names_the_stage_that_differs(client, tmp_path):
     for steps, stage in [({"bgr": True}, "channel order"), ({"interpolation": "bilinear"}, "resizing")]:
         with pytest.raises(InvalidArgumentError, match=f"the {stage} .*differs"):
             add(**steps)
+    assert "the inputs are those of transformers 1.2" in client.add_weights("onnx_tensors@raw", tmp_path).notes[-1]
     export(tmp_path, scale=2)
     with pytest.raises(InvalidArgumentError, match="the inputs agree, but the values of the scores differ"):
         add()
@@ -223,11 +208,15 @@ def test_tensors_in_calls_jobs_and_videos(client, add, home):
     assert red.to_image(red["points"][0, :1:-1] + 0.5) == pytest.approx([43, 23])
     assert red.to_pandas()["name"].tolist() == ["means", "points", "copy"]
 
-    for kind in (OutputFormat.JSONL, OutputFormat.PARQUET, OutputFormat.DELTA):
-        output = Output((home / kind.name).as_uri(), kind)
-        client.wait_output(client.create_job(images, [Infer(model)], output=output).name)
+    (folder := home / "images").mkdir()
+    for number, image in enumerate(images * 20):
+        (folder / f"{number:02}.png").write_bytes(image)
+    sources = {None: (images, 1), JobMode.RANGES: (Manifest(f"{folder.as_uri()}/"), 20)}
+    for kind, mode in product((OutputFormat.JSONL, OutputFormat.PARQUET, OutputFormat.DELTA), sources):
+        (source, repeats), output = sources[mode], Output((home / f"{kind.name}-{bool(mode)}").as_uri(), kind)
+        assert client.wait_output(client.create_job(source, [Infer(model)], output=output).name).mode is mode
         records = sorted(read_output(output.uri).to_pylist(), key=lambda record: record["item"])
-        for record, wanted in zip(records, expected, strict=True):
+        for record, wanted in zip(records, expected * repeats, strict=True):
             assert Tensors.from_record(record).to_proto() == wanted.to_proto()
 
     with av.open(home / "clip.mkv", "w") as container:

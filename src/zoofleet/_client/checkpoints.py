@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final, TypeAlias
 from urllib.parse import quote, unquote, urlsplit
@@ -31,7 +32,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 
-__all__ = ["Source", "fetch_checkpoint", "open_source"]
+__all__ = ["Source", "check_exported", "fetch_checkpoint", "library_of", "open_source"]
 
 _HUB: Final = re.compile(
     r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>(?:refs/(?:pr|convert)/)?[^/]+))?(?:/(?P<file>.*))?"
@@ -80,6 +81,7 @@ def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: downl
     scheme = _scheme(text)
     if scheme == "hf":
         with _hub(text) as repo:
+            check_exported(repo)
             path, config = _locate(repo.name, repo.fetch, repo.files, folder)
         return described(path, repo.origin, config)
     if scheme in ("", "file"):
@@ -107,6 +109,29 @@ def open_source(source: str | os.PathLike[str], folder: Path, report: download.R
         yield _folder_of(_local_path(text)) if scheme in ("", "file") else _remote_folder(text, folder, report)
     except LookupError as error:
         raise NotFoundError(f"cannot read {text.partition('?')[0][:200]}: {error}") from None
+
+
+def library_of(source: Source) -> str:
+    """Return whose `config.json` a whole folder or repository has: `transformers`, `timm`, or else nothing."""
+    try:
+        config = json.loads(path.read_bytes()) if not source.name and (path := source.fetch("config.json")) else {}
+        return "transformers" if config.get("model_type") else "timm" if config.get("architecture") else ""
+    except (AttributeError, RecursionError, ValueError):
+        return ""
+
+
+def check_exported(source: Source, *, as_onnx: bool = False) -> None:
+    """Raise InvalidArgumentError for a model that needs `models export`. With `as_onnx`, one of timm does too."""
+    if not (library := library_of(source)):
+        return
+    config = json.loads(Path(source.fetch("config.json") or "").read_bytes())
+    # The checkpoints of timm, and of classes that their authors wrapped for transformers, may fit the zoo's builders.
+    if as_onnx or not config.keys() & {"architecture", "auto_map"}:
+        location = source.origin if Path(source.origin).is_dir() else f"hf://{source.origin}"
+        raise InvalidArgumentError(
+            f"{location} is a model of {library}; run 'zoofleet models export {location} FOLDER', and add that folder",
+            "source",
+        )
 
 
 def _scheme(text: str) -> str:
@@ -190,7 +215,9 @@ def _hub(uri: str) -> Iterator[Source]:
     def fetch(name: str) -> Path | None:
         try:
             return Path(huggingface_hub.hf_hub_download(repo, name, revision=revision))
-        except LocalEntryNotFoundError:  # the hub did not answer, and nothing is cached
+        except LocalEntryNotFoundError as error:  # the hub did not answer, and nothing is cached
+            if getattr(getattr(error.__cause__, "response", None), "status_code", None) == HTTPStatus.NOT_FOUND:
+                return None  # mirrors omit the header by which the library recognizes a missing file
             if huggingface_hub.try_to_load_from_cache(repo, name, revision=revision) is None:
                 raise
             return None  # the hub has said before that there is no such file
@@ -212,9 +239,12 @@ def _from_disk(path: Path, folder: Path) -> Checkpoint:
     source = _folder_of(path)
     name = source.name
     try:
+        check_exported(source)
         found, config = _locate(name, source.fetch, source.files, folder)
     except LookupError as error:
         raise NotFoundError(f"cannot read {path}: {error}") from None
+    except ZoofleetError:
+        raise
     except (OSError, ValueError) as error:
         raise InvalidArgumentError(f"cannot read {path}: {error!s:.300}", "source") from None
     if config and name and not name.startswith(("model.safetensors", "model-", "pytorch_model")):

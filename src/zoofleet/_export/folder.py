@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zoofleet._catalog.onnx_recipe import PROOF_FILE
-from zoofleet._client.checkpoints import Source, open_source
+from zoofleet._client.checkpoints import Source, library_of, open_source
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, InvalidWeightsError, ZoofleetError
 
 __all__ = ["export_model"]
@@ -73,16 +73,16 @@ def _config(files: Source) -> dict[str, Any]:
     if files.name or (path := files.fetch(_CONFIG)) is None:
         raise LookupError(f"it is not a folder or repository with a {_CONFIG}")
     try:
-        config = json.loads(path.read_bytes())
+        config: dict[str, Any] = json.loads(path.read_bytes())
     except ValueError as error:
         raise InvalidArgumentError(f"{_CONFIG} is not valid JSON: {error!s:.200}", "source") from None
-    if not isinstance(config, dict) or not config.keys() & {"model_type", "architecture"}:
+    if not library_of(files):
         raise InvalidArgumentError(f"the {_CONFIG} of {files.origin} is neither transformers' nor timm's", "source")
     return config
 
 
 def _export(files: Source, revision: str | None, config: dict[str, Any], staging: Path) -> str:
-    library = "timm" if "architecture" in config and "model_type" not in config else "transformers"
+    library = library_of(files)
     if missing := [name for name in ("torch", library, "onnxscript", "safetensors") if find_spec(name) is None]:
         raise FailedPreconditionError(f"exporting this model needs more packages: pip install {' '.join(missing)}")
     os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")

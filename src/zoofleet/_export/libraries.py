@@ -5,19 +5,22 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 from PIL import Image
 from torch import Tensor
 
 from zoofleet._client.checkpoints import Source
-from zoofleet._client.onnx_models.transformers import head_of
+from zoofleet._client.onnx_models.transformers import CLASS_TOKENS, head_of
 from zoofleet._client.timm_config import described
 from zoofleet._export.proof import Model
 from zoofleet.errors import InvalidWeightsError
 
 __all__ = ["from_timm", "from_transformers"]
+
+_UNUSED: Final = ("num_batches_tracked", "mask_token")
+"""The tensors that only training reads."""
 
 
 def from_timm(files: Source, revision: str | None, config: dict[str, Any], folder: Path) -> Model:
@@ -72,7 +75,10 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
     processor.save_pretrained(folder)
     head = head_of(architecture)
     is_encoder = not head and hasattr(module, "get_image_features")
-    if missing := sorted(key for key in loading["missing_keys"] if not key.endswith("num_batches_tracked")):
+    missing = sorted(key for key in loading["missing_keys"] if not key.endswith(_UNUSED))
+    if missing and not head and all(key.startswith("pooler.") for key in missing):  # as in DINO's checkpoints
+        module.pooler, missing = None, []
+    if missing:
         raise InvalidWeightsError(
             f"the checkpoint lacks {len(missing)} tensors of {architecture}, such as {missing[0]}"
         )
@@ -88,7 +94,7 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
         return pixels
 
     with torch.no_grad():
-        builder, names = _outputs(head, run(preprocess(Image.new("RGB", (320, 240)))))
+        builder, names = _outputs(head, module.config.model_type, run(preprocess(Image.new("RGB", (320, 240)))))
 
     def answer(pixels: Tensor, image: Image.Image) -> Mapping[str, Tensor]:
         outputs, sizes = run(pixels), [(image.height, image.width)]
@@ -99,6 +105,8 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
             return {"label_map": processor.post_process_semantic_segmentation(outputs, target_sizes=sizes)[0]}
         if builder == "onnx_tensors":
             return {f"tensors/{name}": outputs[name][0] for name in names}
+        if names == ["last_hidden_state"]:
+            return {"embedding": outputs[names[0]][0, 0]}
         if names != ["logits"]:
             return {"embedding": outputs[names[0]][0].flatten()}
         is_multi_label = module.config.problem_type == "multi_label_classification"
@@ -113,7 +121,7 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
     return Model(f"transformers {transformers.__version__}", builder, module, preprocess, forward, answer)
 
 
-def _outputs(head: str, outputs: Mapping[str, Any]) -> tuple[str, list[str]]:
+def _outputs(head: str, model_type: str, outputs: Mapping[str, Any]) -> tuple[str, list[str]]:
     """Return the builder for a model, and the outputs that it needs."""
     names = [name for name, value in outputs.items() if isinstance(value, Tensor)]
     if head == "ObjectDetection" and {"logits", "pred_boxes"} <= set(names):
@@ -124,6 +132,8 @@ def _outputs(head: str, outputs: Mapping[str, Any]) -> tuple[str, list[str]]:
         return "onnx_classifier", ["logits"]
     if embeddings := [name for name in ("image_embeds", "pooler_output") if name in names and not head]:
         return "onnx_classifier", [embeddings[0]]
+    if not head and model_type in CLASS_TOKENS:
+        return "onnx_classifier", ["last_hidden_state"]
     if not names:
         raise InvalidWeightsError("the model returns no tensor")
     return "onnx_tensors", [name for name in names if "hidden_state" not in name] or names

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -86,17 +87,25 @@ class _Graph(nn.Module):
 def write_graph(model: Model, inputs: Sequence[Tensor], path: Path) -> None:
     """Write the ONNX file. Its size is dynamic if the inputs differ in size, and so is its batch if it can be."""
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)
-    names, sides = list(model.forward(inputs[0])), (2, 3) if inputs[0].shape != inputs[1].shape else ()
+    first, sides = model.forward(inputs[0]), (2, 3) if inputs[0].shape != inputs[1].shape else ()
+    pair = torch.cat([inputs[0]] * 2)
 
-    def export(example: Tensor, axes: Sequence[int]) -> None:
+    def export(example: Tensor, axes: Sequence[int], *, is_strict: bool = False) -> None:
+        graph: Any = _Graph(model).eval()
         shapes = [dict.fromkeys(axes, torch.export.Dim.AUTO)]
+        if is_strict:
+            graph = torch.export.export(graph, (example,), dynamic_shapes=shapes, strict=True)
         program = torch.onnx.export(
-            _Graph(model).eval(), (example,), output_names=names, dynamic_shapes=shapes, dynamo=True, verbose=False
+            graph, (example,), output_names=list(first), dynamic_shapes=shapes, dynamo=True, verbose=False
         )
         assert program is not None  # noqa: S101 - only the older exporter returns none
         program.save(path, external_data=False)
 
+    # Only a strict export keeps `int(size)` dynamic, with which Depth Anything sizes its output.
+    if sides and any(each.shape != first[name].shape for name, each in model.forward(inputs[1]).items()):
+        with suppress(Exception):
+            return export(pair, (0, *sides), is_strict=True)
     try:
-        export(torch.cat([inputs[0]] * 2), (0, *sides))
+        return export(pair, (0, *sides))
     except torch.onnx.OnnxExporterError:
-        export(inputs[0], sides)
+        return export(inputs[0], sides)

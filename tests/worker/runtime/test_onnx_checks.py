@@ -77,9 +77,9 @@ def test_the_listed_operators_exist_and_have_no_subgraphs():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"more_inputs": ", int64[N, 16, 16] pixel_mask"}, "2 inputs .'x', 'pixel_mask'"),
+        ({"more_inputs": ", int64[N, 16] input_ids"}, "2 inputs .'x', 'input_ids'"),
         ({"shape": "1, 16, 16, 4"}, "1 or 3 channels"),
-        ({"kind": "int32"}, "input is int32"),
+        ({"kind": "int8"}, "input is int8"),
         ({"shape": "1, 3, 4, 16, 16"}, r"\(1, 3, 4, 16, 16\)"),
     ],
 )

@@ -23,6 +23,9 @@ __all__ = ["Adaptation", "Ending"]
 
 _ACTIVATIONS: Final = ("sigmoid", "softmax")
 _YOLO_STRIDES: Final = (8, 16, 32)
+_MAX_LOG_SIZE: Final = 10
+"""YOLOX's raw widths and heights are logarithms, and stay far below this."""
+
 _SEPARATE_ROWS: Final = ("boxes", "scores", "labels")
 
 
@@ -80,6 +83,13 @@ class Adaptation:
     def _ending(self, name: str) -> Ending:
         return Ending(**self._report["endings"].get(name, {}))
 
+    def _values(self, name: str) -> str:
+        """Return `Ending.values` of scores, and refuse those that are neither logits nor probabilities."""
+        values = self._ending(name).values
+        if values in _ACTIVATIONS and not layouts.within(self._outputs[name], 0, 1):
+            raise self._refusal(f"the graph rescales a {values} beyond 0 to 1; add it as onnx_tensors")
+        return values
+
     def _read_as(self, convention: str, *names: str) -> None:
         recipe = replace(self._recipe, outputs=convention, output_names=names or self._recipe.output_names)
         self.config = replace(self.config, onnx=recipe)
@@ -98,9 +108,10 @@ class Adaptation:
 
     def _scores(self) -> None:
         name = layouts.scores_name(self._outputs, self._recipe)
-        ending = self._ending(name).values
-        if ending == "labels":
-            raise self._refusal("the graph gives final labels, not scores; add it as onnx_tensors")
+        if (ending := self._values(name)) == "labels":
+            raise self._refusal("the graph gives labels or other integers, not scores; add it as onnx_tensors")
+        if ending == "linear" and self._recipe.outputs == "probabilities":
+            self.notes.append("the graph ends in a linear layer, not a sigmoid or softmax; for logits, use logits")
         if ending in _ACTIVATIONS and self._recipe.outputs == "logits":
             self._read_as("probabilities")
             self.config = replace(self.config, activation="")
@@ -142,15 +153,21 @@ class Adaptation:
                     "the graph does not show that its single map has logits or probabilities. For labels, use "
                     "final-labels. Add a model of depths or mattes as onnx_tensors"
                 )
-            is_probability = ending.values in _ACTIVATIONS
+            is_probability = self._values(name) in _ACTIVATIONS
             value = self._two_classes(self.steps("Cast", value, to=FLOAT), is_probability=is_probability)
             self.notes.append(f"the model has one map; label 1 is where it exceeds {0.5 if is_probability else 0}")
-            if len(self.config.categories) == 1:
-                self.config = replace(self.config, categories=("__background__", *self.config.categories))
-                self.config = replace(self.config, category_ids=(-1, *ids) if (ids := self.config.category_ids) else ())
+            self._add_background()
+        elif ending.values == "sigmoid" or ending.classes == 2:
+            self.notes.append("each class has a map of its own, but every pixel gets the best class, however weak")
         if value != name:
             self.steps.outputs[name] = value
         self._read_as(self._recipe.outputs, name)
+
+    def _add_background(self) -> None:
+        """Name label 0 of a binary mask whose only category is the foreground."""
+        if len(names := self.config.categories) == 1:
+            ids = self.config.category_ids and (-1, *self.config.category_ids)
+            self.config = replace(self.config, categories=("__background__", *names), category_ids=ids)
 
     def _distortion(self, size: tuple[int, ...]) -> float:
         """Return how far a map's proportions are from the input's, as the logarithm of a factor."""
@@ -163,6 +180,8 @@ class Adaptation:
         return self._distortion(output.shape[1:3]) < self._distortion(output.shape[2:])
 
     def _final_labels(self, ending: Ending) -> None:
+        if ending.classes == 2:
+            self._add_background()
         named = len(self.config.categories)
         if not (count := ending.classes or named):
             raise self._refusal("final labels do not show the number of classes; set categories (--categories)")
@@ -184,9 +203,14 @@ class Adaptation:
             if is_yolox:
                 raise self._refusal(f"{classes} categories need (N, A, {5 + classes + extras})")
             return
+        if self._report["has_nms"] or (classes == 1 and output[..., 5].eq(0).all()):
+            raise self._refusal("its rows have labels or have passed NMS; for corners, score and label, use yolo-final")
         columns = add("Transpose", self._floats(name), perm=[0, 2, 1])  # (N, 5 + C + E, A)
         boxes, grid = add.take(columns, range(4), axis=1), self._grid()
-        if output.shape[1] == grid.shape[1] and output[..., :2].max() < min(self._size) / 2:  # offsets from cells
+        is_small = output[..., :2].max() < min(self._size) / 2 and output[..., 2:4].max() < _MAX_LOG_SIZE
+        if is_small and (is_yolox or not layouts.within(output[..., :4], 0, 1)):  # offsets from cells
+            if output.shape[1] != grid.shape[1]:
+                raise self._refusal(f"its boxes are neither pixels nor offsets from grids of strides {_YOLO_STRIDES}")
             if not is_yolox:
                 raise self._refusal("its boxes are offsets from the cells of a grid; for a YOLOX export, use yolox")
             self._require_one_size()
@@ -199,7 +223,7 @@ class Adaptation:
         rest = [add.take(columns, range(5 + classes, output.shape[2]), axis=1)] if extras else []
         add.outputs[name] = add("Concat", boxes, scores, *rest, axis=1)
         self._read_as("yolo")
-        self.notes.append("each row is read as a box, an objectness and class scores, as in YOLOv5 and YOLOX")
+        self.notes.append("rows have an objectness, as in YOLOv5 and YOLOX, whose own --nms-threshold is 0.45")
 
     def _grid(self) -> Any:
         """Return the column, row and stride of each of YOLOX's anchors, (3, A)."""
@@ -244,7 +268,7 @@ class Adaptation:
 
     def _detr(self) -> None:
         logits, boxes = layouts.detr_names(self._outputs, self._recipe)
-        add, ending, is_rf_detr = self.steps, self._ending(logits).values, (logits, boxes) == ("labels", "dets")
+        add, ending, is_rf_detr = self.steps, self._values(logits), (logits, boxes) == ("labels", "dets")
         convention = {"sigmoid": "detr-sigmoid", "softmax": "detr"}.get(ending, "detr-sigmoid" if is_rf_detr else "")
         if convention not in ("", self._recipe.outputs):
             self._read_as(convention)

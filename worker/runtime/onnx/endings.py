@@ -28,6 +28,9 @@ _KEEPS_AXES: Final = frozenset(
     "Add Cast Clip DequantizeLinear Div Exp Identity LogSoftmax Mul QuantizeLinear Relu Resize Sigmoid Softmax Sub "  # noqa: SIM905
     "Tanh Upsample".split()
 )
+_SELECTIONS: Final = ("Compress", "NonMaxSuppression", "NonZero")
+"""The operators whose number of rows depends on the image."""
+
 _FLOATS: Final = (TensorProto.UNDEFINED, TensorProto.FLOAT, TensorProto.FLOAT16, TensorProto.DOUBLE)
 _MAX_DEPTH: Final = 64
 _MAX_OUTPUTS: Final = 256
@@ -37,16 +40,18 @@ def endings_of(model: onnx.ModelProto) -> dict[str, dict[str, Any]]:
     """Return the fields of `adaptation.Ending` for each output of a graph with one input (N, C, h, w)."""
     walk = _Walk(model.graph)
     constants = {tensor.name for tensor in model.graph.initializer}
-    batch = next(_shape(value) for value in model.graph.input if value.name not in constants)[:1]
+    batch = next(_first_axis(value) for value in model.graph.input if value.name not in constants)
+    selects = any(node.op_type in _SELECTIONS for node in model.graph.node)
     found = {}
     for value in model.graph.output[:_MAX_OUTPUTS]:
         is_float = value.type.tensor_type.elem_type in _FLOATS
-        chain = list(walk.chain(value.name))
+        chain, rows = list(walk.chain(value.name)), _first_axis(value)
+        is_other_axis = isinstance(batch, int) or (selects and (rows != batch or not rows))
         found[value.name] = {
             "values": walk.ending(value.name) if is_float else "labels",
             "channel_axis": walk.channel_axis(value.name),
             "is_quantized": any(node.op_type == "DequantizeLinear" for node in chain),
-            "has_dynamic_rows": batch != [0] and _shape(value)[:1] == [0],
+            "has_dynamic_rows": isinstance(rows, str) and is_other_axis and (selects or bool(_shape(value))),
         }
         if found[value.name]["values"] == "labels" and chain:
             found[value.name]["classes"] = walk.classes(model, chain[-1])
@@ -55,6 +60,13 @@ def endings_of(model: onnx.ModelProto) -> dict[str, dict[str, Any]]:
 
 def _shape(value: onnx.ValueInfoProto) -> list[int]:
     return [max(axis.dim_value, 0) for axis in value.type.tensor_type.shape.dim]
+
+
+def _first_axis(value: onnx.ValueInfoProto) -> int | str:
+    """Return the size of the first axis, or the name of a dynamic one, which may be empty."""
+    return next(
+        (axis.dim_value if axis.dim_value > 0 else axis.dim_param for axis in value.type.tensor_type.shape.dim), ""
+    )
 
 
 def _attribute(node: onnx.NodeProto, name: str) -> onnx.AttributeProto:
@@ -89,12 +101,19 @@ class _Walk:
 
     def _ending(self, node: onnx.NodeProto, depth: int) -> str:
         if node.op_type == "Div" and [each.op_type for each in self.chain(node.input[0])][-1:] == ["Exp"]:
-            return "softmax"  # as TensorFlow writes it
-        if node.op_type not in ("Concat", "Add", "Sub", "Mul", "Div"):
+            return "sigmoid" if self._is_sum_with_exp(node.input[-1]) else "softmax"  # as TensorFlow writes it
+        if node.op_type in ("Div", "Reciprocal") and self._is_sum_with_exp(node.input[-1]):
+            return "sigmoid"  # 1 / (1 + exp(-x))
+        if node.op_type not in ("Concat", "Add", "Sub", "Mul", "Div", "Max", "Mean", "Sum"):
             return _ENDINGS.get(node.op_type, "")
         endings = {self.ending(name, depth) for name in node.input if name in self._producers}
         ending = endings.pop() if len(endings) == 1 else ""
-        return ending if node.op_type == "Concat" or ending == "linear" else ""
+        return "" if ending == "labels" and node.op_type != "Concat" else ending
+
+    def _is_sum_with_exp(self, name: str) -> bool:
+        node = self._producers.get(name, onnx.NodeProto())
+        terms = [self._producers[each].op_type for each in node.input if each in self._producers]
+        return node.op_type == "Add" and terms == ["Exp"]
 
     def channel_axis(self, name: str) -> int:
         """Return where the channels of the last convolution, or of the image, lie in a 4-D tensor. 0 if unknown."""

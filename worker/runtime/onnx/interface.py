@@ -16,9 +16,13 @@ from zoofleet.worker.runtime.onnx.steps import FLOAT, Steps, Value
 __all__ = ["adapt_inputs", "adapt_outputs", "opset_of"]
 
 _FLOATS: Final = (TensorProto.FLOAT, TensorProto.FLOAT16)
-_PIXEL_TYPES: Final = (*_FLOATS, TensorProto.DOUBLE, TensorProto.UINT8)
+_BYTES: Final = (TensorProto.UINT8, TensorProto.INT32)
+_PIXEL_TYPES: Final = (*_FLOATS, *_BYTES, TensorProto.DOUBLE)
 _SIZES: Final = "orig_target_sizes"
 """The second input of RT-DETR's and D-FINE's own exports: the width and height that boxes are scaled to."""
+
+_MASK: Final = "pixel_mask"
+"""The second input of some exports of DETR: 1 for each pixel that is not padding."""
 
 _AXES_AS_INPUT: Final = 13
 
@@ -40,24 +44,25 @@ def adapt_inputs(model: onnx.ModelProto) -> dict[str, Any]:
     graph = model.graph
     constants = {tensor.name for tensor in graph.initializer}
     inputs = [value for value in graph.input if value.name not in constants]
-    sizes = next((value for value in inputs if value.name == _SIZES), None)
-    if len(inputs) != 1 + (sizes is not None):
+    image, *others = sorted(inputs, key=lambda value: (value.name in (_SIZES, _MASK), len(_shape(value)) != 4)) or [
+        None
+    ]
+    if image is None or len(others) > 1 or not all(_is_constant(other, image) for other in others):
         names = ", ".join(repr(value.name[:80]) for value in inputs[:8])
         raise InvalidArgumentError(
-            f"the model has {len(inputs)} inputs ({names}); accepted: the images, and optionally {_SIZES}. Export it "
-            "with the images as its only argument"
+            f"the model has {len(inputs)} inputs ({names}); accepted: the images, and optionally {_SIZES} or "
+            f"{_MASK}. Export it with the images as its only argument"
         )
-    image = next(value for value in inputs if value is not sizes)
     tensor = image.type.tensor_type
-    shape = [max(axis.dim_value, 0) for axis in tensor.shape.dim] if tensor.HasField("shape") else [0] * 4
+    shape = _shape(image)
     is_last = len(shape) == 4 and shape[3] in (1, 3) and shape[1] not in (1, 3)
     if len(shape) != 4 or not (is_last or shape[1] in (0, 1, 3)) or tensor.elem_type not in _PIXEL_TYPES:
         kind = TensorProto.DataType.Name(tensor.elem_type) if tensor.elem_type in TensorProto.DataType.values() else "?"
         raise InvalidArgumentError(
             f"the model's input is {kind.lower()} {tuple(size or 'any' for size in shape[:8])}; accepted: floats or "
-            "uint8 with 1 or 3 channels, as (N, C, height, width) or (N, height, width, C)"
+            "bytes with 1 or 3 channels, as (N, C, height, width) or (N, height, width, C)"
         )
-    steps, notes, takes_bytes = Steps(), [], tensor.elem_type == TensorProto.UINT8
+    steps, notes, takes_bytes = Steps(), [], tensor.elem_type in _BYTES
     pixels: Value = image.name
     if is_last:
         pixels = steps("Transpose", pixels, perm=[0, 2, 3, 1])
@@ -67,17 +72,20 @@ def adapt_inputs(model: onnx.ModelProto) -> dict[str, Any]:
         notes.append("the model takes its channels last, so a transpose was prepended")
     if takes_bytes:
         pixels = steps("Add", steps("Mul", pixels, steps.floats(255)), steps.floats(0.5))  # the cast truncates
-        notes.append("the model takes uint8, so it gets the image's bytes without normalization")
+        notes.append("the model takes integers, so it gets the image's bytes without normalization")
     if tensor.elem_type not in _FLOATS:
         pixels, tensor.elem_type = steps("Cast", pixels, to=tensor.elem_type), FLOAT
     replaced: dict[str, Value] = {image.name: pixels}
-    if sizes is not None:
-        whole = steps("Shape", image.name)
-        rows = steps("Concat", steps.take(whole, [0], 0), steps.ints([2]), axis=0)
-        pairs = steps("Expand", steps.take(whole, [3, 2], 0), rows)  # (N, 2)
-        replaced[_SIZES] = steps("Cast", pairs, to=sizes.type.tensor_type.elem_type)
-        graph.input.remove(sizes)
-        notes.append(f"{_SIZES} is set to the size of the input")
+    for other in others:
+        whole, is_mask = steps("Shape", image.name), other.name == _MASK
+        values, sides = steps.take(whole, [3, 2], 0), steps.ints([2])  # (N, 2)
+        if is_mask:  # (N, h, w), which some exports fix at another size
+            fixed = _shape(other)[1:]
+            values, sides = steps.ints(1), steps.ints(fixed) if all(fixed) else steps.take(whole, [2, 3], 0)
+        values = steps("Expand", values, steps("Concat", steps.take(whole, [0], 0), sides, axis=0))
+        replaced[other.name] = steps("Cast", values, to=other.type.tensor_type.elem_type)
+        notes.append(f"{other.name!r:.80} is set to {'ones' if is_mask else 'the size of the input'}")
+        graph.input.remove(other)
     if steps.nodes:
         prefix = _unused_prefix(graph)
         for node in graph.node:
@@ -86,6 +94,18 @@ def adapt_inputs(model: onnx.ModelProto) -> dict[str, Any]:
             graph.node.insert(place, node)
         del graph.value_info[:]  # it may repeat the old input
     return {"shape": shape, "takes_bytes": takes_bytes, "notes": notes}
+
+
+def _shape(value: onnx.ValueInfoProto) -> list[int]:
+    tensor = value.type.tensor_type
+    return [max(axis.dim_value, 0) for axis in tensor.shape.dim] if tensor.HasField("shape") else [0] * 4
+
+
+def _is_constant(other: onnx.ValueInfoProto, image: onnx.ValueInfoProto) -> bool:
+    """Return whether a second input follows from the first. Only a square needs no known order of the sides."""
+    sides = _shape(image)[2:]
+    is_size = _shape(other)[1:] == [2] and any(word in other.name.lower() for word in ("size", "shape"))
+    return other.name in (_SIZES, _MASK) or (is_size and len(sides) == 2 and sides[0] == sides[1] > 0)
 
 
 def adapt_outputs(model: onnx.ModelProto, steps: Steps) -> None:

@@ -37,6 +37,7 @@ _PIXELS: Final = 0.995
 _SCORE: Final = 0.002
 _BOX_PIXELS: Final = 0.5
 _BOXES: Final = 50
+_OTHER_KIND: Final = "the library gives another kind of result"
 
 
 def verify(path: Path, runner: Runner[Any]) -> str:
@@ -54,7 +55,7 @@ def verify(path: Path, runner: Runner[Any]) -> str:
             for number in range(_IMAGES):
                 prefix = f"{number}/"
                 arrays = {name.removeprefix(prefix): file.get_tensor(name) for name in names if name.startswith(prefix)}
-                if difference := _difference(arrays, runner):
+                if (difference := _difference(arrays, runner)) not in ("", _OTHER_KIND):
                     raise InvalidArgumentError(
                         f"the model does not give the answers of {library}: {difference}. Check the options, or add "
                         "it unverified (--no-verify)"
@@ -63,7 +64,11 @@ def verify(path: Path, runner: Runner[Any]) -> str:
         raise
     except (SafetensorError, LookupError, RuntimeError, TypeError, ValueError) as error:
         raise InvalidWeightsError(f"{PROOF_FILE} is damaged ({error!r:.200}); export the model again") from None
-    return f"verified against {library}"
+    return (
+        f"unverified: the inputs are those of {library}, but {difference}"
+        if difference
+        else f"verified against {library}"
+    )
 
 
 def _difference(arrays: _Arrays, runner: Runner[Any]) -> str:
@@ -132,8 +137,9 @@ def _answer_difference(ours: Outcome, theirs: _Arrays) -> str:
     if isinstance(ours, Tensors) and all(f"tensors/{name}" in theirs for name in ours.outputs):
         found = (_values_difference(repr(name), each, theirs[f"tensors/{name}"]) for name, each in ours.outputs.items())
         return next(filter(None, found), "")
-    answers = ", ".join(sorted(theirs.keys() - {"image", "input"}))
-    return f"the kind of result differs: the library's has {answers:.200}"
+    if not (answers := ", ".join(sorted(theirs.keys() - {"image", "input"}))):
+        raise ValueError("it has no answers")
+    return _OTHER_KIND if isinstance(ours, Tensors) else f"the kind of result differs: the library's has {answers:.200}"
 
 
 def _values_difference(what: str, ours: Any, theirs: Any, center: float = 0.0) -> str:
@@ -155,6 +161,6 @@ def _boxes_difference(ours: Detections, theirs: _Arrays) -> str:
         & (np.abs(ours.scores[:, None] - theirs["scores"][best]) <= _SCORE)
         & (np.abs(ours.boxes[:, None] - boxes).max(axis=2) <= _BOX_PIXELS)
     )  # (ours, theirs)
-    count = min(-(-len(best) // 2), _BOXES)
+    count = min(-(-min(matches.shape) // 2), _BOXES)
     same = min(matches[:, :count].any(axis=0).sum(), matches[:count].any(axis=1).sum())
     return "" if same == count > 0 else f"the inputs agree, but only {same} of the {count} best detections do"

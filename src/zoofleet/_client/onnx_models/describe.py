@@ -15,7 +15,7 @@ from typing import Any, Final
 from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._catalog.onnx_recipe import CONVENTIONS, PROOF_FILE, WITHOUT_CLASSES, YOLO_CONVENTIONS, OnnxRecipe
-from zoofleet._client.checkpoints import Source, open_source
+from zoofleet._client.checkpoints import Source, check_exported, open_source
 from zoofleet._client.label_files import Labels
 from zoofleet._client.onnx_models.class_names import class_names
 from zoofleet._client.onnx_models.description import Description
@@ -73,6 +73,8 @@ def _only_file(source: Source) -> str:
     if name := next((each for each in _USUAL_FILES if source.fetch(each)), ""):
         return name
     found = [each for each in source.files() if each.lower().endswith(".onnx") and not each.startswith("._")]
+    if not found:
+        check_exported(source, as_onnx=True)
     if len(found) != 1:
         advice = "name one of them" if found else "export the model to ONNX first"
         raise LookupError(f"it has the ONNX files {found[:10]}; {advice}")

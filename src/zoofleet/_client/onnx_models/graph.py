@@ -32,7 +32,7 @@ class Graph:
         path: the file.
         metadata: its `metadata_props`.
         input_shape: the shape of its image input, with the channels second.
-        takes_bytes: whether that input is uint8.
+        takes_bytes: whether that input has integers.
         outputs: the shapes of its outputs, by name.
         normalized: the outputs that come from a softmax or a sigmoid.
     """
@@ -97,7 +97,7 @@ def read_graph(path: Path, name: str, neighbor: Callable[[str], Path | None], fo
         path,
         {each.key: each.value for each in model.metadata_props},
         shape,
-        image.type.tensor_type.elem_type == onnx.TensorProto.UINT8,
+        image.type.tensor_type.elem_type in (onnx.TensorProto.UINT8, onnx.TensorProto.INT32),
         {value.name: _shape(value) for value in graph.output},
         frozenset(each for node in graph.node if node.op_type in ("Softmax", "Sigmoid") for each in node.output),
     )

@@ -15,7 +15,7 @@ from zoofleet._client.label_files import Labels
 from zoofleet._client.onnx_models.description import Description
 from zoofleet._client.onnx_models.graph import Graph
 
-__all__ = ["from_transformers", "head_of"]
+__all__ = ["CLASS_TOKENS", "from_transformers", "head_of"]
 
 _BILINEAR: Final = 2
 _BICUBIC: Final = 3
@@ -72,7 +72,7 @@ _HARMLESS: Final = re.compile(
 )
 """The settings of image processors that do not change a model's input."""
 
-_CLASS_TOKENS: Final = ("vit", "deit", "vit_mae", "vit_msn", "dinov2", "dinov2_with_registers", "dinov3_vit")
+CLASS_TOKENS: Final = ("vit", "deit", "vit_mae", "vit_msn", "dinov2", "dinov2_with_registers", "dinov3_vit")
 """The values of `model_type` whose first token is the image's embedding."""
 
 _DETECTORS: Final = {
@@ -143,7 +143,7 @@ def _recipe(graph: Graph, config: Mapping[str, Any]) -> tuple[OnnxRecipe, dict[s
     if not config:
         return OnnxRecipe(), {"outputs": "there is no config.json"}
     if not head and "last_hidden_state" in graph.outputs:
-        if config.get("model_type") in _CLASS_TOKENS:
+        if config.get("model_type") in CLASS_TOKENS:
             return OnnxRecipe("class-token", ("last_hidden_state",)), {}
         return OnnxRecipe(), {"outputs": "last_hidden_state has a vector per token; export pooler_output instead"}
     model = f"{architecture or 'this model'!r:.80}"

@@ -11,6 +11,7 @@ import warnings
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote
 
 from zoofleet._catalog.onnx_recipe import PROOF_FILE
 from zoofleet._client.checkpoints import Source, library_of, open_source
@@ -53,7 +54,7 @@ def export_model(source: str | os.PathLike[str], folder: str | os.PathLike[str])
         staging = Path(temporary)
         with open_source(text, staging, lambda *_: None) as files:
             config, card = _config(files), files.fetch("README.md")
-        revision = text.partition("@")[2].rstrip("/") if text.startswith("hf://") else ""
+        revision = unquote(text.partition("@")[2].rstrip("/")) if text.startswith("hf://") else ""
         builder = _export(files, revision or None, config, staging)
         if card:  # it declares the license
             shutil.copyfile(card, staging / "README.md")

@@ -1,7 +1,8 @@
 """Measures `zoofleet submit --skip-done` over many finished files of which 1 % are new: time and peak memory.
 
 The cluster has the settings of `zoofleet up`, and the worker's model costs nothing. The files are hard links in folders
-of 1,000. The earlier output is written directly, with the records that a classifier would have given.
+of 1,000. The earlier output is written directly, with the records that a classifier would have given. With
+`--format delta`, it is a table that the run updates with `--prune`.
 """
 
 from __future__ import annotations
@@ -27,8 +28,12 @@ from zoofleet import Classify, Client
 from zoofleet._formats.base import Layout
 from zoofleet._formats.parquet import Parquet
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._serving.data_files import table_batches
+from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.sources import file_version, task_digest
+from zoofleet.scheduler.outputs.delta.table import Table
+from zoofleet.scheduler.outputs.folder import Folder
 
 _FOLDER_FILES = 1000
 _PART_RESULTS = 10_000
@@ -59,6 +64,14 @@ def write_output(folder: Path, records: Iterator[dict[str, Any]], output_format:
         with (folder / "results.jsonl").open("w") as file:
             file.writelines(json.dumps(record, separators=(",", ":")) + "\n" for record in records)
         return
+    if output_format == "delta":
+        table = Table(Folder(Storage([folder.as_uri()]), folder.as_uri()), Layout())
+        table.ensure()
+        files = []
+        while part := [each | {"item": each["source"]} for each in islice(records, _PART_RESULTS)]:
+            files.append(table.write_file(table_batches(iter(part), Layout(), "jobs/0", ""), "part"))
+        table.commit("earlier", lambda _, change: change.added.extend(files))
+        return
     parts = []
     while part := list(islice(records, _PART_RESULTS)):
         parts.append({"name": f"part-{len(parts):05}.parquet", "result_count": len(part)})
@@ -66,13 +79,13 @@ def write_output(folder: Path, records: Iterator[dict[str, Any]], output_format:
     (folder / "manifest.json").write_text(json.dumps({"parts": parts}))
 
 
-def measure(folder: Path, way: str, expected: int) -> None:
+def measure(folder: Path, way: str, expected: int, *, is_table: bool) -> None:
     """Run the command on a new cluster and print a row."""
     with ExitStack() as stack:
         address = f"127.0.0.1:{free_port()}"
         redis = stack.enter_context(RedisServer(folder / f"redis-{way}"))
         common = {"uri_prefixes": ["file:///"], "callers": "own-user"}
-        settings = {"address": address, "redis_url": redis.url, **common}
+        settings = {"address": address, "redis_url": redis.url, "output_prefixes": ["file:///"], **common}
         scheduler = start(stack, ["-c", SCHEDULER, json.dumps(settings)], folder / "scheduler.log")
         options = json.dumps({"schedulers": [address], "address": f"127.0.0.1:{free_port()}", "seconds": 0, **common})
         start(stack, ["-m", "benchmarks.harness.noop_model", "--worker", options], folder / "worker.log")
@@ -81,7 +94,8 @@ def measure(folder: Path, way: str, expected: int) -> None:
             while not list(client.list_workers()):
                 time.sleep(0.2)
         command = [sys.executable, "-m", "zoofleet", "submit", *_WAYS[way], "-m", MODEL, "-a", address]
-        command += ["--no-annotate", "--skip-done", "earlier", "--out", way]
+        table = ["--output-uri", "earlier", "--output-format", "delta", "--prune"]
+        command += table if is_table else ["--no-annotate", "--skip-done", "earlier", "--out", way]
         began, children, before, memory = time.perf_counter(), os.times(), process_seconds(scheduler), 0.0
         environment = os.environ | {"XDG_STATE_HOME": str(folder)}
         with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.DEVNULL) as submit:
@@ -89,7 +103,9 @@ def measure(folder: Path, way: str, expected: int) -> None:
                 memory = max(memory, peak_mib(submit.pid))
                 time.sleep(0.05)
         seconds, after = time.perf_counter() - began, os.times()
-        if submit.returncode or (folder / way / "results.jsonl").read_bytes().count(b"\n") != expected:
+        with Client(address) as client:
+            count = sum(job.committed_count for job in client.list_jobs())
+        if submit.returncode or count != expected:
             raise SystemExit(f"submit exited with {submit.returncode}, or did not run exactly the new files")
         own = after.children_user + after.children_system - children.children_user - children.children_system
         cells = (seconds, own, process_seconds(scheduler) - before, memory, *map(peak_mib, (scheduler.pid, redis.pid)))
@@ -99,7 +115,9 @@ def measure(folder: Path, way: str, expected: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--files", type=int, default=1_000_000)
-    parser.add_argument("--format", choices=("jsonl", "parquet"), default="jsonl", help="of the earlier output")
+    parser.add_argument(
+        "--format", choices=("jsonl", "parquet", "delta"), default="jsonl", help="of the earlier output"
+    )
     parser.add_argument("--ways", nargs="+", choices=list(_WAYS), default=list(_WAYS), help="how the files are named")
     arguments = parser.parse_args()
     print(f"On: {Machine.here()}\n")
@@ -108,8 +126,9 @@ def main() -> None:
         write_output(folder / "earlier", make_photos(folder, arguments.files), arguments.format)
         print("| input | time, s | client CPU, s | scheduler CPU, s | client, MiB | scheduler, MiB | Redis, MiB |")
         print("| --- " * 7 + "|")
-        for way in arguments.ways:
-            measure(folder, way, len(range(0, arguments.files, 100)))
+        is_table = arguments.format == "delta"
+        for way in ["manifest"] if is_table else arguments.ways:
+            measure(folder, way, len(range(0, arguments.files, 100)), is_table=is_table)
 
 
 if __name__ == "__main__":

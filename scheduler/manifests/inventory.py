@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
 from typing import Final
 
 from google.rpc import status_pb2
 
+from zoofleet._serving.manifests.identities import Identities
+from zoofleet._serving.storage.calls import progress
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._serving.storage.uris import redacted
 from zoofleet._wire.status import from_status
@@ -22,9 +24,15 @@ _PAGE_ITEMS: Final = 1024
 
 
 async def named_items(
-    job: JobRecord, config: SchedulerConfig, *, skips_errors: bool = False
+    job: JobRecord,
+    config: SchedulerConfig,
+    *,
+    skips_errors: bool = False,
+    on_file: Callable[[str, str], None] | None = None,
 ) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
     """Yield the id and source of every item of a job's manifest, including those that the job skipped as done.
+
+    If `on_file` is given, it gets the id and source name of a folder's files instead, which is several times faster.
 
     Raises:
         DataLossError: the manifest has an invalid line or a damaged shard, which may stand for any items, and
@@ -38,6 +46,15 @@ async def named_items(
     storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(spec.tenant)
     unread = replace(job, spec=spec, items=0, tail="", last="", skipped="", cursor="")
     reader = ManifestReader(storage, unread, config, Turns())
+    identities = Identities(storage)
+
+    def take(uri: str) -> bool:
+        if on_file is not None:
+            on_file(uri, identities.name_of(uri))
+            progress()
+        return on_file is not None
+
+    reader.skips_file = take
     try:
         while not reader.is_complete:
             await reader.read(_PAGE_ITEMS)

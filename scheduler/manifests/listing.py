@@ -308,8 +308,14 @@ class Listing:
         return f" (skipped {', '.join(counts)})" if counts else ""
 
     def _files(self, after: str, counts: Counter[str]) -> Iterator[str]:
+        folder, suffix = "", ""
         for uri in self._storage.list(self._uri, after, everything=True):
-            if (kind := self._kind(uri)) is self._wanted:
+            parent, _, name = uri.rpartition("/")
+            if parent == folder and name.endswith(suffix) and name[0] != ".":  # like the previous item
+                yield uri
+            elif (kind := self._kind(uri)) is self._wanted:
+                if kind_of(name) is kind:
+                    folder, suffix = parent, name[name.rfind(".") :]
                 yield uri
             else:
                 counts[kind] += 1

@@ -135,6 +135,8 @@ class ManifestReader:
         self.cursor = job.cursor
         """The cursor of the job's last item; empty unless that is from a shard or from a list in parts."""
         self._selection = Selection(storage, functools.partial(done_items, job.spec, config))
+        self.skips_file: Callable[[str], bool] = self._selection.skips_file
+        """Says whether to leave out a file of a folder or pattern. It is called in the reading thread."""
         self._skipped = job.skipped
         self._storage = storage
         self._manifest_uri = job.spec.manifest_uri
@@ -273,7 +275,7 @@ class ManifestReader:
 
     def _open(self, start: int, after: str = "", skipped: str = "", *, skips: bool = False) -> Iterator[ManifestItem]:
         if self.listing is not None:
-            yield from self.listing.items(start, after, skipped, self._selection.skips_file if skips else None)
+            yield from self.listing.items(start, after, skipped, self.skips_file if skips else None)
         elif after:
             yield from read_manifest(self._storage, self._manifest_uri, start, after)
         else:

@@ -63,6 +63,14 @@ class Inventory:
             self.data += hashed(UNREADABLE_MARK + item_id).encode()
         self.count += 1
 
+    def add_file(self, uri: str, name: str) -> None:
+        """Add a file of a folder by its URI and the name of its source."""
+        if uri == name:
+            self.data += hashed(name).encode()
+            self.count += 1
+        else:
+            self.add(uri, vision_pb2.Source(name=name))
+
     def to_set(self) -> HashSet:
         """Return the hashes as a set."""
         return HashSet([np.frombuffer(self.data, f"S{ITEM_DIGITS}")])

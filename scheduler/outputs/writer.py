@@ -57,7 +57,12 @@ class NamedItems(Protocol):
     """Reads a job's manifest again, as `manifests.inventory.named_items` does."""
 
     def __call__(
-        self, job: JobRecord, config: SchedulerConfig, *, skips_errors: bool = False
+        self,
+        job: JobRecord,
+        config: SchedulerConfig,
+        *,
+        skips_errors: bool = False,
+        on_file: Callable[[str, str], None] | None = None,
     ) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
         """Yield the id and source of every item."""
 
@@ -261,7 +266,7 @@ class OutputWriter:
                 read = partial(self._folder(job).read, inventory_name(job.job_id))
                 return Inventory(await read_within_budget(self._config, job.spec.tenant, read)), ""
             inventory = Inventory()
-            async with aclosing(self._named_items(job, self._config)) as items:
+            async with aclosing(self._named_items(job, self._config, on_file=inventory.add_file)) as items:
                 async for item_id, source in items:
                     inventory.add(item_id, source)
         except UnavailableError as error:

@@ -21,7 +21,7 @@ def _submit(site, programs, *arguments):
 
 
 def _formats(site):
-    return ("jsonl", "parquet") if site.has_files else ()
+    return ("jsonl", "parquet", "delta")[: 2 + site.has_tables] if site.has_files else ()
 
 
 def write(site):
@@ -45,6 +45,11 @@ def check(site):
     for earlier in (*(f"outputs/{name}" for name in _formats(site)), "out"):
         printed = _submit(site, site.new, "--skip-done", earlier, "--out", "out" if earlier == "out" else "other")
         assert "2 results" in printed and "skipped 2 items already done" in printed, (site.folder.name, printed)
+    if site.has_tables:
+        table = site.folder / "outputs" / "delta"
+        printed = _submit(site, site.new, "--output-uri", table.as_uri(), "--output-format", "delta", "--prune")
+        assert "2 results" in printed and "skipped 2 items already done" in printed, printed
+        assert [len(labels) for labels in read_output(table)["labels"].to_pylist()] == [5] * 4
     _check_merged(site, labels=5)
     assert "4 results" in _submit(
         site, site.new, "--skip-done", "out", "--out", "out", "--top-k", "2", "--embed", "--annotate"

@@ -24,6 +24,7 @@ class _Site:
         self.finished, self.queued = ["finished"], ["queued", "cancelled"]
         # The first release has neither outputs nor a blob store, and cannot share Redis with later schedulers.
         self.has_files = (tree / "scheduler/outputs").is_dir()
+        self.has_tables = (tree / "scheduler/outputs/delta").is_dir()
         if self.has_files:
             outputs = (folder / "outputs").as_uri()
             self.arguments += ["--blob-uri", str(folder / "blobs"), "--blob-item-bytes", "1024"]

@@ -47,6 +47,12 @@ class Identities:
             return source, ""
         return source, file_version(status)
 
+    def name_of(self, uri: str) -> str:
+        """Return only the name of a file's identity, which usually takes no system call."""
+        parent, _, name = uri.rpartition("/")
+        is_plain = uri.startswith("file:") and name.strip(".") and not _NEEDS_QUOTING.search(name)
+        return folder[1] + name if is_plain and (folder := self._folder(parent)) else self.of(uri)[0]
+
     def _find_folder(self, uri: str) -> tuple[str, str] | None:
         try:
             path = self._storage.real_path(f"{uri}/")

@@ -10,7 +10,7 @@ from contextlib import closing
 import pyarrow as pa
 import pytest
 import redis
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
 from grpc import insecure_channel
 from tests.support.range_cluster import (
     ALWAYS_FAILS,
@@ -255,3 +255,31 @@ def test_a_delta_table_gives_its_current_rows_in_both_modes(cluster, tmp_path):
             write_deltalake(table, pa.table(columns).slice(0, 2))
             job, rows, _ = run(client, manifest, [Classify(CLASSIFIER)], output)
             assert job.mode is JobMode.ITEMS and sorted(row["item"] for row in rows) == ["10", "11"]
+
+
+def test_a_table_outlasts_an_outage_and_its_versions_keep_their_label_maps(cluster, tmp_path):
+    cluster.start_schedulers(1, *RANGES)
+    cluster.start_worker("a")
+    write_source(tmp_path / "in", "folder", {f"{n:04}.png": image(10 + n) for n in range(20)})
+    table, listed = tmp_path / "table", tmp_path / "list.txt"
+    with Client(cluster.addresses[0]) as client:
+
+        def night(count):
+            """Return the job and the rows. This fails if a row's label map is missing."""
+            listed.write_text("".join(f"in/{n:04}.png\n" for n in range(count)))
+            output = Output(table.as_uri(), OutputFormat.DELTA, prune=True)
+            return run(client, Manifest(listed.as_uri()), [Segment(SEGMENTER)], output)[:2]
+
+        _, first = night(20)
+        version = DeltaTable(table).version()
+        (tmp_path / "in").rename(tmp_path / "away")
+        job, rows = night(20)
+        assert (job.mode, job.error_count, rows) == (JobMode.RANGES, 20, first)
+        (tmp_path / "away").rename(tmp_path / "in")
+        assert len(night(10)[1]) == 10
+        DeltaTable(table).restore(version)
+        job, rows = night(20)
+        assert (job.item_count, rows) == (0, first)
+        DeltaTable(table).delete("item = 'in/0019.png'")
+        DeltaTable(table).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+        assert len(night(19)[1]) == len(list(table.glob("_zoofleet/label_maps/*"))) == 19

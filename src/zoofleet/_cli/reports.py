@@ -32,9 +32,10 @@ _SKIP_HINTS: Final = {
 def wait_notice(job: Job) -> str:
     """Return why a job waits and what to do about it, as markup. Empty if it only waits for its turn."""
     if job.output is not None and job.output.error is not None and job.output.end_time is None:
+        cancel = "" if job.finished else "cancel the job and "
         return (
             f"[yellow]waiting: the output cannot be written yet: {escape(str(job.output.error))}[/]\n  → The scheduler "
-            f"retries until its --output-timeout. To abandon the output, run 'zoofleet jobs delete {job.name}'."
+            f"retries until its --output-timeout. To abandon the output, {cancel}run 'zoofleet jobs delete {job.name}'."
         )
     if job.wait_reason is None:
         return ""

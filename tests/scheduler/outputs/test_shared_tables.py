@@ -5,11 +5,12 @@ import json
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, Field
+from tests.support.scheduler.delta_tables import checkpoint_v2, delete_by_vectors
 from tests.support.scheduler.queue_steps import MODEL, OTHER_MODEL
 from tests.support.scheduler.shards import parquet_of
 from tests.support.scheduler.tables import run, table_at, write_files
 
-from zoofleet import AsyncClient, Item, JobState, Manifest, Task, Uri, errors, read_output
+from zoofleet import AsyncClient, Item, JobState, Manifest, Output, Task, Uri, errors, read_output
 
 pytestmark = pytest.mark.slow
 
@@ -105,6 +106,33 @@ async def test_a_feature_that_is_enabled_during_a_run_ends_it_at_once(night, clu
         await client.cancel_job(job.name)
         job = await client.wait_output(job.name, timeout=60)
     assert job.state is JobState.CANCELLED and "delta.enableChangeDataFeed" in str(job.output.error)
+
+
+async def test_a_checkpoint_that_is_gone_and_one_of_version_2(night, tmp_path):
+    await night("list.txt", "0.png\n")
+    (tmp_path / "t/_delta_log/_last_checkpoint").write_text('{"version": 1, "size": 3}')
+    await night("list.txt", "1.png\n")
+    (tmp_path / "t/_delta_log/_last_checkpoint").unlink()
+    checkpoint_v2(tmp_path / "t")
+    assert (await night("list.txt", "0.png\n1.png\n2.png\n")).item_count == 1
+    assert values(tmp_path) == [("0.png",), ("1.png",), ("2.png",)]
+
+
+async def test_rows_that_a_deletion_vector_removes_are_not_read_and_stop_writing(night, cluster, tmp_path):
+    await night("list.txt", "0.png\n1.png\n")
+    delete_by_vectors(tmp_path / "t", lambda item: item == "0.png", "item")
+    assert values(tmp_path) == [("1.png",)]
+    with pytest.raises(errors.FailedPreconditionError, match=r"deletion vectors.*REORG"):
+        await night("list.txt", "0.png\n")
+    output = Output((tmp_path / "new").as_uri())
+    job = await run(cluster, Manifest(f"{tmp_path.as_uri()}/[01].png"), output, skip_done=[tmp_path / "t"])
+    assert (job.item_count, job.skipped["done"]) == (1, 1)
+
+
+async def test_large_integers_next_to_nulls_reach_pandas_unchanged(night, tmp_path):
+    await night("list.csv", "uri,post\n0.png,1445078208190291973\n1.png,1445078208190291974\n2.png,\n", "post:int")
+    posts = read_output(tmp_path / "t", as_pandas=True)["post"]
+    assert sorted(posts.dropna()) == [1445078208190291973, 1445078208190291974]
 
 
 async def test_a_row_is_pruned_once_no_list_names_it(night, tmp_path):

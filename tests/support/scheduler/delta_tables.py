@@ -66,11 +66,11 @@ def _bitmap(rows):
     return struct.pack("<IQI", 1681511377, 1, 0) + head + offsets + body
 
 
-def delete_by_vectors(folder, is_deleted):
-    """Delete the rows whose first column `is_deleted`, alternately by a vector in a file and in the log."""
+def delete_by_vectors(folder, is_deleted, column=0):
+    """Delete the rows whose value in a column `is_deleted`, alternately by a vector in a file and in the log."""
     _enable(folder, "deletionVectors")
     for number, add in enumerate(_live(folder)):
-        values = parquet.ParquetFile(folder / unquote(add["path"])).read().column(0).to_pylist()
+        values = parquet.ParquetFile(folder / unquote(add["path"])).read().column(column).to_pylist()
         if not (rows := [row for row, value in enumerate(values) if is_deleted(value)]):
             continue
         data, name = _bitmap(rows), uuid.uuid4()

@@ -35,8 +35,8 @@ async def named_items(
     If `on_file` is given, it gets the id and source name of a folder's files instead, which is several times faster.
 
     Raises:
-        DataLossError: the manifest has an invalid line or a damaged shard, which may stand for any items, and
-            `skips_errors` is not set.
+        DataLossError: the manifest has an invalid line, a damaged shard or uncommitted files, which may stand for any
+            items, and `skips_errors` is not set.
         ZoofleetError: the manifest cannot be read.
     """
     spec = jobs_pb2.Job()
@@ -66,5 +66,7 @@ async def named_items(
                     raise DataLossError(f"{reader.uri}: {error} (item {redacted(item.item_id)!r})")
                 yield item.item_id, item.source
             reader.drop(len(reader.page))
+        if reader.listing is not None and reader.listing.has_uncommitted and not skips_errors:
+            raise DataLossError(f"{reader.uri} has uncommitted files of a Spark job")
     finally:
         reader.rest()

@@ -65,6 +65,7 @@ class Listing:
 
     Attributes:
         total: `Job.skipped` as JSON, once `items` has reached the end.
+        has_uncommitted: whether a Spark job's uncommitted files were skipped, so that items may be missing.
         names_shards: whether the manifest asks for shards, rather than for whatever a folder has.
     """
 
@@ -94,6 +95,7 @@ class Listing:
         self._tables = Tables(storage, self._root)
         self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
         self.total = ""
+        self.has_uncommitted = False
 
     @cached_property
     def _table(self) -> DeltaManifest | None:
@@ -298,7 +300,9 @@ class Listing:
         root, _ = split_pattern(pattern)
         tables = Tables(self._storage, root)
         for uri in self._storage.list(pattern):
-            if not UNCOMMITTED.search(uri, len(root) - 1):
+            if UNCOMMITTED.search(uri, len(root) - 1):
+                self.has_uncommitted = True
+            else:
                 tables.require_plain(uri)
                 yield uri
 
@@ -326,6 +330,7 @@ class Listing:
         if is_hidden(uri.removesuffix(LINK_MARK)[len(self._root) - 1 :]):
             return FileKind.HIDDEN
         if "/_" in uri and UNCOMMITTED.search(uri, len(self._root) - 1) and (is_shard(uri) or is_list(uri)):
+            self.has_uncommitted = True
             return FileKind.UNCOMMITTED
         if uri.endswith(LINK_MARK):
             return FileKind.LINKED_FOLDER

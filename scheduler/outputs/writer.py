@@ -261,6 +261,8 @@ class OutputWriter:
         """Return all items that a job names if it is to prune; otherwise None, and why that is unexpected."""
         if not job.spec.output.prune or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
             return None, ""
+        if job.errors and job.errors == job.committed and not done_count(job.skipped_counts):
+            return None, "every item has failed, so the input may be wrong"
         try:
             if not job.spec.manifest_uri:
                 read = partial(self._folder(job).read, inventory_name(job.job_id))

@@ -112,6 +112,10 @@ def test_images_outside_the_split_and_missing_ones_are_named(tmp_path):
     assert stems(dataset) == ["a", "b"] and "none belongs to the split 'val'" in dataset.notes[0]
     with pytest.raises(InvalidArgumentError, match="no annotated image"):
         opened(tmp_path, DETECTOR, {}, "images/train", "data.yaml", split="val")
+    files = {"data.yaml": "val: [images/val, images/gone]\n" + NAMES}
+    assert "images/gone" in opened(tmp_path, DETECTOR, files, ".").notes[1]
+    with pytest.raises(InvalidArgumentError, match="its own class folders"):
+        opened(tmp_path / "classes", *DATASETS["classes"][:2], ".", split="all")
     dataset = opened(tmp_path / "voc", DETECTOR, VOC | {"ImageSets/Main/val.txt": "v.1\ngone"}, ".")
     assert "1 of 3 images" in dataset.notes[0] and "missing or not annotated: 1" in dataset.notes[1]
 

@@ -106,6 +106,10 @@ def find_split(images: Path, annotations: Path | None, wanted: str | None, task:
         annotations = root
     named = SPLIT_NAME.search(annotations.stem) if annotations and is_coco and splits else None
     if (name := choose(list(splits), wanted or (named[0] if named else None), config or root)) is None:
+        if has_classes and splits and wanted == ALL:
+            raise InvalidArgumentError(
+                f"each split of {root} has its own class folders; accepted: {listed(splits)}", "split"
+            )
         return Split(images, annotations)
     entries = splits[name]
     if len(entries) == 1 and entries[0].is_dir() and (is_yaml or root.resolve() in entries[0].resolve().parents):
@@ -218,7 +222,9 @@ def _of_split(annotations: Path, name: str, task: TaskKind) -> Path:
 
 def _members(entry: Path, images: Path) -> Iterator[Path]:
     """Yield the images in a folder or a list. Pascal VOC lists names without suffixes."""
-    if entry.is_dir():
+    if not entry.exists():
+        yield entry  # it is reported as missing
+    elif entry.is_dir():
         yield from files_with(entry, *IMAGE_SUFFIXES)
     for line in filter(None, map(str.strip, read_text(entry).splitlines())) if entry.is_file() else ():
         if not line.lower().endswith(tuple(IMAGE_SUFFIXES)):

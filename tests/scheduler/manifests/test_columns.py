@@ -38,10 +38,13 @@ async def test_parquet_keeps_its_types_also_in_errors(tmp_path, media):
         "json": ({"box": [1.5]}, None),
     }
     columns = {name: pa.array([value, None], kind) for name, (value, kind) in cases.items()}
-    (tmp_path / "a.parquet").write_bytes(parquet_of(media | columns | {"price": [Decimal("1.10")] * 2}))
+    (tmp_path / "a.parquet").write_bytes(parquet_of(media | columns | {"price": [Decimal("0.00000010")] * 2}))
     read = await Read.of(tmp_path, "a.parquet", *cases, "price")
     assert read.types == [*cases, "string"]
-    assert values(read) == [[*(value for value, _ in cases.values()), "1.10"], [*[None] * len(cases), "1.10"]]
+    assert values(read) == [
+        [*(value for value, _ in cases.values()), "0.00000010"],
+        [*[None] * len(cases), "0.00000010"],
+    ]
     assert len(read.errors) == 1
 
 

@@ -175,6 +175,17 @@ async def test_a_row_without_an_image_that_blocks_pruning_is_named(night, cluste
     assert "/a.parquet#1" in job.output.prune_warning
 
 
+async def test_an_input_that_is_uncommitted_or_fails_whole_prunes_nothing(night, cluster, tmp_path):
+    await night("list.txt", "0.png\n1.png\n")
+    job = await night("list.txt", "bad.png\n", prune=True, prune_all=True)
+    assert "every item has failed" in job.output.prune_warning
+    write_files(tmp_path, {"spark/part-0.txt": "../0.png", "spark/_temporary/0/part-1.txt": "../../../1.png"})
+    job = await run(
+        cluster, Manifest(f"{tmp_path.as_uri()}/spark/"), table_at(tmp_path / "t", prune=True, prune_all=True)
+    )
+    assert "uncommitted" in job.output.prune_warning and len(values(tmp_path)) == 3
+
+
 async def test_a_list_whose_linked_folder_is_gone_prunes_nothing(night, tmp_path):
     write_files(tmp_path, {"disk/0.png": "x"})
     (tmp_path / "photos").symlink_to(tmp_path / "disk")

@@ -66,6 +66,8 @@ class _Handler(BaseHTTPRequestHandler):
                 self._answer(200, {"Content-Encoding": "gzip", "Content-Length": str(len(packed))}, [packed])
             elif path == "/ok/encoded":
                 self._answer(200, {"Content-Encoding": query}, [b"data"])
+            elif path == "/ok/login":
+                self._answer(200, {}, [b"\n<!DOCTYPE html><p>Please log in"])
             elif path == "/ok/huge":
                 self._answer(200, {"Content-Length": str(5 * 2**30)})
             elif path == "/ok/camera":
@@ -203,6 +205,8 @@ def test_what_a_server_answers_is_told(site: str) -> None:
     }.items():
         with pytest.raises(error, match=str(STATUSES[f"/ok/{path}"])):
             storage.read(f"{site}/ok/{path}", 100)
+    with pytest.raises(InvalidArgumentError, match="returned a web page"):
+        storage.read(f"{site}/ok/login", 100)
     with pytest.raises(ItemTooLargeError, match="more than 3 bytes"):
         storage.read(f"{site}/ok/data", 3)
     with pytest.raises(ItemTooLargeError):

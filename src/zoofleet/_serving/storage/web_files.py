@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,7 @@ from zoofleet._serving.storage.connections import PORTS, READ_SECONDS, Connectio
 from zoofleet._serving.storage.hosts import Hosts, quoted
 from zoofleet._serving.storage.throttle import Throttle, retry_after
 from zoofleet._serving.storage.uris import ITEM_LIMIT, denied, shown, split, status_error
-from zoofleet.errors import InvalidMediaError, ThrottledError, UnavailableError
+from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ThrottledError, UnavailableError
 
 __all__ = ["WebFiles"]
 
@@ -60,6 +61,9 @@ class WebFiles:
         """Return the bytes that a server has at a URI."""
         data = io.BytesIO()
         self._copy(uri, data, max_bytes, ITEM_LIMIT, READ_SECONDS, _READ_PATIENCE)
+        # Unlike an error about an image's content, this one replaces no stored result.
+        if re.match(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype html|!--|html|head|body|script|meta)", data.getvalue()):
+            raise InvalidArgumentError(f"{shown(uri)} returned a web page, such as a login form, instead of a file")
         return data.getvalue()
 
     def open(self, uri: str) -> BinaryIO:

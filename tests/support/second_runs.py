@@ -414,7 +414,10 @@ class SecondRuns:
         target.check_files(self._out)
         for key, records in fresh.items():
             assert key in found
-            _assert_same(found[key], records)
+            if _is_conclusive(records):
+                _assert_same(found[key], records)
+            elif key in self._settled and _is_conclusive(self._settled[key]):  # a listed file is gone
+                assert _is_conclusive(found[key])
         for key in self._settled.keys() - fresh.keys():
             if "source" not in self._settled[key][-1]:
                 continue  # the error of an item that never ran

@@ -177,7 +177,7 @@ async def test_a_row_without_an_image_that_blocks_pruning_is_named(night, cluste
 
 async def test_an_input_that_is_uncommitted_or_fails_whole_prunes_nothing(night, cluster, tmp_path):
     await night("list.txt", "0.png\n1.png\n")
-    job = await night("list.txt", "bad.png\n", prune=True, prune_all=True)
+    job = await night("list.txt", "bad\n", prune=True, prune_all=True)
     assert "every item has failed" in job.output.prune_warning
     write_files(tmp_path, {"spark/part-0.txt": "../0.png", "spark/_temporary/0/part-1.txt": "../../../1.png"})
     job = await run(

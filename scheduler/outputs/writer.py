@@ -145,7 +145,7 @@ class OutputWriter:
         if not job.finished:
             await self._queue.cancel(job.job_id)
         await self._clean(job)
-        is_behind = not job.finished or output.written < job.results
+        is_behind = job.state != jobs_pb2.Job.STATE_SUCCEEDED or output.written < job.results
         await self._progress.end(claim, replace(ending, notes=[_ADOPTED] if is_behind else []))
         self._videos.forget(job)
         return True

@@ -42,6 +42,7 @@ from zoofleet.scheduler.monitoring.watchdog import Watchdog
 from zoofleet.scheduler.outputs.writer import PARALLEL, OutputWriter
 from zoofleet.scheduler.queue.blobs import Blobs
 from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.shared_weights import SharedWeights, WeightsHome
 from zoofleet.scheduler.store.acl import check_rights
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.pictures import EventPictures
@@ -82,12 +83,13 @@ class Scheduler:
 
     Args:
         config: the scheduler's settings.
+        weights_home: for a temporary cluster, where `zoofleet up` keeps the custom weights.
 
     Raises:
         InvalidArgumentError: the file that says who is who cannot be read or understood.
     """
 
-    def __init__(self, config: SchedulerConfig) -> None:
+    def __init__(self, config: SchedulerConfig, weights_home: WeightsHome | None = None) -> None:
         self._config = config
         self._store = Store(
             config.redis_url,
@@ -102,6 +104,8 @@ class Scheduler:
         self._fleet = Fleet(self._store, config)
         self._blobs = Blobs(self._store, config)
         queue = Queue(self._store, config, self._blobs)
+        if weights_home is not None:
+            queue.weights = SharedWeights(self._store, self._blobs, config, weights_home)
         self._queue = queue
         self._archive = Archive(queue, self._blobs, self._store, config)
         self._dispatcher = Dispatcher(queue, self._fleet, self._store, config)
@@ -316,11 +320,11 @@ class Scheduler:
             _log.info("ready")
 
 
-async def serve(config: SchedulerConfig) -> None:
+async def serve(config: SchedulerConfig, weights_home: WeightsHome | None = None) -> None:
     """Run a scheduler until SIGTERM or SIGINT, then stop it in good order.
 
     Raises:
         UnavailableError: the address is taken or not this machine's.
     """
     share_heap()
-    await serve_until_signal(Scheduler(config))
+    await serve_until_signal(Scheduler(config, weights_home))

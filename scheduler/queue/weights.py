@@ -219,21 +219,24 @@ class WeightsRegistry:
 
     async def collect(self) -> None:
         """Delete unused weights, and the files of interrupted uploads, until cancelled."""
-        # As for items: a Redis that fails over may go back by a lease, and need the files again.
-        grace = round(self._config.lease * 1000)
         while True:
             await asyncio.sleep(self._config.sweep_interval)
-            if not self._blobs.is_open:
-                continue
-            with suppress(ZoofleetError):  # the archiver logs outages of Redis and the blob store
-                if self._in_calls:
-                    await self._store.run("keep_weights", *self._in_calls)
-                if self._store.is_settled:  # after an outage, other schedulers have yet to report their calls
-                    await self._drop_unused(await self._store.run("take", "unnamed_weights", _PAGE, grace, grace))
-                if taken := await self._store.run("take", "weights_trash", _PAGE, grace, grace):
-                    for folder in taken[::2]:
-                        await self._blobs.delete_weights(folder.decode())
-                    await self._store.run("done", "weights_trash", *taken)
+            if self._blobs.is_open:
+                await self.collect_once()
+
+    async def collect_once(self) -> None:
+        """Delete the weights and files whose grace period has ended."""
+        # As for items: a Redis that fails over may go back by a lease, and need the files again.
+        grace = round(self._config.lease * 1000)
+        with suppress(ZoofleetError):  # the archiver logs outages of Redis and the blob store
+            if self._in_calls:
+                await self._store.run("keep_weights", *self._in_calls)
+            if self._store.is_settled:  # after an outage, other schedulers have yet to report their calls
+                await self._drop_unused(await self._store.run("take", "unnamed_weights", _PAGE, grace, grace))
+            if taken := await self._store.run("take", "weights_trash", _PAGE, grace, grace):
+                for folder in taken[::2]:
+                    await self._blobs.delete_weights(folder.decode())
+                await self._store.run("done", "weights_trash", *taken)
 
     async def _drop_unused(self, taken: Sequence[bytes]) -> None:
         """Delete those of the weights from `take.lua` that nothing refers to. Each tenant is scanned once."""

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
 
-from zoofleet.errors import UnavailableError
+import typer
+
+from zoofleet._cli.console import stderr
+from zoofleet.errors import FailedPreconditionError, UnavailableError
 
 if TYPE_CHECKING:
     from zoofleet import Client
+
+_ADDRESS: Final = "zoofleet.address"
+_TEMPORARY: Final = "zoofleet.temporary"
+_OF_A_CLUSTER: Final = ("ZOOFLEET_TLS_CA", "ZOOFLEET_TOKEN", "ZOOFLEET_TOKEN_FILE")
+"""Variables that show that the user means an existing cluster, even at the default address."""
 
 
 @contextmanager
@@ -33,6 +43,62 @@ def connect(address: str, timeout: float = 5.0, pool: str = "") -> Iterator[Clie
         except UnavailableError as error:
             raise unreachable(error) from None
         yield client
+
+
+def reach(context: typer.Context, *, may_start: bool = True) -> str:
+    """Return the address of a command's cluster. If none is configured or running, start one until the command ends.
+
+    Args:
+        context: the command's context, with the parameter `address`.
+        may_start: whether a temporary cluster can serve the command.
+
+    Raises:
+        UnavailableError: there is no cluster, and none can be started.
+    """
+    if _ADDRESS not in context.meta:
+        context.meta[_ADDRESS] = _find_or_start(context, may_start=may_start)
+    return str(context.meta[_ADDRESS])
+
+
+def is_temporary(context: typer.Context) -> bool:
+    """Return whether `reach` has started a cluster that ends with the command."""
+    return _TEMPORARY in context.meta
+
+
+def _find_or_start(context: typer.Context, *, may_start: bool) -> str:
+    address: str = context.params["address"]
+    source = context.get_parameter_source("address")
+    if source is None or source.name != "DEFAULT" or any(map(os.environ.get, _OF_A_CLUSTER)) or _listens(address):
+        return address
+    from zoofleet._local.temporary import check_installed, temporary_cluster
+
+    try:
+        check_installed()
+    except FailedPreconditionError as error:
+        if not may_start:
+            return address
+        with suppress(UnavailableError), connect(address):  # it may be starting, such as in a container
+            return address
+        raise UnavailableError(
+            f"no Zoofleet server answers at {address}, and {error}; set --address or ZOOFLEET_ADDRESS to use a cluster"
+        ) from None
+    from zoofleet._local.data_dir import default_data_dir, running_address
+
+    if default_data_dir().is_dir() and (running := running_address(default_data_dir())):
+        stderr().print(f"[dim]Using the cluster of 'zoofleet up' at {running}.[/]", soft_wrap=True)
+        return running
+    if not may_start or context.params.get("pool"):
+        return address
+    stderr().print("[dim]Starting a local cluster for this command. 'zoofleet up' keeps one running.[/]", soft_wrap=True)
+    context.meta[_TEMPORARY] = True
+    return context.with_resource(temporary_cluster())
+
+
+def _listens(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with suppress(OSError), socket.create_connection((host, int(port)), timeout=1):
+        return True
+    return False
 
 
 def unreachable(error: UnavailableError) -> UnavailableError:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Coroutine
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -18,6 +19,9 @@ from zoofleet._wire.address import DEFAULT_PORT
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.worker.config import WorkerConfig
+
+if TYPE_CHECKING:
+    from zoofleet.scheduler.queue.shared_weights import WeightsHome
 
 
 def _missing(extra: str, error: ModuleNotFoundError) -> FailedPreconditionError:
@@ -61,7 +65,17 @@ def scheduler(
         from zoofleet.scheduler import serve
     except ModuleNotFoundError as error:
         raise _missing("scheduler", error) from None
-    _serve(serve(config), config.log_format)
+    _serve(serve(config, _weights_home()), config.log_format)
+
+
+def _weights_home() -> WeightsHome | None:
+    """Return where `zoofleet up` keeps its weights, if `temporary_cluster` has started this scheduler."""
+    from zoofleet._local.data_dir import visit_redis
+    from zoofleet.scheduler.queue.shared_weights import WeightsHome
+
+    if not (data_dir := os.environ.get("ZOOFLEET_SHARED_DATA_DIR")):
+        return None
+    return WeightsHome(partial(visit_redis, Path(data_dir)), os.environ["ZOOFLEET_SHARED_BLOB_URI"])
 
 
 @takes(WorkerConfig)
@@ -188,7 +202,8 @@ def up(
     require_linux("a local cluster")
     import asyncio
 
-    from zoofleet._local.up import UpConfig, default_data_dir, up
+    from zoofleet._local.data_dir import default_data_dir
+    from zoofleet._local.up import UpConfig, up
 
     redis_setting = SchedulerConfig.describe("redis_url")
     redis_setting.check(redis_url, written_as(context, redis_setting))

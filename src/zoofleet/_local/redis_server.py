@@ -143,6 +143,10 @@ class RedisServer:
             raise UnavailableError(f"redis-server did not start: {self.disk_trouble() or f'see {self._log}'}")
         return False
 
+    def answers(self) -> bool:
+        """Return whether a server is ready in the data directory, whoever started it."""
+        return self._ping().startswith(b"+PONG")
+
     def disk_trouble(self) -> str | None:
         """Return a message if the data directory's disk is full, on which Redis exits at its next write."""
         return f"the disk that holds {self._data_dir} is full" if is_full(self._data_dir) else None

@@ -32,6 +32,7 @@ from rich.text import Text
 
 from zoofleet import _launcher
 from zoofleet._client.async_client import AsyncClient
+from zoofleet._local.data_dir import locked
 from zoofleet._local.program import Program, say
 from zoofleet._local.redis_server import RedisServer
 from zoofleet._local.redis_supervisor import keep_redis, start_redis
@@ -45,7 +46,7 @@ from zoofleet.errors import FailedPreconditionError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.worker.config import WorkerConfig
 
-__all__ = ["UpConfig", "default_data_dir", "up"]
+__all__ = ["UpConfig", "up"]
 
 _AFTER_GRACE: Final = 10.0
 """Seconds that a program may take to stop beyond its own grace before it is killed."""
@@ -111,12 +112,6 @@ class UpConfig:
     output_dirs: tuple[Path, ...] = ()
 
 
-def default_data_dir() -> Path:
-    """Return `zoofleet` in $XDG_DATA_HOME, or in ~/.local/share where that is not set."""
-    base = os.environ.get("XDG_DATA_HOME")
-    return (Path(base) if base else Path.home() / ".local" / "share") / "zoofleet"
-
-
 async def up(config: UpConfig) -> int:
     """Run a cluster until SIGINT or SIGTERM, or until one of its programs cannot start.
 
@@ -129,8 +124,9 @@ async def up(config: UpConfig) -> int:
     """
     console = Console(highlight=False)
     with ExitStack() as stack:
-        stack.enter_context(_locked(config.data_dir))
+        lock = stack.enter_context(locked(config.data_dir))
         address = f"127.0.0.1:{_free_port(config.port)}"
+        lock.write(address.encode())
         status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}"
         http = {}
         if config.http_port is not None:
@@ -148,29 +144,6 @@ async def up(config: UpConfig) -> int:
             scheduler = {_REDIS_URL: redis.url, _BLOB_URI: os.environ.get(_BLOB_URI, blobs)}
         cluster = _Cluster(console, address, status_address, scheduler | http, devices, config)
         return await cluster.run(redis, config)
-
-
-@contextmanager
-def _locked(data_dir: Path) -> Iterator[None]:
-    """Make the data directory and keep other `zoofleet up` from it."""
-    data_dir.mkdir(parents=True, exist_ok=True)
-    with (data_dir / "up.lock").open("a+b", buffering=0) as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            lock.seek(0)
-            raise FailedPreconditionError(
-                f"another 'zoofleet up' (pid {lock.read(20).decode().strip() or 'unknown'}) is using {data_dir}; "
-                "stop it, or choose another directory with --data-dir"
-            ) from None
-        lock.truncate(0)
-        try:
-            lock.write(b"%d" % os.getpid())
-        except OSError as error:
-            raise FailedPreconditionError(
-                f"cannot write to {data_dir}: {error.strerror}; free disk space, or choose another --data-dir"
-            ) from None
-        yield
 
 
 def _free_port(port: int, option: str = "--port") -> int:

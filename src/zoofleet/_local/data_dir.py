@@ -1,0 +1,114 @@
+"""The data directory of `zoofleet up`, and the locks that keep two Redis servers from using it at once.
+
+`up.lock` is held by whoever runs the directory's Redis. A temporary cluster holds it briefly, to read or add models.
+`turn.lock` is held during those visits, so that `zoofleet up` waits for one instead of being refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from zoofleet._local.redis_server import RedisServer
+from zoofleet.errors import FailedPreconditionError
+
+_POLL: Final = 0.01
+_BUSY_TIMEOUT: Final = 30.0
+"""Seconds to wait for the Redis of a `zoofleet up` that is starting, or for its lock if it is stopping."""
+
+
+def default_data_dir() -> Path:
+    """Return $ZOOFLEET_DATA_DIR, or `zoofleet` in $XDG_DATA_HOME or ~/.local/share."""
+    base = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local" / "share")
+    return Path(os.environ.get("ZOOFLEET_DATA_DIR") or base / "zoofleet").absolute()
+
+
+def try_lock(file: BinaryIO | int) -> bool:
+    """Lock a file until it is closed. Return False if someone else holds it."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _open(data_dir: Path, name: str) -> BinaryIO:
+    data_dir.mkdir(parents=True, exist_ok=True)
+    return (data_dir / name).open("a+b", buffering=0)
+
+
+def _owner(lock: BinaryIO) -> tuple[str, str]:
+    """Return the pid and the address in `up.lock`. Releases before 0.5 write no address."""
+    lock.seek(0)
+    pid, _, address = lock.read(100).decode().partition("\n")
+    return pid.strip() or "unknown", address.strip()
+
+
+@contextmanager
+def turn(data_dir: Path) -> Iterator[None]:
+    """Wait until no temporary cluster uses the directory, and keep them out."""
+    with _open(data_dir, "turn.lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
+def locked(data_dir: Path) -> Iterator[BinaryIO]:
+    """Create the directory, and keep other `zoofleet up` from it. Yield the lock file, to append the address to."""
+    with _open(data_dir, "up.lock") as lock:
+        with turn(data_dir):
+            if not try_lock(lock):
+                raise FailedPreconditionError(
+                    f"another 'zoofleet up' (pid {_owner(lock)[0]}) is using {data_dir}; "
+                    "stop it, or choose another directory with --data-dir"
+                )
+        lock.truncate(0)
+        try:
+            lock.write(b"%-20d\n" % os.getpid())  # earlier releases read 20 bytes
+        except OSError as error:
+            raise FailedPreconditionError(
+                f"cannot write to {data_dir}: {error.strerror}; free disk space, or choose another --data-dir"
+            ) from None
+        yield lock
+
+
+def running_address(data_dir: Path) -> str:
+    """Return the address of the `zoofleet up` that uses the directory. Empty if there is none."""
+    with turn(data_dir), _open(data_dir, "up.lock") as lock:
+        return "" if try_lock(lock) else _owner(lock)[1]
+
+
+@asynccontextmanager
+async def visit_redis(data_dir: Path) -> AsyncIterator[str]:
+    """Yield the URL of the directory's Redis. If `zoofleet up` does not run it, it runs until the block ends.
+
+    Raises:
+        FailedPreconditionError: a `zoofleet up` holds the directory, but runs no Redis in it.
+        UnavailableError: Redis does not start.
+    """
+    redis = RedisServer(data_dir / "redis")
+    with _open(data_dir, "turn.lock") as visit, _open(data_dir, "up.lock") as lock:
+        try:
+            while not try_lock(visit):  # noqa: ASYNC110 - waits for another process
+                await asyncio.sleep(_POLL)
+            deadline = time.monotonic() + _BUSY_TIMEOUT
+            while not (is_ours := try_lock(lock)) and not await asyncio.to_thread(redis.answers):
+                if time.monotonic() > deadline:
+                    raise FailedPreconditionError(
+                        f"cannot read the added models, because 'zoofleet up' (pid {_owner(lock)[0]}) is using "
+                        f"{data_dir}; pass its address with --address"
+                    )
+                await asyncio.sleep(_POLL)
+            if is_ours:
+                redis.spawn()
+                while not await asyncio.to_thread(redis.is_ready):  # noqa: ASYNC110 - the same
+                    await asyncio.sleep(_POLL)
+            yield redis.url
+        finally:
+            await asyncio.to_thread(redis.stop)

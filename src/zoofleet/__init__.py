@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from zoofleet._client.outputs import read_output
     from zoofleet._client.video_analysis import AsyncVideoAnalysis, VideoSource
     from zoofleet._client.video_segments import Videos
+    from zoofleet._local.temporary import local_cluster
     from zoofleet._values.count_history import CategoryCount, CountHistory, CountPeriod, RegionCounts
     from zoofleet._values.counts import CountEvent, Counts, Line, LineCount, Zone, ZoneCount
     from zoofleet._values.event_pictures import EventPicture, StreamPictures
@@ -142,6 +143,7 @@ __all__ = [
     "ZoneCount",
     "ZoofleetError",
     "errors",
+    "local_cluster",
     "read_output",
 ]
 
@@ -188,6 +190,7 @@ _HOMES: Final = {
     "_client.video_analysis": ("AsyncVideoAnalysis", "VideoSource"),
     "_client.video_segments": ("Videos",),
     "_values.recordings": ("Recording",),
+    "_local.temporary": ("local_cluster",),
     "_values.counts": ("Line", "Zone", "Counts", "CountEvent", "LineCount", "ZoneCount"),
     "_values.video": ("FrameResults", "VideoTask", "VideoInfo", "VideoSummary"),
     "_values.weights": ("CustomWeights", "OnnxGraph", "OnnxRecipe", "Preprocessing", "Quantization"),

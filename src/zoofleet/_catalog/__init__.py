@@ -128,6 +128,8 @@ class ModelName:
         if builder not in all_builders():
             near = _similar_builders(builder)
             hint = f"; did you mean {', '.join(near)}?" if near else "; see 'zoofleet models list'"
+            if re.search(r"[/.]", builder):
+                hint = "; add a file or a repository with 'zoofleet models add' or Client.add_model, and use its name"
             raise UnknownModelError(f"no model is named {builder[:80]!r}{hint}", f"models/{builder[:80]}")
         if builder in ONNX_BUILDERS:
             if not (model := cls(builder, member)).is_custom or member == "default":

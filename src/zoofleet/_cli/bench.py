@@ -17,6 +17,8 @@ from zoofleet._bench.modes import Arrivals, Mode
 from zoofleet._cli.connection import unreachable
 from zoofleet._cli.console import escape, printable, stderr, stdout, table
 from zoofleet._cli.durations import duration_option
+from zoofleet._cli.connection import use_existing
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import Address, complete_model, local_path, warn_unused
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._portable import WINDOWS
@@ -117,6 +119,8 @@ def bench(
     """
     from zoofleet._bench.load import Load
 
+    use_existing(context)
+    (model,) = model_names(context, [model], options)
     (task,) = tasks_of([model], options)
     for name, is_used, reason in (
         ("size", not paths, "with files"),

@@ -45,19 +45,24 @@ def connect(address: str, timeout: float = 5.0, pool: str = "") -> Iterator[Clie
         yield client
 
 
-def reach(context: typer.Context, *, may_start: bool = True) -> str:
+def reach(context: typer.Context, *, for_listing: bool = False) -> str:
     """Return the address of a command's cluster. If none is configured or running, start one until the command ends.
 
     Args:
         context: the command's context, with the parameter `address`.
-        may_start: whether a temporary cluster can serve the command.
+        for_listing: start a cluster only if it would have added models.
 
     Raises:
-        UnavailableError: there is no cluster, and none can be started.
+        UnavailableError: the command needs a cluster, there is none, and none can be started.
     """
     if _ADDRESS not in context.meta:
-        context.meta[_ADDRESS] = _find_or_start(context, may_start=may_start)
+        context.meta[_ADDRESS] = _find_or_start(context, for_listing=for_listing)
     return str(context.meta[_ADDRESS])
+
+
+def use_existing(context: typer.Context) -> None:
+    """Keep `reach` from choosing another cluster than the one at the command's address."""
+    context.meta[_ADDRESS] = context.params["address"]
 
 
 def is_temporary(context: typer.Context) -> bool:
@@ -65,7 +70,7 @@ def is_temporary(context: typer.Context) -> bool:
     return _TEMPORARY in context.meta
 
 
-def _find_or_start(context: typer.Context, *, may_start: bool) -> str:
+def _find_or_start(context: typer.Context, *, for_listing: bool) -> str:
     address: str = context.params["address"]
     source = context.get_parameter_source("address")
     if source is None or source.name != "DEFAULT" or any(map(os.environ.get, _OF_A_CLUSTER)) or _listens(address):
@@ -75,23 +80,31 @@ def _find_or_start(context: typer.Context, *, may_start: bool) -> str:
     try:
         check_installed()
     except FailedPreconditionError as error:
-        if not may_start:
+        if for_listing or _appears(address):
             return address
-        with suppress(UnavailableError), connect(address):  # it may be starting, such as in a container
-            return address
-        raise UnavailableError(
-            f"no Zoofleet server answers at {address}, and {error}; set --address or ZOOFLEET_ADDRESS to use a cluster"
-        ) from None
-    from zoofleet._local.data_dir import default_data_dir, running_address
+        raise UnavailableError(f"no Zoofleet server answers at {address}, and {error}") from None
+    from zoofleet._local.data_dir import default_data_dir, has_models, running_address
 
-    if default_data_dir().is_dir() and (running := running_address(default_data_dir())):
+    data_dir = default_data_dir()
+    if data_dir.is_dir() and (running := running_address(data_dir)):
         stderr().print(f"[dim]Using the cluster of 'zoofleet up' at {running}.[/]", soft_wrap=True)
         return running
-    if not may_start or context.params.get("pool"):
+    if for_listing and not has_models(data_dir):
         return address
-    stderr().print("[dim]Starting a local cluster for this command. 'zoofleet up' keeps one running.[/]", soft_wrap=True)
+    if flag := next((name for name in ("detach", "pool") if context.params.get(name)), None):
+        if _appears(address):
+            return address
+        raise UnavailableError(f"--{flag} needs a running cluster; start one with 'zoofleet up', or set --address")
+    stderr().print("[dim]Starting a local cluster for this command; 'zoofleet up' keeps one.[/]", soft_wrap=True)
     context.meta[_TEMPORARY] = True
     return context.with_resource(temporary_cluster())
+
+
+def _appears(address: str) -> bool:
+    """Wait for a server that a script has just started."""
+    with suppress(UnavailableError), connect(address):
+        return True
+    return False
 
 
 def _listens(address: str) -> bool:

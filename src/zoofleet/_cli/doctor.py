@@ -133,7 +133,7 @@ def _install(extra: str) -> str:
 
 def _disks() -> Iterator[Finding]:
     from zoofleet._catalog.download import cache_dir
-    from zoofleet._local.up import default_data_dir
+    from zoofleet._local.data_dir import default_data_dir
 
     folders = {
         "weights": cache_dir(),

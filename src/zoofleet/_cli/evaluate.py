@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from zoofleet._cli.connection import connect
+from zoofleet._cli.connection import connect, is_temporary, reach
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
@@ -26,11 +27,12 @@ _DATASET = "Dataset"
 
 @takes_task_options((option for option in TASK_OPTIONS if option.measured), shows_defaults=False)
 def evaluate(
+    context: typer.Context,
     model: Annotated[
         str,
         typer.Argument(
             metavar="MODEL",
-            help="The model, such as [bold]resnet50@IMAGENET1K_V2[/].",
+            help="A name such as [bold]resnet50[/], [bold]hf://OWNER/REPO[/], or a model's file or folder.",
             autocompletion=complete_model,
         ),
     ],
@@ -121,7 +123,8 @@ def evaluate(
     from zoofleet._evaluate import Evaluation, open_dataset, require_matplotlib, require_task, save_plots
     from zoofleet._wire.kinds import kind_of
 
-    name = resolved(model, address)
+    (model,) = model_names(context, [model], options)
+    name = resolved(context, model)
     kind = kind_of(name)
     (task,) = tasks_of([model], options)
     if json_file is not None and not json_file.parent.is_dir():
@@ -147,7 +150,7 @@ def evaluate(
         member_suffix=member_suffix,
         **{option: getattr(task, option) for option in options if options[option] is not None},
     )
-    evaluation = _run(dataset, address)
+    evaluation = _run(context, dataset)
     _print(evaluation, before)
     if json_file is not None:
         json_file.write_text(evaluation.to_json(), encoding="utf-8")
@@ -169,12 +172,12 @@ def compare(
     _print(Evaluation.from_json(after), Evaluation.from_json(before))
 
 
-def _run(dataset: Dataset, address: str) -> Evaluation:
+def _run(context: typer.Context, dataset: Dataset) -> Evaluation:
     from zoofleet._evaluate import evaluate as run
 
     total = len(dataset.samples)
     jobs: tuple[str, ...] = ()
-    with connect(address) as client:
+    with connect(reach(context)) as client:
         try:
             with progress() as bars:
                 sending, results = Bar(bars, "Sending", total, "items"), Bar(bars, "Results", total, "results")
@@ -188,7 +191,7 @@ def _run(dataset: Dataset, address: str) -> Evaluation:
                 return run(client, dataset, show)
         except KeyboardInterrupt:
             stderr().print("\n[yellow]Stopped: nothing was measured.[/]")
-            for name in jobs:
+            for name in () if is_temporary(context) else jobs:
                 stderr().print(
                     f"{name} is still running; cancel it with [bold]zoofleet jobs cancel {name}[/].", soft_wrap=True
                 )

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect
+from zoofleet._cli.connection import connect, reach
+from zoofleet._cli.model_arguments import model_name
+from zoofleet._cli.transfers import download_bars
 from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.options import Address, complete_model, local_path
-from zoofleet._cli.weights import Tenant, add, custom_weights, download_bars, export, print_weights, quantize, remove
+from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove
 from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import InvalidArgumentError, NotFoundError
@@ -52,6 +54,7 @@ else:
 
 @app.command("list")
 def list_(
+    context: typer.Context,
     patterns: Annotated[
         list[str] | None,
         typer.Argument(metavar="PATTERN", help="Only list models that match a pattern, such as 'resnet*'."),
@@ -93,7 +96,7 @@ def list_(
             ", ".join(f"[bold]{escape(w.member)}[/]" if w.default else escape(w.member) for w in published) or "random",
         )
     custom = table("custom weights", "task", ">classes", ">file", "digest?")
-    for weights in custom_weights(address, tenant):
+    for weights in custom_weights(context, tenant):
         name = weights.model.partition("@")[0]
         task = _task_of(name)
         if (_wanted(name, patterns) or _wanted(weights.model, patterns)) and (not kind or kind.value == task):
@@ -167,17 +170,18 @@ def _plan(plan: Plan) -> str:
 
 
 @app.command()
-def show(name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
+def show(context: typer.Context, name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
     """Show a model's weight sets with their accuracy, cost, input, license and file, and your custom weights."""
     from zoofleet import _catalog
 
+    name = model_name(context, name)
     builder, at, _ = name.partition("@")
     if name in _catalog.ONNX_BUILDERS:
-        _show_onnx_models(name, custom_weights(address, tenant), as_json)
+        _show_onnx_models(name, custom_weights(context, tenant), as_json)
         return
     model = _catalog.ModelName.parse(name if at else f"{builder}@{_catalog.RANDOM}")
     if model.is_custom:
-        with connect(address) as client:
+        with connect(reach(context)) as client:
             custom = client.get_weights(name, tenant=tenant)
         if as_json:
             print_json(_described_custom(custom))
@@ -207,7 +211,7 @@ def show(name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Ad
         ):
             if value:
                 stdout().print(f"  {what:<9} {escape(value)}", soft_wrap=True)
-    for custom in () if at else custom_weights(address, tenant):
+    for custom in () if at else custom_weights(context, tenant):
         if custom.model.startswith(f"{builder}@"):
             stdout().print()
             print_weights(custom)

@@ -53,21 +53,25 @@ Models: TypeAlias = Annotated[
     typer.Option(
         "--model",
         "-m",
-        metavar="NAME",
+        metavar="MODEL",
         autocompletion=complete_model,
-        help="A model, such as [bold]resnet50[/] or [bold]resnet50@IMAGENET1K_V2[/]. Repeatable.",
+        help="A name such as [bold]resnet50[/], [bold]hf://OWNER/REPO[/], or a model's file or folder. Repeatable.",
     ),
 ]
 Pool: TypeAlias = Annotated[str, typer.Option(metavar="NAME", help="Run only on workers of this pool.")]
 
 
+def given_flags(context: typer.Context, *names: str) -> list[str]:
+    """Return the flags of those of these parameters that are on the command line."""
+    sources = ((each, context.get_parameter_source(each.name or "")) for each in context.command.params)
+    given = (each for each, source in sources if source is not None and source.name == "COMMANDLINE")
+    return [max(each.opts, key=len) for each in given if each.name in names]
+
+
 def warn_unused(context: typer.Context, reason: str, *names: str) -> None:
     """Warn about each of these parameters that is on the command line. Releases accepted them, so they are no error."""
-    for parameter in context.command.params:
-        source = context.get_parameter_source(parameter.name or "")
-        if parameter.name in names and source is not None and source.name == "COMMANDLINE":
-            flag = max(parameter.opts, key=len)
-            warn(f"{flag} has no effect {reason}")
+    for flag in given_flags(context, *names):
+        warn(f"{flag} has no effect {reason}")
 
 
 def _resolve_job(context: typer.Context, name: str) -> str:

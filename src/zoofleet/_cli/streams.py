@@ -12,7 +12,8 @@ from typing import Annotated, Any, Final, TypeAlias
 import typer
 
 from zoofleet._cli import options as shared
-from zoofleet._cli.connection import connect
+from zoofleet._cli.connection import connect, use_existing
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.console import counted, escape, printable, stderr, stdout
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.event_pictures import Pictures, picture_table
@@ -109,6 +110,9 @@ def add(
     """Add a camera. It runs until it is paused or deleted."""
     from zoofleet import OutputFormat, StreamOutput, StreamPictures, Webhook
 
+    if context.obj is None:  # a file names its models
+        use_existing(context)
+        model = model_names(context, model, options)
     tasks = in_videos(tasks_of(model, options), options)
     if not webhook and context.obj is None:  # a file may have a default secret for its cameras with a webhook
         shared.warn_unused(context, "without --webhook", "webhook_secret", "webhook_outages")

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._cli.connection import connect
+from zoofleet._cli.connection import connect, reach
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.console import Bar, escape, progress, stdout, warn
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.durations import duration_option
@@ -80,6 +81,7 @@ def video(
 
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))
+    model = model_names(context, model, options)
     tasks = in_videos(tasks_of(model, options), options)
     file = video if isinstance(video, Path) and video.is_file() else None  # a pipe can be read only once
     if not live:
@@ -93,11 +95,11 @@ def video(
         if file is not None and annotate and not live:
             if picture.exists() and picture.samefile(file):
                 raise typer.BadParameter(f"--out {out} would overwrite {file}")
-            models = [resolved(name, address) for name in model]
+            models = [resolved(context, name) for name in model]
             panels = stack.enter_context(
                 closing(AnnotatedVideo(file, picture, models, regions_of(tasks), tasks[0].video_stream))
             )
-        client = stack.enter_context(connect(address, pool=pool))
+        client = stack.enter_context(connect(reach(context), pool=pool))
         bar = Bar(stack.enter_context(progress()), "Analyzed", None, "s of video")
         duration = _duration(file) if file else 0.0
         analysis = client.analyze_video(video, tasks, max_frames=max_frames, live=live, max_delay=max_delay)

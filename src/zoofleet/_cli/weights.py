@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect
+from zoofleet._cli.connection import connect, reach
 from zoofleet._cli.console import escape, gib, stderr, stdout
-from zoofleet._cli.options import Address
+from zoofleet._cli.model_arguments import is_source, model_name
+from zoofleet._cli.options import Address, given_flags
+from zoofleet._cli.transfers import Stages, download_bars
 from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet.errors import UnavailableError, ZoofleetError
 
 if TYPE_CHECKING:
-    from rich.progress import Progress, TaskID
-
     from zoofleet import CustomWeights, Preprocessing
     from zoofleet._catalog import ModelName
 
@@ -28,7 +28,6 @@ _SHOWN_NAMES: Final = 12
 _LIST_SECONDS: Final = 3.0
 """How long commands that also work offline wait for a scheduler."""
 
-_STAGES: Final = {"waiting": "Waiting for a worker", "converting": "Converting and test-running"}
 _AGREEMENTS: Final = {"classification": "top-1 classes", "segmentation": "pixels", "detection": "confident detections"}
 
 Tenant: TypeAlias = Annotated[
@@ -48,13 +47,14 @@ def _override(flag: str, metavar: str, text: str, panel: str = _PREPROCESSING) -
 
 
 def add(
+    context: typer.Context,
     name: _Name,
     source: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="FILE", help="A safetensors, torch.save or ONNX file, its folder, a URI, or hf://OWNER/REPO."
         ),
-    ],
+    ] = None,
     categories: Annotated[
         str | None,
         typer.Option(
@@ -158,9 +158,21 @@ def add(
     tenant: Tenant = "",
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
-    """Add your own checkpoint or ONNX file. An existing name is replaced; running jobs keep their weights."""
+    """Add your own checkpoint or ONNX file. An existing name is replaced; running jobs keep their weights.
+
+    With FILE alone, the builder and the name are derived from its files.
+    """
     from zoofleet import OnnxRecipe, Preprocessing
 
+    if source is None:
+        if not is_source(name):
+            raise typer.BadParameter(f"{name} needs a FILE: zoofleet models add {name} FILE")
+        if flags := given_flags(context, *context.params.keys() - {"name", "tenant", "address"}):
+            raise typer.BadParameter(f"{flags[0]} needs a name: zoofleet models add BUILDER@NAME FILE {flags[0]} …")
+        with connect(reach(context)) as client, download_bars() as bars:
+            added = client.add_model(name, tenant=tenant, on_progress=Stages(bars).show)
+        print_weights(added)
+        return
     preprocessing = Preprocessing(
         input_size=input_size,
         resize_size=resize_size,
@@ -179,7 +191,7 @@ def add(
     if not all(each.is_integer() for each in shape):
         raise typer.BadParameter(f"--keypoint-shape is {keypoint_shape!r}; accepted: two integers, such as 17,3")
     recipe = OnnxRecipe(outputs, _words(output_names), embedding_name, tuple(map(int, shape)))
-    with connect(address) as client, download_bars() as bars:
+    with connect(reach(context)) as client, download_bars() as bars:
         weights = client.add_weights(
             name,
             source,
@@ -193,7 +205,7 @@ def add(
             onnx=None if recipe == OnnxRecipe() else recipe,
             verify=not no_verify,
             tenant=tenant,
-            on_progress=_Stages(bars).show,
+            on_progress=Stages(bars).show,
         )
     print_weights(weights)
 
@@ -213,6 +225,7 @@ def export(
 
 
 def quantize(
+    context: typer.Context,
     model: Annotated[
         str,
         typer.Argument(metavar="MODEL", help="A classifier, segmentation model or detector: published, or your own."),
@@ -237,15 +250,16 @@ def quantize(
         raise found.nothing_found(photos, "images")
     for line in found.skipped():
         stderr().print(escape(line), soft_wrap=True)
-    with connect(address) as client, download_bars() as bars:
-        stages = _Stages(bars, converting="Calibrating and comparing, which may take minutes")
+    model = model_name(context, model)
+    with connect(reach(context)) as client, download_bars() as bars:
+        stages = Stages(bars, converting="Calibrating and comparing, which may take minutes")
         weights = client.quantize_model(model, new_name, images, tenant=tenant, on_progress=stages.show)
     print_weights(weights)
 
 
-def remove(name: _Name, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
+def remove(context: typer.Context, name: _Name, tenant: Tenant = "", address: Address = DEFAULT_ADDRESS) -> None:
     """Remove custom weights. Unfinished jobs keep using them."""
-    with connect(address) as client:
+    with connect(reach(context)) as client:
         client.remove_weights(name, tenant=tenant)
     stdout().print(f"Removed {escape(name)}")
 
@@ -261,43 +275,13 @@ def _numbers(flag: str, text: str) -> tuple[float, ...]:
         raise typer.BadParameter(f"{flag} is {text!r}; accepted: numbers separated by commas") from None
 
 
-def download_bars() -> Progress:
-    """Return progress bars for transfers of bytes."""
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
-
-    return Progress(
-        TextColumn("{task.description}"),
-        BarColumn(bar_width=32),
-        DownloadColumn(binary_units=True),
-        TransferSpeedColumn(),
-        TimeRemainingColumn(compact=True, elapsed_when_finished=True),
-        console=stderr(),
-    )
-
-
-class _Stages:
-    """Shows a bar for each stage that transfers bytes, and a line for each other stage."""
-
-    def __init__(self, bars: Progress, **titles: str) -> None:
-        self._titles = _STAGES | titles
-        self._bars = bars
-        self._tasks: dict[str, TaskID] = {}
-
-    def show(self, stage: str, done: int, total: int | None) -> None:
-        title = self._titles.get(stage, stage.capitalize())
-        if stage not in ("downloading", "uploading"):
-            self._bars.console.print(f"{title} …")
-            return
-        if stage not in self._tasks:
-            self._tasks[stage] = self._bars.add_task(title)
-        self._bars.update(self._tasks[stage], completed=done, total=total)
-
-
-def custom_weights(address: str, tenant: str) -> list[CustomWeights]:
+def custom_weights(context: typer.Context, tenant: str) -> list[CustomWeights]:
     """Return a tenant's custom weights. Without a reachable scheduler, say so and return none."""
     import asyncio
 
     from zoofleet import AsyncClient
+
+    address = reach(context, for_listing=True)
 
     async def read() -> list[CustomWeights]:
         async with asyncio.timeout(_LIST_SECONDS), AsyncClient(address, retry_timeout=0) as client:
@@ -311,14 +295,14 @@ def custom_weights(address: str, tenant: str) -> list[CustomWeights]:
         return []
 
 
-def resolved(name: str, address: str) -> ModelName:
+def resolved(context: typer.Context, name: str) -> ModelName:
     """Parse a model's name. Custom weights are looked up, which gives their digest and categories."""
     from zoofleet._catalog import ModelName
     from zoofleet._values.weights import described
 
     if not (model := ModelName.parse(name)).is_custom:
         return model
-    with connect(address) as client:
+    with connect(reach(context)) as client:
         return described(client.get_weights(name))
 
 

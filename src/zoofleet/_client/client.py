@@ -273,6 +273,7 @@ class Client:
     unload_model = _blocking(AsyncClient.unload_model)
     pin_model = _blocking(AsyncClient.pin_model)
 
+    add_model = _blocking(AsyncClient.add_model)
     add_weights = _blocking(AsyncClient.add_weights)
     quantize_model = _blocking(AsyncClient.quantize_model)
     get_weights = _blocking(AsyncClient.get_weights)

@@ -42,10 +42,16 @@ class Checkpoint:
     unsupported: dict[str, Any] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
 
+    @property
+    def builder(self) -> str:
+        """The zoo's builder of its architecture. Empty if there is none."""
+        name = _ALIASES.sub("", self.architecture)
+        return name if name in _catalog.builders() else ""
+
     def check_builder(self, builder: str) -> None:
         """Raise InvalidArgumentError for another architecture, which may have the same keys as the builder."""
         if (name := _ALIASES.sub("", self.architecture)) not in ("", builder):
-            hint = f"add it as {name}" if name in _catalog.builders() else "the zoo has no builder for it"
+            hint = f"add it as {name}" if self.builder else "the zoo has no builder for it"
             raise InvalidArgumentError(
                 f"config.json has the architecture {self.architecture!r:.80}, not {builder}; {hint}", "model"
             )

@@ -9,6 +9,7 @@ import shutil
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeAlias
 
@@ -17,6 +18,7 @@ from zoofleet._client.checkpoints import fetch_checkpoint
 from zoofleet._client.connection import Connection
 from zoofleet._client.items import MediaSource, item_to_proto
 from zoofleet._client.label_files import Categories, Labels, read_labels
+from zoofleet._client.model_files import add_command, identify
 from zoofleet._client.onnx_models import Description, fetch_onnx
 from zoofleet._client.retry import Backoff
 from zoofleet._media.discovery import FileKind, discover
@@ -32,7 +34,7 @@ from zoofleet._values.weights import (
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.levels import field_for, needs_level, unsupported
 from zoofleet._wire.limits import PART_BYTES
-from zoofleet.errors import InvalidArgumentError, UnavailableError, UnimplementedError, ZoofleetError
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, UnavailableError, UnimplementedError, ZoofleetError
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
 _Progress: TypeAlias = Callable[[str, int, int | None], None]
@@ -60,6 +62,47 @@ class WeightsCalls(Connection):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._weights: models_pb2_grpc.WeightsAsyncStub = models_pb2_grpc.WeightsStub(self._channel)
+
+    async def add_model(
+        self, source: str | os.PathLike[str], *, tenant: str = "", on_progress: _Progress | None = None
+    ) -> CustomWeights:
+        """Add a model under a name derived from its files, unless the cluster has it. Use the result's `model`.
+
+        The name ends with a hash of the files, so a changed file is a new model. A model of transformers, or one of
+        timm that the zoo has no builder for, is exported first, which needs that library. To choose the name or any
+        setting, use `add_weights`, whose errors this raises too.
+
+        Args:
+            source: an ONNX file, a model's folder, `hf://OWNER/REPO`, or another URI of `add_weights`.
+            tenant: the owner. Empty for the caller's own tenant, or `default`.
+            on_progress: as in `add_weights`, with the further stage `exporting`.
+
+        Raises:
+            InvalidArgumentError: the files do not say how to run the model. Nothing was uploaded.
+            FailedPreconditionError: the model must be exported, and its library is not installed.
+        """
+        from zoofleet._export import export_model
+
+        location, report = os.fspath(source), on_progress or (lambda *_: None)
+        with tempfile.TemporaryDirectory(prefix="zoofleet-") as temporary:
+            folder = Path(temporary)
+            found = await asyncio.to_thread(identify, location, folder, partial(report, "downloading"))
+            async for each in self.list_weights(tenant=tenant):
+                if each.model.partition("@")[2] == found.name:
+                    return await self.get_weights(each.model, tenant=tenant)
+            add = partial(self.add_weights, tenant=tenant, on_progress=on_progress)
+            if found.builder:
+                try:
+                    return await add(f"{found.builder}@{found.name}", location)
+                except InvalidWeightsError:  # timm lays out some architectures differently from the zoo
+                    if not found.can_export:
+                        raise
+                except InvalidArgumentError as error:
+                    command = add_command(location, f"{found.builder}@NAME")
+                    raise InvalidArgumentError(f"{error}. Options go with: {command}", error.field) from None
+            report("exporting", 0, None)
+            builder = await asyncio.to_thread(export_model, location, folder / "export")
+            return await add(f"{builder}@{found.name}", folder / "export")
 
     async def add_weights(
         self,

@@ -29,6 +29,11 @@ def default_data_dir() -> Path:
     return Path(os.environ.get("ZOOFLEET_DATA_DIR") or base / "zoofleet").absolute()
 
 
+def has_models(data_dir: Path) -> bool:
+    """Return whether the directory's blob store has files of custom weights."""
+    return any(data_dir.glob("blobs/*.weights/*"))
+
+
 def try_lock(file: BinaryIO | int) -> bool:
     """Lock a file until it is closed. Return False if someone else holds it."""
     try:

@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from typing import Final
 from zoofleet import _launcher
 from zoofleet._client.client import Client
 from zoofleet._local import child
+from zoofleet._portable import require_linux
 from zoofleet._wire.credentials import Credentials
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 
@@ -53,10 +53,9 @@ def local_cluster() -> Iterator[Client]:
 
 def check_installed() -> None:
     """Raise FailedPreconditionError if this installation cannot run a cluster."""
-    if sys.platform != "linux":
-        raise FailedPreconditionError("a local cluster needs Linux")
+    require_linux("a local cluster")
     if not all(map(find_spec, ("torch", "redis", "av", "grpc_health"))):
-        raise FailedPreconditionError("a local cluster needs more packages: pip install '.[up]'")
+        raise FailedPreconditionError("a local cluster needs more packages; run pip install '.[up]', or set --address")
 
 
 @contextmanager

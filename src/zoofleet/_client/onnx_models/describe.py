@@ -27,7 +27,7 @@ from zoofleet._client.onnx_models.ultralytics import from_ultralytics, is_ultral
 from zoofleet._client.timm_config import described
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ZoofleetError
 
-__all__ = ["fetch_onnx"]
+__all__ = ["fetch_onnx", "has_onnx", "identify_onnx"]
 
 _USUAL_FILES: Final = ("model.onnx", "onnx/model.onnx")
 _MAIN_FILE: Final = re.compile(r"(vision_)?model([_.-].*)?\.onnx")
@@ -55,18 +55,38 @@ def fetch_onnx(
         NotFoundError, WeightsUnavailableError, FailedPreconditionError: as in `fetch_checkpoint`.
     """
     with open_source(location, folder, report) as source:
-        try:
-            name = source.name or _only_file(source)
-            if (path := source.fetch(name)) is None:
-                raise LookupError(f"it has no file {name!r:.200}")
-            parent = posixpath.dirname(name)
-            graph = read_graph(path, name, lambda each: source.fetch(posixpath.join(parent, each)), folder)
-            found = _found(graph, source, name, given.recipe.outputs)
-        except ZoofleetError:
-            raise
-        except (PermissionError, IsADirectoryError) as error:
-            raise InvalidArgumentError(f"cannot read {error.filename}: {error.strerror}", "source") from None
+        graph, found = _read(source, folder, given.recipe.outputs)
     return graph.path, _completed(model, graph, found, given)
+
+
+def has_onnx(source: Source) -> bool:
+    """Return whether a source names an ONNX file, or is a folder or repository whose model is one."""
+    if source.name:
+        return source.name.lower().endswith(".onnx")
+    if any(map(source.fetch, _USUAL_FILES)):
+        return True
+    return not source.fetch("model.safetensors") and any(each.lower().endswith(".onnx") for each in source.files())
+
+
+def identify_onnx(source: Source, folder: Path) -> tuple[Path, str, Description]:
+    """Return a self-contained ONNX file, its builder or `""` if its files do not tell, and what they say."""
+    graph, found = _read(source, folder, "")
+    builders = (name for name, each in ONNX_BUILDERS.items() if found.recipe.outputs in CONVENTIONS[each.task])
+    return graph.path, next(builders, ""), found
+
+
+def _read(source: Source, folder: Path, convention: str) -> tuple[Graph, Description]:
+    try:
+        name = source.name or _only_file(source)
+        if (path := source.fetch(name)) is None:
+            raise LookupError(f"it has no file {name!r:.200}")
+        parent = posixpath.dirname(name)
+        graph = read_graph(path, name, lambda each: source.fetch(posixpath.join(parent, each)), folder)
+        return graph, _found(graph, source, name, convention)
+    except ZoofleetError:
+        raise
+    except (PermissionError, IsADirectoryError) as error:
+        raise InvalidArgumentError(f"cannot read {error.filename}: {error.strerror}", "source") from None
 
 
 def _only_file(source: Source) -> str:

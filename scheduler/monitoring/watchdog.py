@@ -125,6 +125,8 @@ class Watchdog:
             # A tenant may be waiting for its own items, since there is a limit, and since some must run alone.
             if census.running.get(tenant) or not self._has_free_worker(model, pool):
                 continue
+            if await self._store.call("HEXISTS", keys.refusals(model, pool), "status"):  # the job says why it waits
+                continue
             since, had = before.get((tenant, model, pool), (now, items))
             self._still[tenant, model, pool] = (since if items >= had else now), items
             if items >= had and now - since >= _PATIENCE:

@@ -122,7 +122,8 @@ class Folder(FolderFiles):
         for name in (_OWNER, MANIFEST, *(each.part_names(0)[0] for each in FORMATS.values())):
             if self._read(name) is not None:
                 raise AlreadyExistsError(
-                    f"{self._uri[:200]!r} has the output of another job: {name}; choose an empty folder"
+                    f"{self._uri[:200]!r} has the output of another job: {name}; choose an empty folder, with "
+                    "--skip-done to leave out what this one has, or use --output-format delta, which reruns update"
                 )
         if has_table(self.open, self.list):
             raise AlreadyExistsError(f"{self._uri[:200]!r} has a Delta table; use that format, or an empty folder")

@@ -146,9 +146,18 @@ class WorkerNotFoundError(NotFoundError):
 
 
 class AlreadyExistsError(ZoofleetError):
-    """A name or a request id is already in use."""
+    """A name or a request id is already in use.
+
+    Args:
+        message: what is in use.
+        resource: the name of the resource that uses it, such as `jobs/ID`; empty if not applicable.
+    """
 
     code = 6
+
+    def __init__(self, message: str = "", resource: str = "") -> None:
+        super().__init__(message)
+        self.resource = resource
 
 
 class UnauthenticatedError(ZoofleetError):

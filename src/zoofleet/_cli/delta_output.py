@@ -58,10 +58,11 @@ def in_turn(client: Client, queue: Callable[[], _T]) -> _T:
         try:
             return queue()
         except AlreadyExistsError as error:
-            if (owner := re.match(r"(jobs/\w+) writes its output to", str(error))) is None:
+            # A scheduler of 0.4 names the job only in its message, which no longer changes.
+            if not (owner := error.resource or "".join(re.findall(r"^(jobs/\w+) writes its output to", str(error)))):
                 raise
-            stderr().print(f"Waiting for {owner[1]}, which is still writing to the table.", soft_wrap=True)
+            stderr().print(f"Waiting for {owner}, which is still writing to the table.", soft_wrap=True)
             try:
-                wait_for_output(client, owner[1])
+                wait_for_output(client, owner)
             except JobNotFoundError:  # it is another tenant's
                 raise error from None

@@ -37,7 +37,7 @@ def evaluate(
         ),
     ],
     images: Annotated[
-        Path, typer.Argument(metavar="IMAGES", help="A folder of images or clips, a dataset's root, or labeled shards.")
+        Path, typer.Argument(callback=local_path, metavar="IMAGES", help="A folder of images or clips, a dataset's root, or labeled shards.")
     ],
     annotations: Annotated[
         Path | None,
@@ -162,9 +162,9 @@ def evaluate(
 
 def compare(
     before: Annotated[
-        Path, typer.Argument(metavar="BEFORE.json", help="A file written by 'zoofleet evaluate --json'.")
+        Path, typer.Argument(callback=local_path, metavar="BEFORE.json", help="A file written by 'zoofleet evaluate --json'.")
     ],
-    after: Annotated[Path, typer.Argument(metavar="AFTER.json", help="A second such file, for the same task.")],
+    after: Annotated[Path, typer.Argument(callback=local_path, metavar="AFTER.json", help="A second such file, for the same task.")],
 ) -> None:
     """Compare two evaluations, metric by metric."""
     from zoofleet._evaluate import Evaluation

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 import typer
 
 from zoofleet._cli.connection import connect, reach
-from zoofleet._cli.model_arguments import model_name
-from zoofleet._cli.transfers import download_bars
 from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
+from zoofleet._cli.model_arguments import model_name
 from zoofleet._cli.options import Address, complete_model, local_path
+from zoofleet._cli.transfers import download_bars
 from zoofleet._cli.weights import Tenant, add, custom_weights, export, print_weights, quantize, remove
 from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -170,7 +170,13 @@ def _plan(plan: Plan) -> str:
 
 
 @app.command()
-def show(context: typer.Context, name: _Model, tenant: Tenant = "", as_json: AsJson = False, address: Address = DEFAULT_ADDRESS) -> None:
+def show(
+    context: typer.Context,
+    name: _Model,
+    tenant: Tenant = "",
+    as_json: AsJson = False,
+    address: Address = DEFAULT_ADDRESS,
+) -> None:
     """Show a model's weight sets with their accuracy, cost, input, license and file, and your custom weights."""
     from zoofleet import _catalog
 

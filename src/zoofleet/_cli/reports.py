@@ -110,12 +110,16 @@ class JobMonitor:
 
 
 @contextmanager
-def interruptible(*names: str) -> Iterator[None]:
-    """Exit with code 130 on Ctrl-C, and say that these jobs keep running."""
+def interruptible(*names: str, keeps_running: bool = True) -> Iterator[None]:
+    """Exit with code 130 on Ctrl-C, and say whether these jobs keep running."""
     try:
         yield
     except KeyboardInterrupt:
-        for name in names:
+        if not keeps_running:
+            stderr().print(
+                "\n[yellow]Stopped; the results are incomplete.[/] To keep them in a rerun, use --skip-done."
+            )
+        for name in names if keeps_running else ():
             stderr().print(
                 f"\n[yellow]Stopped watching; the job keeps running.[/] Follow it with [bold]zoofleet jobs watch "
                 f"{name}[/], or stop it with [bold]zoofleet jobs cancel {name}[/].",

@@ -167,10 +167,10 @@ def up(
     allow_output: Annotated[
         list[Path] | None,
         typer.Option(
+            callback=local_path,
             metavar="DIR",
             help="Allow job outputs only under this directory. Repeatable. Default: anywhere you can write.",
             file_okay=False,
-            resolve_path=True,
         ),
     ] = None,
     uri_network: Annotated[
@@ -224,6 +224,6 @@ def up(
         threads=threads,
         ready_file=ready_file,
         metrics_address=metrics_address,
-        output_dirs=tuple(allow_output or ()),
+        output_dirs=tuple(folder.resolve() for folder in allow_output or ()),
     )
     raise typer.Exit(asyncio.run(up(config)))

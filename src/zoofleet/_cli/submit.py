@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from zoofleet._cli.connection import connect
+from zoofleet._cli.connection import connect, is_temporary, reach
 from zoofleet._cli.console import escape, stderr, stdout
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
     Address,
     Models,
     Pool,
     deadline_at,
-    local_path,
     to_uri,
     warn_unused,
 )
@@ -81,8 +81,11 @@ def submit(
         ),
     ] = "",
     out: Annotated[
-        Path, typer.Option("--out", "-o", callback=local_path, help="Folder for results.jsonl and images.")
-    ] = Path("out"),
+        str,
+        typer.Option(
+            "--out", "-o", metavar="FOLDER|URI", help="A folder, or a bucket such as s3://bucket/out, for the results."
+        ),
+    ] = "out",
     skip_done: Annotated[
         list[str] | None,
         typer.Option(
@@ -115,15 +118,14 @@ def submit(
         str | None,
         typer.Option(
             metavar="PATH|URI",
-            help="Let the scheduler write the results to this folder or bucket, such as s3://bucket/out, instead of "
-            "writing them to --out.",
+            help="Instead of --out, let the scheduler write the results to this bucket, or folder of its machine.",
         ),
     ] = None,
     output_format: Annotated[
         _OutputFormat,
         typer.Option(
-            help="Format at --output-uri; without it, parquet adds results.parquet to --out. coco needs a single "
-            "detection model. delta is a Delta Lake table that each run updates with what is new, changed or failed."
+            help="In a folder, parquet and coco are written beside results.jsonl. coco needs a single detection "
+            "model. delta is a Delta Lake table that each run updates with what is new, changed or failed."
         ),
     ] = _OutputFormat.JSONL,
     prune: Annotated[
@@ -202,55 +204,46 @@ def submit(
     reads it. Paths for --manifest, its --skip-done and --output-uri are on the
     scheduler's machine and must be allowed there. [bold]zoofleet up[/] allows all of yours.
 
+    Without --address or a running cluster, the command starts one for itself.
     The exit code is 1 if any item failed or the job ended early, and 130 after
-    Ctrl-C, which leaves the job running.
+    Ctrl-C, which leaves the job running on any other cluster.
     """
-    from zoofleet import Manifest, Output, OutputFormat
+    from zoofleet import Manifest
     from zoofleet._cli.delta_output import in_turn, with_prune_scope
     from zoofleet._cli.inputs import are_clips, choose
+    from zoofleet._cli.results.copies import can_write
+    from zoofleet._cli.results.destination import Destination
     from zoofleet._cli.results.merged_results import is_among
     from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
-    from zoofleet._cli.results.parquet_copy import can_write_parquet, warn_if_outdated, write_parquet
     from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
 
     if prune_all and not manifest:
         raise typer.BadParameter("--prune-all needs --manifest")
-    prune |= prune_all
-    is_table = output_format is _OutputFormat.DELTA
-    if (is_table or prune) and not (is_table and output_uri):
-        raise typer.BadParameter("a Delta table, and --prune, need both --output-format delta and --output-uri")
-    tasks = tasks_of(model, options)
+    if not manifest and (columns or image_column or member_suffix):
+        raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
+    destination = Destination.of(context)
+    folder = destination.folder
     recording = recording_of(start_time, since, until, time_zone, joined=one_recording)
+    tasks = tasks_of(model_names(context, model, options), options)
+    if not can_write(destination.copy, tasks):
+        destination = replace(destination, copy=None)
     job_options: dict[str, Any] = {
         "tenant": tenant,
         "priority": priority,
-        "output": Output(to_uri(output_uri), OutputFormat[output_format.name], prune=prune, prune_all=prune_all)
-        if output_uri
-        else None,
+        "output": destination.output,
         "deadline": deadline_at(deadline) if deadline else None,
         "max_error_share": max_error_share,
         "max_item_retries": retries,
         "skip_done": skip_done or (),
     }
     earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
-    outputs = [out, *earlier, *([_local_path(output_uri)] if output_uri else [])]
+    outputs = [folder, *earlier, *([_local_path(output_uri)] if output_uri else [])]
     found = choose(paths or (), manifest, tasks, outputs, sampled=bool(recording or given_of(options, VIDEO_OPTIONS)))
-    if not manifest and (columns or image_column or member_suffix):
-        raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
     video_tasks = [replace(task, recording=recording) for task in in_videos(tasks, options)]
-    if prune and paths:
+    if (prune or prune_all) and paths:
         job_options["output"] = with_prune_scope(job_options["output"], paths, found)
-    is_local = not detach and not output_uri
-    adds_parquet = is_local and output_format is _OutputFormat.PARQUET
-    if not output_uri and not adds_parquet and (detach or output_format is not _OutputFormat.JSONL):
-        remedy = f"add --output-uri results/ to get {output_format.value} files there"
-        warn_unused(context, f"without --output-uri; {remedy}", "output_format")
-    adds_parquet = adds_parquet and can_write_parquet()
-    if output_uri or detach:
-        unused = ("out", "annotate_limit", *(["annotate"] if annotate else []))
-        warn_unused(context, "with --output-uri" if output_uri else "with --detach", *unused)
 
     def picture_of(item_id: str) -> Path | None:
         return Path(found.items[item_id][0]) if item_id in found.items else None
@@ -259,36 +252,35 @@ def submit(
         if not manifest:
             return queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
         uri = to_uri(manifest)
-        result_folders = (to_uri(f"{out}/"),) if uri.startswith("file:") or is_among(out, earlier) else ()
+        result_folders = (to_uri(f"{folder}/"),) if uri.startswith("file:") or is_among(folder, earlier) else ()
         listed = Manifest(uri, result_folders, columns or (), image_column, member_suffix)
         return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
 
-    with connect(address, pool=pool) as client, ExitStack() as stack:
-        writer = None
-        if is_local:  # locked first, so that a second run queues nothing
-            by_default = annotate_limit is not None or not options["embed"]
-            draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
-            if not draws or manifest:
-                warn_unused(context, "when no images are annotated", "annotate_limit")
-            pictures, merges = picture_of if draws else None, is_among(out, earlier)
-            writer = ResultWriter(out, pictures, found.items, merges=merges, picture_limit=annotate_limit)
-            stack.enter_context(closed_on_sigterm(writer))
-            if annotate and annotate_limit is None and draws and writer.file.merges and not manifest:
-                job_options["skip_done"] = [*job_options["skip_done"], AnnotatedOutput(out)]
-        try:
-            runs = in_turn(client, queue) if is_table and not detach else queue()
-        except KeyboardInterrupt:
-            stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
-            raise typer.Exit(130) from None
-        with interruptible(*(run.job.name for run in runs)):
-            succeeded = [
-                _detach(run) if detach else _follow(client, run, writer, video_tasks, annotate=bool(annotate))
-                for run in runs
-            ]
-    if adds_parquet:
-        write_parquet(out)
-    elif is_local:
-        warn_if_outdated(out)
+    with connect(reach(context), pool=pool) as client:
+        with ExitStack() as stack:
+            writer = None
+            if destination.is_written_here:  # locked first, so that a second run queues nothing
+                by_default = annotate_limit is not None or not options["embed"]
+                draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
+                if not draws or manifest:
+                    warn_unused(context, "when no images are annotated", "annotate_limit")
+                pictures, merges = picture_of if draws else None, is_among(folder, earlier)
+                writer = ResultWriter(folder, pictures, found.items, merges=merges, picture_limit=annotate_limit)
+                stack.enter_context(closed_on_sigterm(writer))
+                if annotate and annotate_limit is None and draws and writer.file.merges and not manifest:
+                    job_options["skip_done"] = [*job_options["skip_done"], AnnotatedOutput(folder)]
+            try:
+                runs = in_turn(client, queue) if destination.is_table and not detach else queue()
+            except KeyboardInterrupt:
+                stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
+                raise typer.Exit(130) from None
+            with interruptible(*(run.job.name for run in runs), keeps_running=not is_temporary(context)):
+                succeeded = [
+                    _detach(run) if detach else _follow(client, run, writer, video_tasks, annotate=bool(annotate))
+                    for run in runs
+                ]
+        if not detach and (all(succeeded) or destination.is_written_here):
+            destination.finish(client, tasks, tenant)
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
     raise typer.Exit(0 if all(succeeded) else 1)

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from zoofleet._cli.connection import connect, reach
-from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.console import Bar, escape, progress, stdout, warn
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.durations import duration_option
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
     Address,
     Models,

@@ -12,7 +12,7 @@ import typer
 from zoofleet._cli.connection import connect, reach
 from zoofleet._cli.console import escape, gib, stderr, stdout
 from zoofleet._cli.model_arguments import is_source, model_name
-from zoofleet._cli.options import Address, given_flags
+from zoofleet._cli.options import Address, given_flags, local_path
 from zoofleet._cli.transfers import Stages, download_bars
 from zoofleet._kinds import KINDS
 from zoofleet._wire.address import DEFAULT_ADDRESS
@@ -214,7 +214,9 @@ def export(
     source: Annotated[
         str, typer.Argument(metavar="SOURCE", help="A model of transformers or timm: hf://OWNER/REPO, or a folder.")
     ],
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new or empty folder, or an earlier export.")],
+    folder: Annotated[
+        Path, typer.Argument(callback=local_path, metavar="FOLDER", help="A new or empty folder, or an earlier export.")
+    ],
 ) -> None:
     """Export a model to ONNX, with its library's answers for 'models add' to verify. Needs that library and torch."""
     from zoofleet._export import export_model

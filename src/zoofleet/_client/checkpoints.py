@@ -253,6 +253,11 @@ def _from_disk(path: Path, folder: Path) -> Checkpoint:
     return described(found, source.origin, config)
 
 
+def locate(source: Source, folder: Path) -> Path:
+    """Return the checkpoint of a source as one file. Raises LookupError, as `open_source` expects."""
+    return _locate(source.name, source.fetch, source.files, folder)[0]
+
+
 def _locate(name: str, fetch: _Fetch, files: Callable[[], list[str]], folder: Path) -> tuple[Path, Path | None]:
     """Return the checkpoint of a folder or repository as one file, and the `config.json` that goes with it.
 

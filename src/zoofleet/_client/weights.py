@@ -34,7 +34,13 @@ from zoofleet._values.weights import (
 from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.levels import field_for, needs_level, unsupported
 from zoofleet._wire.limits import PART_BYTES
-from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, UnavailableError, UnimplementedError, ZoofleetError
+from zoofleet.errors import (
+    InvalidArgumentError,
+    InvalidWeightsError,
+    UnavailableError,
+    UnimplementedError,
+    ZoofleetError,
+)
 from zoofleet.v1 import models_pb2, models_pb2_grpc
 
 _Progress: TypeAlias = Callable[[str, int, int | None], None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, BinaryIO, ClassVar
 
@@ -12,6 +12,11 @@ from zoofleet._formats.image_ids import ImageIds
 from zoofleet._values.columns import Column
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.v1 import jobs_pb2, vision_pb2
+
+Record = dict[str, Any]
+
+Opener = Callable[[str], BinaryIO]
+"""Opens a path or URI. It raises NotFoundError if there is no such file, and otherwise only errors of Zoofleet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,3 +68,7 @@ class Format(ABC):
     @abstractmethod
     def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
         """Yield the results in a part, or raise InvalidArgumentError with its `name`."""
+
+    def decode(self, opener: Opener, name: str) -> Iterator[Record]:
+        """Yield the records of a part, one per result. A damaged part raises ValueError, KeyError or TypeError."""
+        raise NotImplementedError(f"{type(self).__name__} has no decode, so read_output cannot read {name}")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, Final
 
-from zoofleet._formats.base import Format, Layout
+from zoofleet._formats.base import Format, Layout, Opener, Record
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.image_ids import ImageIds, stable_id
-from zoofleet._formats.json_lines import json_line
+from zoofleet._formats.json_lines import json_line, read_lines
 from zoofleet._formats.records import column_keys
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
@@ -23,6 +25,12 @@ _CROP_KEYS: Final = {
     "crop_embeddings": "crop_embedding",
 }
 """Keys of a record that have a value for each box, and the key of that value in a detection."""
+
+_BOX_KEYS: Final = {"segmentation": "masks", "track_id": "track_ids", "crop_embedding": "crop_embeddings"} | {
+    key: key for key in ("crop_labels", "crop_categories", "crop_scores")
+}
+"""The optional keys of a COCO detection, and their columns."""
+_IMAGE_KEYS: Final = frozenset({"id", "video_id", "frame_index", "file_name", "width", "height"})
 
 
 class Coco(Format):
@@ -66,6 +74,60 @@ class Coco(Format):
     def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
         """Refuse, because the format cannot tell which results are current."""
         raise InvalidArgumentError("the COCO format does not record sources; accepted: JSON Lines or Parquet")
+
+    def decode(self, opener: Opener, name: str) -> Iterator[Record]:
+        """Yield a record per image or frame of a part, as the other formats have them."""
+        with opener(name) as file:
+            content = json.load(file)
+        folder, _, number = name.removesuffix(".json").rpartition("part-")
+        with opener(f"{folder}errors-{number}.jsonl") as file:
+            errors = list(read_lines(file))
+        detections = defaultdict(list)
+        for row in content["annotations"] if isinstance(content, dict) else content:
+            detections[row["image_id"]].append(row)
+        if isinstance(content, dict):
+            videos = {video["id"]: video["name"] for video in content["videos"]}
+            categories = {category["id"]: category["name"] for category in content["categories"]}
+            for image in content["images"]:
+                found = _detected(detections[image["id"]])
+                rest = {key: value for key, value in image.items() if key not in _IMAGE_KEYS}
+                yield (
+                    found
+                    | rest
+                    | {
+                        "video": videos[image["video_id"]],
+                        "frame": image["frame_index"],
+                        "image_id": image["id"],
+                        "image_size": [image["height"], image["width"]],
+                        "categories": [categories[each] for each in found["category_ids"]],
+                    }
+                )
+        else:
+            failed, seen = {error["item"] for error in errors}, set()
+            with opener(f"{folder}images-{number}.jsonl") as file:
+                for image in (image for image in read_lines(file) if image["item"] not in failed):
+                    if image["image_id"] in seen and detections[image["image_id"]]:
+                        raise ValueError(f"several items have image_id {image['image_id']}, so their boxes are mixed")
+                    seen.add(image["image_id"])
+                    yield image | _detected(detections[image["image_id"]])
+        yield from errors
+
+
+def _detected(rows: Sequence[Record]) -> Record:
+    boxes = (row["bbox"] for row in rows)
+    record: Record = {
+        "task": "detect",
+        "category_ids": [row["category_id"] for row in rows],
+        "scores": [row["score"] for row in rows],
+        "boxes": [[x, y, round(x + width, 2), round(y + height, 2)] for x, y, width, height in boxes],
+    }
+    for key, name in _BOX_KEYS.items():
+        if rows and key in rows[0]:
+            record[name] = [row[key] for row in rows]
+    if rows and "keypoints" in rows[0]:
+        flat = (row["keypoints"] for row in rows)
+        record["keypoints"] = [[each[start : start + 3] for start in range(0, len(each), 3)] for each in flat]
+    return record
 
 
 def _category_id(label: int, category_ids: Sequence[int]) -> int:

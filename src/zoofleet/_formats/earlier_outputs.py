@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from itertools import count
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count, takewhile
 from typing import BinaryIO, Final
 
+from zoofleet._formats.base import Opener
 from zoofleet._formats.delta_copy import Lister
 from zoofleet._formats.delta_log import has_table, read_entries
 from zoofleet._formats.guard import UNLIMITED, Guard
@@ -35,8 +36,23 @@ _FORMAT_VERSION: Final = 1
 
 _MAX_MANIFEST_BYTES: Final = 1 << 29
 
-Opener = Callable[[str], BinaryIO]
-"""Opens a path or URI. It raises NotFoundError if there is no such file, and otherwise only errors of Zoofleet."""
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The parts of a job's output.
+
+    Attributes:
+        counts: the number of results in each, by its name. None while the job has not listed them.
+        is_complete: whether the job has written `manifest.json`.
+    """
+
+    counts: dict[str, int | None]
+    is_complete: bool
+
+    def check(self, name: str, found: int) -> None:
+        """Raise InvalidArgumentError if a part has another number of results than was listed."""
+        if (expected := self.counts[name]) not in (None, found):
+            raise InvalidArgumentError(f"{name} has {found} results, but manifest.json lists {expected}")
 
 
 def read_output(
@@ -70,11 +86,11 @@ def read_output(
         if lines is not None:
             with lines:
                 yield from whole_results(JsonLines().read(lines, RESULTS_FILE), in_order=True, guard=guard)
-        jobs = [each for each in (folder, f"{folder}/{VIDEOS_FOLDER}") if _has_job_output(opener, each)]
+        jobs = {each: parts for each in ("", f"{VIDEOS_FOLDER}/") if (parts := job_parts(in_folder, each))}
         if lines is None and not jobs:
             raise NotFoundError(f"it has no {RESULTS_FILE} or manifest.json")
-        for each in jobs:
-            yield from _read_parts(opener, each)
+        for each, parts in jobs.items():
+            yield from _read_parts(in_folder, each, parts)
     except (
         NotFoundError,
         InvalidArgumentError,
@@ -92,53 +108,45 @@ def _find(opener: Opener, location: str) -> BinaryIO | None:
         return None
 
 
-def _has_job_output(opener: Opener, folder: str) -> bool:
-    for name in ("manifest.json", "_job.json"):
-        with suppress(NotFoundError), opener(f"{folder}/{name}"):
-            return True
-    return False
+def exists(opener: Opener, name: str) -> bool:
+    """Return whether there is such a file."""
+    if (file := _find(opener, name)) is not None:
+        file.close()
+    return file is not None
 
 
-def _read_parts(opener: Opener, folder: str) -> Iterator[Entry]:
-    file = _find(opener, f"{folder}/manifest.json")
-    if file is None:
-        # The job has not finished, so any of a video's segments may be missing.
-        yield from (entry for entry in _read_unlisted_parts(opener, folder) if entry.frame is None)
-        return
+def job_parts(opener: Opener, folder: str) -> Parts | None:
+    """Return the parts in a folder, which is empty or ends with `/`. None if no job has written there.
+
+    Raises:
+        InvalidArgumentError, FailedPreconditionError: `manifest.json` is damaged, or needs a newer version.
+    """
+    if (file := _find(opener, f"{folder}manifest.json")) is None:
+        if not exists(opener, f"{folder}_job.json"):
+            return None
+        numbered = ((each.part_names(number)[0] for each in FORMATS.values()) for number in count())
+        found = (next((name for name in names if exists(opener, folder + name)), "") for names in numbered)
+        return Parts(dict.fromkeys(takewhile(bool, found)), is_complete=False)
     with file:
-        parts = listed_parts(file.read(_MAX_MANIFEST_BYTES))
-    for name, expected in parts:
-        if (file := _find(opener, f"{folder}/{name}")) is None:
-            raise NotFoundError(f"{name} is missing")
-        found = 0
-        for entry in _read_part(file, name):
-            found += 1
-            yield entry
-        if found != expected:
-            raise InvalidArgumentError(f"{name} has {found} results, but manifest.json lists {expected}")
-
-
-def listed_parts(data: bytes) -> list[tuple[str, int]]:
-    """Return the name and result count of each part in a `manifest.json`, or raise as `read_output` does."""
+        data = file.read(_MAX_MANIFEST_BYTES)
     try:
         manifest = json.loads(data)
         if (version := manifest.get("format_version", 1)) > _FORMAT_VERSION:
             raise FailedPreconditionError(f"it has format version {version}; upgrade Zoofleet")
-        return [(part["name"].rpartition("/")[2], int(part["result_count"])) for part in manifest["parts"]]
+        parts = manifest["parts"]
+        return Parts({each["name"].rpartition("/")[2]: int(each["result_count"]) for each in parts}, is_complete=True)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
         raise InvalidArgumentError("manifest.json is damaged, or is not that of a job's output") from None
 
 
-def _read_unlisted_parts(opener: Opener, folder: str) -> Iterator[Entry]:
-    for number in count():
-        for name in (each.part_names(number)[0] for each in FORMATS.values()):
-            if (file := _find(opener, f"{folder}/{name}")) is not None:
-                yield from _read_part(file, name)
-                break
-        else:
-            return
-
-
-def _read_part(file: BinaryIO, name: str) -> Iterator[Entry]:
-    with file:
-        yield from format_of(name).read(file, name)
+def _read_parts(opener: Opener, folder: str, parts: Parts) -> Iterator[Entry]:
+    for name in parts.counts:
+        if (file := _find(opener, folder + name)) is None:
+            raise NotFoundError(f"{name} is missing")
+        found = 0
+        with file:
+            for entry in format_of(name).read(file, name):
+                found += 1
+                if parts.is_complete or entry.frame is None:  # or else any of a video's segments may be missing
+                    yield entry
+        parts.check(name, found)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Any, BinaryIO, Final
 
-from zoofleet._formats.base import Format, Layout
+from zoofleet._formats.base import Format, Layout, Opener, Record
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.records import rfc3339
 from zoofleet.errors import InvalidArgumentError
@@ -64,6 +65,43 @@ class JsonLines(Format):
                     yield new(Entry, (item, named or model, source, version, digest, "", None, by_source != ""))
             if not block.endswith(b"\n"):  # the rest of the line may be written at any moment
                 return
+
+    def decode(self, opener: Opener, name: str) -> Iterator[Record]:
+        """Yield the records. Frames that do not name their video, as those of `zoofleet video`, get the file's name."""
+        video = name.rpartition("/")[2].removesuffix(".jsonl")
+        with opener(name) as file:
+            yield from (each for line in read_lines(file) for each in _results(line, video))
+
+
+def read_lines(file: BinaryIO) -> Iterator[Record]:
+    """Yield the lines of a file of results, or raise ValueError for one that is no result."""
+    for number, line in enumerate(file, 1):
+        try:
+            record = json.loads(line)
+        except ValueError:
+            # A run that is killed, or still writing, leaves an incomplete line.
+            if not line.strip() or re.fullmatch(rb'\{("[^\r\n]*)?|\{"frame":[^\r\n]*\n', line):
+                continue
+            record = None
+        if not isinstance(record, dict) or not record.keys() & {"item", "video", "frame", "stream"}:
+            raise ValueError(f"line {number} is not a result")
+        yield record
+
+
+def _results(line: Record, video: str) -> list[Record]:
+    """Return a line as one record per result. The command line writes all results of a frame on one line."""
+    if "frame" not in line or "model" in line or "results" not in line:
+        return [line]
+    results = line.pop("results")
+    return [with_times({"video": video} | line | result) for result in results or [{}]]
+
+
+def with_times(record: Record) -> Record:
+    """Replace the texts of a record's clock times by datetimes, and return it."""
+    for fields, key in ((record, "time"), *((record.get("outage") or {}, key) for key in ("start", "end"))):
+        if isinstance(fields.get(key), str) and re.fullmatch(r"[\d-]{10}T[\d:.]{15}Z", fields[key]):
+            fields[key] = datetime.fromisoformat(fields[key])
+    return record
 
 
 def _checked(line: bytes, number: int, name: str) -> list[Entry]:

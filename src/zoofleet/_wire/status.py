@@ -66,7 +66,7 @@ def to_status(error: ZoofleetError) -> status_pb2.Status:
     elif isinstance(error, InvalidArgumentError) and error.field:
         violation = error_details_pb2.BadRequest.FieldViolation(field=error.field, description=str(error))
         status.details.add().Pack(error_details_pb2.BadRequest(field_violations=[violation]))
-    elif isinstance(error, NotFoundError) and error.resource:
+    elif isinstance(error, NotFoundError | errors.AlreadyExistsError) and error.resource:
         collection = error.resource.partition("/")[0]
         info = error_details_pb2.ResourceInfo(resource_type=collection, resource_name=error.resource)
         status.details.add().Pack(info)
@@ -99,7 +99,7 @@ def from_status(status: status_pb2.Status) -> ZoofleetError:
                 resource = missing.resource_name
     if issubclass(cls, ResourceExhaustedError):
         return cls(status.message, retry_after)
-    if issubclass(cls, NotFoundError):
+    if issubclass(cls, NotFoundError | errors.AlreadyExistsError):
         return cls(status.message, resource)
     if issubclass(cls, ThrottledError) and retry_after is not None:
         return cls(status.message, retry_after)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import shlex
+import typing
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -127,3 +129,15 @@ def test_streams_is_an_alias_of_cameras() -> None:
 def test_a_uri_is_not_taken_for_a_local_path(line: str) -> None:
     with pytest.raises(typer.BadParameter, match="expected a local path, got a s3:// URI"):
         ROOT.main([*line.split(), "s3://bucket/x"], "zoofleet", standalone_mode=False)
+
+
+def test_every_path_parameter_rejects_a_uri() -> None:
+    def unchecked(command, line):
+        for name, each in getattr(command, "commands", {}).items():
+            yield from unchecked(each, f"{line} {name}")
+        hints = typing.get_type_hints(inspect.unwrap(command.callback)) if command.callback else {}
+        for parameter in command.params:
+            if "pathlib.Path" in str(hints.get(parameter.name)).replace("_local.", "") and not parameter.callback:
+                yield f"{line} {parameter.name}".strip()
+
+    assert set(unchecked(ROOT, "")) == {"cameras apply file", "streams apply file"}  # these must exist

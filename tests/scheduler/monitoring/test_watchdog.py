@@ -51,6 +51,15 @@ async def test_a_job_is_stuck_that_nobody_takes_though_workers_are_free(
     assert watchdog.stalls == []
 
 
+async def test_a_job_that_waits_for_weights_is_not_stuck(watchdog: Watchdog, queue: Queue, store: Store) -> None:
+    await store.check()
+    await put(queue, 3)
+    await store.call("HSET", keys.refusals(MODEL, ""), "status", b"")
+    for now in (1000, 1100):
+        await watchdog.look(now)
+    assert watchdog.stalls == []
+
+
 async def test_a_forgotten_lease_and_a_late_event_loop_are_found(
     watchdog: Watchdog, queue: Queue, store: Store
 ) -> None:

@@ -1,0 +1,158 @@
+"""Commands without a cluster start their own, which shares only models with `zoofleet up`."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import onnx
+import psutil
+import pytest
+from pycocotools.coco import COCO
+from tests.support import onnx_graphs as graphs
+from tests.support.client.up import WAIT, Up
+from tests.support.s3 import s3  # noqa: F401
+from tests.support.waiting import block_until
+
+from zoofleet import Client, JobState, Task, local_cluster, read_output
+from zoofleet._cli.connection import _listens
+from zoofleet._wire.address import DEFAULT_ADDRESS
+from zoofleet.errors import UnknownModelError, UnknownWeightsError
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+STARTS = "Starting a local cluster"
+
+
+@pytest.fixture(autouse=True)
+def folder(redis_installed, tmp_path, monkeypatch):
+    """Two photos and a YOLO file, and no cluster."""
+    if _listens(DEFAULT_ADDRESS):
+        pytest.skip(f"a cluster runs at {DEFAULT_ADDRESS}")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("ZOOFLEET_ADDRESS", raising=False)
+    monkeypatch.setenv("ZOOFLEET_DATA_DIR", str(tmp_path / "data"))
+    monkeypatch.setenv("ZOOFLEET_DEVICE", "cpu")
+    monkeypatch.setenv("COLUMNS", "400")
+    Path("photos").mkdir()
+    Path("photos/1.png").write_bytes(graphs.picture(red=(20, 20, 80, 60)))
+    Path("photos/2.png").write_bytes(graphs.picture(green=(100, 30, 160, 90)))
+    save_yolo("red", "green")
+    yield
+    assert not processes()
+
+
+def save_yolo(*names):
+    model = graphs.yolo()
+    metadata = {"author": "Ultralytics", "task": "detect", "imgsz": "[64, 64]", "stride": "32"}
+    onnx.helper.set_model_props(model, metadata | {"names": str(dict(enumerate(names)))})
+    onnx.save(model, "Best Model.onnx")
+
+
+def processes():
+    """Those that run in this test's folder or below, as all of a cluster's do."""
+    found = psutil.process_iter(["cwd", "cmdline"], ad_value="")
+    return [
+        each.info["cmdline"]
+        for each in found
+        if each.pid != os.getpid() and Path(each.info["cwd"] or "/").is_relative_to(Path.cwd())
+    ]
+
+
+def start(*arguments):
+    command = [sys.executable, "-m", "zoofleet", *arguments]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def finish(process, code=0):
+    printed = process.communicate(timeout=3 * WAIT)[0]
+    assert process.returncode == code and "Traceback" not in printed, printed
+    return printed
+
+
+def submit(*arguments, code=0):
+    return finish(start("submit", "photos", "-m", "Best Model.onnx", *arguments), code)
+
+
+def categories(location):
+    return [row["categories"] for row in read_output(location).sort_by("item").to_pylist()]
+
+
+def test_two_commands_at_once_fill_one_table_and_a_changed_file_is_a_new_model():
+    table = ("submit", "photos", "-m", "Best Model.onnx", "--out", "table", "--output-format", "delta")
+    printed = [finish(each) for each in [start(*table), start(*table)]]
+    assert all(each.count(STARTS) == 1 for each in printed) and not processes()
+    assert categories("table") == [["red"], ["green"]]
+    again = submit("--output-format", "coco")
+    assert "Uploading" not in again and "Converting" not in again
+    truth = COCO()
+    truth.dataset = {"images": [{"id": 1}, {"id": 2}], "categories": [{"id": 0}, {"id": 1}], "annotations": []}
+    truth.createIndex()
+    found = truth.loadRes("out/coco/results.json").anns.values()
+    assert sorted((each["image_id"], each["category_id"]) for each in found) == [(1, 0), (2, 1)]
+    assert categories("out") == [["red"], ["green"]]
+    save_yolo("rot", "grün")
+    assert "Converting" in finish(start(*table))
+    assert categories("table")[-1] in (["green"], ["grün"]) and ["rot"] in categories("table")
+    assert [each.name for each in Path("data/temporary").iterdir() if each.is_dir()] == []
+
+
+def test_it_shares_models_with_up_but_not_jobs(tmp_path):
+    up = Up(tmp_path)
+    try:
+        with Client(up.address) as client:
+            first = client.add_model("Best Model.onnx").model
+            job = client.create_job([Path("photos/1.png")], [Task(first)], pool="later")
+            assert f"Using the cluster of 'zoofleet up' at {up.address}" in submit()
+            with local_cluster() as other:  # beside a running one
+                assert list(other.detect("photos/1.png", model=first).categories) == ["red"]
+                save_yolo("rot", "grün")
+                second = other.add_model("Best Model.onnx").model
+                assert list(client.detect("photos/1.png", model=second).categories) == ["rot"]
+                assert up.stop(signal.SIGTERM) == 0
+                assert not list(other.list_jobs())
+                other.remove_weights(first)
+                assert [each.model for each in other.list_weights()] == [second]
+                with pytest.raises(UnknownModelError, match="add_model"):
+                    other.detect("photos/1.png", model="Best Model.onnx")
+        up.process = up.start()
+        up.wait_ready()
+        with Client(up.address) as client:
+            assert client.get_job(job.name).state is JobState.QUEUED
+            assert list(client.detect("photos/2.png", model=second).categories) == ["grün"]
+            with pytest.raises(UnknownWeightsError):
+                client.get_weights(first)
+    finally:
+        if up.process.poll() is None:
+            up.stop(signal.SIGTERM)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_it_ends_with_the_command(number):
+    for place in range(300):
+        shutil.copy("photos/1.png", f"photos/copy-{place}.png")
+    command = start("submit", "photos", "-m", "resnet50@random", "--no-annotate")
+    results = Path("out/results.jsonl")
+    block_until(lambda: command.poll() is not None or (results.exists() and results.stat().st_size), "no result")
+    command.send_signal(number)
+    printed = finish(command, 130 if number == signal.SIGINT else -number)
+    if number == signal.SIGINT:
+        assert "the results are incomplete" in printed and "keeps running" not in printed
+    else:
+        block_until(lambda: not processes(), "the cluster still runs")
+
+
+def test_a_table_in_a_bucket(s3):  # noqa: F811
+    submit("--out", "s3://bucket/table", "--output-format", "delta")
+    assert categories("s3://bucket/table") == [["red"], ["green"]]
+    assert not Path("s3:").exists() and not Path("out").exists()
+
+
+def test_what_needs_a_lasting_cluster_starts_none():
+    refused = [start("submit", "photos", "-m", "resnet18", *arguments) for arguments in (["-d"], ["-a", "127.0.0.1:1"])]
+    detached, unreachable = (finish(each, 1) for each in refused)
+    assert "--detach needs a running cluster; start one with 'zoofleet up'" in detached
+    assert "no Zoofleet server answers at 127.0.0.1:1" in unreachable
+    assert not Path("data").exists()

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from zoofleet._cli.connection import connect, is_temporary, reach
-from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.console import Bar, escape, printable, progress, stderr, stdout, table
+from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import Address, complete_model, local_path
 from zoofleet._cli.tasks import takes_task_options, tasks_of
 from zoofleet._cli.weights import resolved
@@ -37,7 +37,12 @@ def evaluate(
         ),
     ],
     images: Annotated[
-        Path, typer.Argument(callback=local_path, metavar="IMAGES", help="A folder of images or clips, a dataset's root, or labeled shards.")
+        Path,
+        typer.Argument(
+            callback=local_path,
+            metavar="IMAGES",
+            help="A folder of images or clips, a dataset's root, or labeled shards.",
+        ),
     ],
     annotations: Annotated[
         Path | None,
@@ -162,9 +167,14 @@ def evaluate(
 
 def compare(
     before: Annotated[
-        Path, typer.Argument(callback=local_path, metavar="BEFORE.json", help="A file written by 'zoofleet evaluate --json'.")
+        Path,
+        typer.Argument(
+            callback=local_path, metavar="BEFORE.json", help="A file written by 'zoofleet evaluate --json'."
+        ),
     ],
-    after: Annotated[Path, typer.Argument(callback=local_path, metavar="AFTER.json", help="A second such file, for the same task.")],
+    after: Annotated[
+        Path, typer.Argument(callback=local_path, metavar="AFTER.json", help="A second such file, for the same task.")
+    ],
 ) -> None:
     """Compare two evaluations, metric by metric."""
     from zoofleet._evaluate import Evaluation

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from glob import has_magic
 from pathlib import Path
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, TypeAlias
 from urllib.parse import quote
 
 import typer
@@ -24,8 +24,6 @@ from zoofleet._wire.address import ADDRESS_VARIABLE
 from zoofleet._wire.names import job_name
 from zoofleet._wire.units import parse_duration
 from zoofleet.errors import InvalidArgumentError, NotFoundError
-
-_Paths = TypeVar("_Paths", bound=Path | list[Path] | None)
 
 Address: TypeAlias = Annotated[
     str,
@@ -156,9 +154,9 @@ def to_uri(text: str) -> str:
     return unquote_braces(uri) if has_parts else uri
 
 
-def local_path(path: _Paths) -> _Paths:
+def local_path(path: Any) -> Any:
     """Reject a URI in an option that takes paths. `Path` turns `s3://bucket` into the local folder `s3:/bucket`."""
-    for each in path if isinstance(path, list | tuple) else filter(None, [path]):
-        if len(parts := Path(each).parts) > 1 and re.fullmatch(r"[A-Za-z][A-Za-z0-9+.-]+:", parts[0]):
+    for parts in (Path(each).parts for each in (path if isinstance(path, list | tuple) else [path]) if each):
+        if len(parts) > 1 and re.fullmatch(r"[A-Za-z][A-Za-z0-9+.-]+:", parts[0]):
             raise typer.BadParameter(f"expected a local path, got a {parts[0]}// URI")
     return path

@@ -116,7 +116,8 @@ def test_streams_is_an_alias_of_cameras() -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        "submit . -m resnet18 --out",
+        "models export hf://a/b",
+        "up --allow-output",
         "video clip.mp4 -m resnet18 --out",
         "jobs results 1 --out",
         "dead-letters show 1 --save",
@@ -126,7 +127,8 @@ def test_streams_is_an_alias_of_cameras() -> None:
         "up --data-dir",
     ],
 )
-def test_a_uri_is_not_taken_for_a_local_path(line: str) -> None:
+def test_a_uri_is_not_taken_for_a_local_path(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZOOFLEET_ADDRESS", "127.0.0.1:1")  # so that a command that accepts it starts no cluster
     with pytest.raises(typer.BadParameter, match="expected a local path, got a s3:// URI"):
         ROOT.main([*line.split(), "s3://bucket/x"], "zoofleet", standalone_mode=False)
 

@@ -3,6 +3,7 @@
 import json
 import zipfile
 
+import numpy as np
 import onnx
 import pytest
 import typer
@@ -51,8 +52,8 @@ def test_any_changed_file_changes_the_name(found, tmp_path, config, builder):
 def test_external_data_is_part_of_the_name(found, tmp_path):
     names = set()
     for value in (1.0, 2.0):
-        model = graphs.yolo()
-        model.graph.initializer.append(onnx.numpy_helper.from_array(onnx.numpy_helper.np.full(9, value), "weight"))
+        model = onnx.load_from_string(graphs.yolo())
+        model.graph.initializer.append(onnx.numpy_helper.from_array(np.full(9, value), "weight"))
         onnx.helper.set_model_props(model, {"author": "Ultralytics", "task": "detect", "names": "{0: 'a', 1: 'b'}"})
         (tmp_path / "blob").unlink(missing_ok=True)
         onnx.save(model, "best.onnx", save_as_external_data=True, location="blob", size_threshold=0)
@@ -62,7 +63,7 @@ def test_external_data_is_part_of_the_name(found, tmp_path):
 
 
 def test_what_the_files_do_not_tell_is_asked_for(found, tmp_path):
-    onnx.save(graphs.classifier(), "plain.onnx")
+    (tmp_path / "plain.onnx").write_bytes(graphs.classifier())
     save(tmp_path / "run", {"architecture": "resnet18", "pretrained_cfg": TIMM})
     (tmp_path / "run/model.pth").write_bytes(b"not the file that config.json describes")
     for name in ("plain.onnx", "run/model.pth"):

@@ -45,7 +45,7 @@ def folder(redis_installed, tmp_path, monkeypatch):
 
 
 def save_yolo(*names):
-    model = graphs.yolo()
+    model = onnx.load_from_string(graphs.yolo())
     metadata = {"author": "Ultralytics", "task": "detect", "imgsz": "[64, 64]", "stride": "32"}
     onnx.helper.set_model_props(model, metadata | {"names": str(dict(enumerate(names)))})
     onnx.save(model, "Best Model.onnx")

@@ -54,7 +54,10 @@ def test_external_data_is_part_of_the_name(found, tmp_path):
     for value in (1.0, 2.0):
         model = onnx.load_from_string(graphs.yolo())
         model.graph.initializer.append(onnx.numpy_helper.from_array(np.full(9, value), "weight"))
-        onnx.helper.set_model_props(model, {"author": "Ultralytics", "task": "detect", "names": "{0: 'a', 1: 'b'}"})
+        onnx.helper.set_model_props(
+            model,
+            {"task": "detect", "imgsz": "[64, 64]", "stride": "32", "end2end": "False", "names": "{0: 'a', 1: 'b'}"},
+        )
         (tmp_path / "blob").unlink(missing_ok=True)
         onnx.save(model, "best.onnx", save_as_external_data=True, location="blob", size_threshold=0)
         assert found("best.onnx").builder == "onnx_detector"

@@ -46,7 +46,7 @@ def folder(redis_installed, tmp_path, monkeypatch):
 
 def save_yolo(*names):
     model = onnx.load_from_string(graphs.yolo())
-    metadata = {"author": "Ultralytics", "task": "detect", "imgsz": "[64, 64]", "stride": "32"}
+    metadata = {"task": "detect", "end2end": "False", "imgsz": "[64, 64]", "stride": "32"}
     onnx.helper.set_model_props(model, metadata | {"names": str(dict(enumerate(names)))})
     onnx.save(model, "Best Model.onnx")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import shlex
 import shutil
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
@@ -35,6 +36,7 @@ from zoofleet._wire.calls import HAS_ENDED, Ending, typed_errors
 from zoofleet._wire.levels import field_for, needs_level, unsupported
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import (
+    FailedPreconditionError,
     InvalidArgumentError,
     InvalidWeightsError,
     UnavailableError,
@@ -107,7 +109,13 @@ class WeightsCalls(Connection):
                     command = add_command(location, f"{found.builder}@NAME")
                     raise InvalidArgumentError(f"{error}. Options go with: {command}", error.field) from None
             report("exporting", 0, None)
-            builder = await asyncio.to_thread(export_model, location, folder / "export")
+            try:
+                builder = await asyncio.to_thread(export_model, location, folder / "export")
+            except FailedPreconditionError as error:
+                raise FailedPreconditionError(
+                    f"{error}\nOr, where they are installed, run this and use FOLDER as the model: "
+                    f"zoofleet models export {shlex.quote(location)} FOLDER"
+                ) from None
             return await add(f"{builder}@{found.name}", folder / "export")
 
     async def add_weights(

@@ -111,8 +111,9 @@ ZOOFLEET_CLONES void to_rgb(const zoofleet_yuv_image& image, int64_t count, int1
 
 // The RGB values of the pixels that one output row is mixed from. Pixels of weight 0 are not converted.
 class YuvRows {
-public:
-    YuvRows(const zoofleet_bilinear_params& p, const zoofleet_yuv_image& image, const std::vector<Tap>& columns)
+  public:
+    YuvRows(const zoofleet_bilinear_params& p, const zoofleet_yuv_image& image,
+            const std::vector<Tap>& columns)
         : p_(p), image_(image) {
         for (const Tap& column : columns) columns_.push_back(column.first);
         if (std::any_of(columns.begin(), columns.end(), [](const Tap& tap) { return tap.fraction != 0; })) {
@@ -133,10 +134,11 @@ public:
         return values_.data() + lower * below_ + color * count_ + right * (count_ - p_.out_width);
     }
 
-private:
+  private:
     void convert(int64_t row, int16_t* __restrict values) const {
         const int64_t pixels = p_.height * p_.width, count = count_;
-        const uint8_t *y = image_.planes + row * p_.width, *u = image_.planes + pixels + row / 2 * (p_.width / 2);
+        const uint8_t *y = image_.planes + row * p_.width,
+                      *u = image_.planes + pixels + row / 2 * (p_.width / 2);
         const uint8_t* v = u + pixels / 4;
         const int64_t* columns = columns_.data();
         for (int64_t i = 0; i < count; ++i) {

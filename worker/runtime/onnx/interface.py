@@ -44,15 +44,14 @@ def adapt_inputs(model: onnx.ModelProto) -> dict[str, Any]:
     graph = model.graph
     constants = {tensor.name for tensor in graph.initializer}
     inputs = [value for value in graph.input if value.name not in constants]
-    image, *others = sorted(inputs, key=lambda value: (value.name in (_SIZES, _MASK), len(_shape(value)) != 4)) or [
-        None
-    ]
-    if image is None or len(others) > 1 or not all(_is_constant(other, image) for other in others):
+    ranked = sorted(inputs, key=lambda value: (value.name in (_SIZES, _MASK), len(_shape(value)) != 4))
+    if not 1 <= len(ranked) <= 2 or not all(_is_constant(other, ranked[0]) for other in ranked[1:]):
         names = ", ".join(repr(value.name[:80]) for value in inputs[:8])
         raise InvalidArgumentError(
             f"the model has {len(inputs)} inputs ({names}); accepted: the images, and optionally {_SIZES} or "
             f"{_MASK}. Export it with the images as its only argument"
         )
+    image, *others = ranked
     tensor = image.type.tensor_type
     shape = _shape(image)
     is_last = len(shape) == 4 and shape[3] in (1, 3) and shape[1] not in (1, 3)

@@ -127,6 +127,13 @@ def test_an_older_job_replaces_nothing_and_keys_of_other_tools_stay(tmp_path):
     assert stored(tmp_path) == [old[0], new[1] | {"_job_time": 2000, "reviewed": True}, new[2] | {"_job_time": 2000}]
 
 
+def test_values_that_a_run_does_not_write_keep_their_types(tmp_path):
+    old = record("1.jpg", day="2027-01-01", raw="AA==", n=None, _types={"day": "date", "raw": "bytes", "n": "NaN"})
+    new = record("1.jpg", version="2", raw="text", id="AA==", _types={"id": "bytes"})
+    carried = {"day": "2027-01-01", "n": None, "_types": {"id": "bytes", "day": "date", "n": "NaN"}}
+    assert merged(tmp_path, [old], [new]) == [new | carried]
+
+
 def test_retrained_weights_replace_their_earlier_versions_only(tmp_path):
     weights = {"resnet18@parts": "resnet18@sha256:new", "resnet18@other": "resnet18@sha256:other"}
     kept = [record("1.jpg", model="resnet18@sha256:other"), record("1.jpg", model="resnet50@sha256:old")]

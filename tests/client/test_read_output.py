@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 
 import pytest
 from tests.support.s3 import s3
 
-from zoofleet import errors, read_output
+from zoofleet import Result, errors, read_output
 from zoofleet._formats.base import Layout
+from zoofleet._formats.records import record_of
 from zoofleet._formats.registry import FORMATS
+from zoofleet._values.columns import Column
 from zoofleet.scheduler.outputs.parts import encode_part, with_parts
 from zoofleet.v1 import jobs_pb2
 
@@ -57,6 +59,53 @@ def test_an_empty_output_has_the_columns(s3, output_format):
     s3.write(f"{uri}/manifest.json", with_parts({}, [part.entry]))
     frame = read_output(f"{uri}/", as_pandas=True)
     assert frame.empty and {"item", "error", "boxes"} <= set(frame)
+
+
+VALUES = {
+    "timestamp": [TIME.replace(microsecond=1), None, datetime(1, 1, 1, tzinfo=UTC)],
+    "date": [date(9999, 12, 31), None, date(2020, 2, 29)],
+    "bytes": [b"\xff\0", None, b""],
+    "float": [float("nan"), None, float("-inf")],
+    "float_list": [[0.1, None, float("inf")], None, []],
+    "int": [2**63 - 1, None, 0],
+    "string": ["2027-01-01", None, "NaN"],
+}
+NO_BOXES = {"task": "detect", "image_size": [1, 1], "labels": [], "categories": [], "scores": [], "boxes": []}
+
+
+def with_values(place, *, arrays=False):
+    columns = {name: values[place] for name, values in VALUES.items()}
+    record = record_of(Result(str(place), "m", errors.NotFoundError(""), columns=columns), arrays=arrays)
+    return {key: value for key, value in record.items() if key != "error"} | NO_BOXES
+
+
+@pytest.mark.parametrize("of_frames", [False, True])
+@pytest.mark.parametrize("form", FORMATS.values(), ids=lambda form: form.suffix)
+def test_pass_through_values_are_the_same_in_every_format(tmp_path, form, of_frames):
+    layout, parts = Layout(columns=[Column(kind, kind) for kind in VALUES], of_frames=of_frames), []
+    for place in range(3):
+        frame = {"video": str(place), "frame": 0, "pts": 0.0} if of_frames else {}
+        for name, data in form.encode([with_values(place, arrays=form.is_columnar) | frame], layout, place).items():
+            (tmp_path / name).write_bytes(data)
+        parts.append({"name": form.part_names(place)[0], "result_count": 1})
+    (tmp_path / "manifest.json").write_text(json.dumps({"parts": parts}))
+    table = read_output(tmp_path)
+    assert "_types" not in table.column_names
+    assert table.select(list(VALUES)).schema.types == [column.arrow_type() for column in layout.columns]
+    assert repr(table.select(["float", "float_list"]).to_pydict()) == repr({k: VALUES[k] for k in VALUES if "fl" in k})
+    for name in VALUES.keys() - {"float"}:
+        assert read_output(tmp_path, columns=[name])[name].to_pylist() == VALUES[name]
+
+
+def test_values_of_an_earlier_release_or_another_tool_stay_as_they_are(tmp_path):
+    edited = with_values(2) | {"timestamp": "soon", "float": 1.5, "bytes": 1234}
+    (tmp_path / "results.jsonl").write_text(lines(with_values(0) | {"_types": {"date": None}}, edited))
+    assert read_output(tmp_path, columns=["timestamp", "date", "float", "bytes"]).to_pydict() == {
+        "timestamp": ["2027-01-01T00:00:00.000001+00:00", "soon"],
+        "date": ["9999-12-31", "2020-02-29"],
+        "float": [None, 1.5],
+        "bytes": ["/wA=", "1234"],
+    }
 
 
 def test_the_files_of_cameras_in_both_formats(s3):

@@ -11,7 +11,7 @@ from zoofleet._formats.base import Format, Layout, Opener, Record
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.image_ids import ImageIds, stable_id
 from zoofleet._formats.json_lines import json_line, read_lines
-from zoofleet._formats.records import column_keys
+from zoofleet._formats.records import column_keys, values_in
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
 
@@ -61,8 +61,7 @@ class Coco(Format):
         image_ids = layout.image_ids or ImageIds()
         for record in records:
             image = image_ids.assign(record["item"])
-            values = {key: record.get(key) for key in keys}
-            images.append(json_line({"item": record["item"], "image_id": image} | values))
+            images.append(json_line({"item": record["item"], "image_id": image} | values_in(record, keys)))
             if "error" in record:
                 errors.append(json_line(record))
             elif record["boxes"]:
@@ -86,7 +85,7 @@ class Coco(Format):
         for row in content["annotations"] if isinstance(content, dict) else content:
             detections[row["image_id"]].append(row)
         if isinstance(content, dict):
-            videos = {video["id"]: video["name"] for video in content["videos"]}
+            videos = {each["id"]: {"video": each["name"], **each.get("columns", {})} for each in content["videos"]}
             categories = {category["id"]: category["name"] for category in content["categories"]}
             for image in content["images"]:
                 found = _detected(detections[image["id"]])
@@ -94,8 +93,8 @@ class Coco(Format):
                 yield (
                     found
                     | rest
+                    | videos[image["video_id"]]
                     | {
-                        "video": videos[image["video_id"]],
                         "frame": image["frame_index"],
                         "image_id": image["id"],
                         "image_size": [image["height"], image["width"]],
@@ -174,7 +173,7 @@ def _data_set(
         name, (height, width) = record["video"], record["image_size"]
         video = videos.setdefault(name, {"id": stable_id(name), "name": name, "width": width, "height": height})
         if keys:
-            video["columns"] = {key: record.get(key) for key in keys}
+            video["columns"] = values_in(record, keys)
         image = {
             "id": number * _PART_IDS + len(images) + 1,
             "video_id": video["id"],

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import date, datetime
 from itertools import islice
 from typing import Any, Final
 
@@ -20,13 +22,21 @@ from zoofleet._formats.delta_log import has_table, read_snapshot
 from zoofleet._formats.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, exists, job_parts
 from zoofleet._formats.json_lines import read_lines, with_times
 from zoofleet._formats.parquet import Parquet, schema_of
+from zoofleet._formats.records import TYPES_KEY, hints_in
 from zoofleet._formats.registry import format_of
+from zoofleet._values.columns import Column, json_value
 from zoofleet.errors import InvalidArgumentError, NotFoundError, ZoofleetError
 
 _BATCH: Final = 256
 _CAMERA_FILE: Final = re.compile(r"(?:.*/)?\d{6}-\w+-\d{12}\.(?:jsonl|parquet)")
 _CAMERA_GLOBS: Final = ("*-*-*.*", "????-??-??/*-*-*.*", "*/????-??-??/*-*-*.*")
 """The files of cameras in the folder of a day, of a stream, and of all streams."""
+
+_PARSERS: Final[Mapping[str, Callable[[str], Any]]] = {
+    "bytes": lambda text: base64.b64decode(text, validate=True),
+    "timestamp": datetime.fromisoformat,
+    "date": date.fromisoformat,
+}
 
 
 class OutputReader:
@@ -42,6 +52,7 @@ class OutputReader:
         self._open = opener
         self._list = lister
         self._columns = columns
+        self._text_types: dict[str, set[str]] = defaultdict(set)  # by column, what its texts in JSON stand for
 
     def folder(self) -> pa.Table:
         """Return the results in the folder, whatever wrote them."""
@@ -75,6 +86,12 @@ class OutputReader:
             except pa.ArrowException:
                 tables = [_with_text(table, name) for table in tables]
         table = pa.concat_tables(tables, promote_options="permissive")
+        for name, (kind, *others) in self._text_types.items():
+            if kind in _PARSERS and not others:
+                with suppress(ValueError, TypeError):  # a column that another tool has changed stays text
+                    values = [None if text is None else _PARSERS[kind](text) for text in table[name].to_pylist()]
+                    array = pa.array(values, Column(name, kind).arrow_type())
+                    table = table.set_column(table.column_names.index(name), name, array)
         return table if self._columns is None else table.select(self._checked(table.column_names))
 
     def _checked(self, names: Sequence[str]) -> Sequence[str]:
@@ -132,10 +149,19 @@ class OutputReader:
         while batch := list(islice(records, _BATCH)):
             table = pa.Table.from_pylist(batch, known)
             for name in dict.fromkeys(name for record in batch for name in record):
-                if name not in known.names and (self._columns is None or name in self._columns):
-                    table = table.append_column(name, _inferred([record.get(name) for record in batch]))
+                if name not in (*known.names, TYPES_KEY) and (self._columns is None or name in self._columns):
+                    table = table.append_column(name, _inferred([self._value(record, name) for record in batch]))
             tables.append(table)
         return tables
+
+    def _value(self, record: Record, name: str) -> Any:
+        """Return a value with its NaN and infinities. For a text, note the type that it stands for."""
+        value, hint = record.get(name), hints_in(record).get(name, "")
+        if value is not None:
+            self._text_types[name].add(hint if isinstance(value, str) else "")
+        if hint and hint not in _PARSERS and json_value(exact := json.loads(hint)) == value:
+            return exact
+        return value
 
 
 def _inferred(values: list[Any]) -> pa.Array:

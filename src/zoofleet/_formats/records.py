@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from datetime import datetime
 from functools import lru_cache
@@ -11,18 +12,21 @@ from typing import Any, Final
 import numpy as np
 
 from zoofleet._kinds import KINDS
-from zoofleet._values.columns import json_value
+from zoofleet._values.columns import json_hint, json_value
 from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._values.results import Outcome, Result
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._values.video import FrameResults
 from zoofleet.errors import ZoofleetError
 
+TYPES_KEY: Final = "_types"
+"""In a JSON record, the `json_hint` of each pass-through value that has one."""
+
 RESERVED_KEYS: Final = frozenset(
     "item model model_name error source source_version task_digest by_source task duration embedding masks areas "  # noqa: SIM905
     "keypoints keypoint_scores keypoint_names crop_model crop_labels crop_categories crop_scores crop_embeddings "
     "track_ids events lines zones video frame pts ticks key_frame results files annotated annotation_error manifest "
-    "image_id reused _key _job _job_time _manifest".split()
+    "image_id reused _key _job _job_time _manifest _types".split()
 ).union(*(kind.keys for kind in OUTCOME_KINDS.values()))
 """The keys that Zoofleet gives the records of jobs, in any format."""
 
@@ -48,9 +52,24 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
         fields = fields if arrays else _plain(fields)
         record |= {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
     if result.columns:
-        values = result.columns.values()
-        record |= zip(column_keys(tuple(result.columns)), values if arrays else map(json_value, values), strict=True)
+        keys, values = column_keys(tuple(result.columns)), result.columns.values()
+        record |= zip(keys, values if arrays else map(json_value, values), strict=True)
+        if not arrays and any(hints := list(map(json_hint, values))):
+            record[TYPES_KEY] = {key: hint for key, hint in zip(keys, hints, strict=True) if hint}
     return record
+
+
+def values_in(record: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+    """Return some pass-through values of a JSON record, with their part of `TYPES_KEY`."""
+    values = {key: record.get(key) for key in keys}
+    hints = {key: hint for key, hint in hints_in(record).items() if key in values}
+    return values | {TYPES_KEY: hints} if hints else values
+
+
+def hints_in(record: Mapping[str, Any]) -> dict[str, str]:
+    """Return the `TYPES_KEY` of a JSON record. A tool that has rewritten the file may have added nulls."""
+    hints = record.get(TYPES_KEY)
+    return {key: hint for key, hint in hints.items() if isinstance(hint, str)} if isinstance(hints, dict) else {}
 
 
 @lru_cache(64)

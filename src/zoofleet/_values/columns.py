@@ -93,6 +93,14 @@ def _value_of(column: vision_pb2.ColumnValue) -> Any:
             return getattr(column, field)
 
 
+def json_hint(value: Any) -> str:
+    """Return what `json_value` loses: the name of the type, or a number or list with NaN or infinities as text."""
+    if isinstance(value, bytes | date):
+        return "bytes" if isinstance(value, bytes) else "timestamp" if isinstance(value, datetime) else "date"
+    numbers = value if isinstance(value, list) else [value]
+    return json.dumps(value) if any(isinstance(each, float) and not math.isfinite(each) for each in numbers) else ""
+
+
 def json_value(value: Any) -> Any:
     """Return a value as strict JSON holds it: bytes in Base64, times in ISO 8601, and null for NaN and infinities."""
     if value is None or isinstance(value, str | int):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,8 @@ from zoofleet._formats.base import Layout
 from zoofleet._formats.coco import Coco
 from zoofleet._formats.earlier_outputs import RESULTS_FILE
 from zoofleet._formats.json_lines import JsonLines
+from zoofleet._formats.records import RESERVED_KEYS
+from zoofleet._values.columns import Column
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
 
@@ -61,7 +64,9 @@ def _write_coco(folder: Path, client: Client, model: str, tenant: str) -> None:
         (folder / _COCO_FOLDER).mkdir(exist_ok=True)
         for of_frames, names in _COCO_FILES.items():
             chosen = [each for each in records if ("item" not in each) == of_frames]
-            contents = Coco().encode(chosen, Layout([task], of_frames=of_frames)).values()
+            keys = dict.fromkeys(key for each in chosen for key in each if not isinstance(each[key], datetime))
+            columns = [Column(key) for key in keys if key not in RESERVED_KEYS]
+            contents = Coco().encode(chosen, Layout([task], columns, of_frames=of_frames)).values()
             for target, data in zip((folder / _COCO_FOLDER / each for each in names), contents, strict=False):
                 if chosen:
                     (partial := target.with_suffix(".part")).write_bytes(data)

@@ -13,7 +13,7 @@ from typing import BinaryIO, Final
 from zoofleet._formats.identity import Entry, Replacements
 from zoofleet._formats.json_lines import entries_of, json_line
 from zoofleet._formats.precedence import is_conclusive, is_newer, keeps_stored
-from zoofleet._formats.records import RESERVED_KEYS
+from zoofleet._formats.records import RESERVED_KEYS, TYPES_KEY, hints_in, values_in
 from zoofleet._formats.whole_videos import WholeVideo, WholeVideos
 from zoofleet._media.discovery import RESULT_FOLDERS
 
@@ -86,8 +86,11 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
         gone = [is_replaced(entry, line) for entry in entries]
         if True in gone:
             record = _record(line)
-            if added := {key: record[key] for key in record if key not in RESERVED_KEYS and record[key] is not None}:
-                others[entries[gone.index(True)].identity, record.get("frame")] = added
+            hints = hints_in(record)
+            if keys := [
+                key for key in record if key not in RESERVED_KEYS and (record[key] is not None or key in hints)
+            ]:
+                others[entries[gone.index(True)].identity, record.get("frame")] = values_in(record, keys)
             if all(gone):
                 stale.update(_own_files(line))
                 continue
@@ -113,7 +116,9 @@ def merge(file: BinaryIO, target: BinaryIO, run: Run) -> tuple[dict[str, str], l
         if others and entries:
             record = _record(line)
             if added := others.get((entries[0].identity, record.get("frame")), {}):
-                line = json_line({**record, **{key: added[key] for key in added if key not in record}}).encode()
+                added = values_in(added, (key for key in added if key not in record and key != TYPES_KEY))
+                hints = hints_in(record) | hints_in(added)
+                line = json_line({**record, **added, **({TYPES_KEY: hints} if hints else {})}).encode()
         if run.time and entries and line.endswith(b"}\n"):
             line = b'%s,"_job_time":%d}\n' % (line[:-2], run.time)
         for name in _files(line):

@@ -13,7 +13,7 @@ import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import onnx.parser
 import psutil
@@ -62,8 +62,8 @@ IMAGES: Final = 400
 def measure(folder: Path, kind: str) -> None:
     config = WorkerConfig(threads=1, weights_cache=str(folder))
     (folder / UPLOAD).write_bytes(onnx.parser.parse_model(GRAPH.format(kind=kind)).SerializeToString())
-    letterbox = {"resize_mode": "letterbox"}
-    spec = models_pb2.WeightsSpec(model="onnx_tensors@shapes", preprocessing=letterbox)  # type: ignore[arg-type]
+    recipe: dict[str, Any] = {"onnx": {"outputs": "tensors"}, "preprocessing": {"resize_mode": "letterbox"}}
+    spec = models_pb2.WeightsSpec(model="onnx_tensors@shapes", **recipe)
     asyncio.run(adding.add(folder, *checked_spec(spec), (), config))
     WeightsCache(config).put(name := name_of("onnx_tensors", folder / FILE), folder / FILE, ())
     with closing(make_runner(name, torch.device("cuda:0"), config)) as runner:

@@ -88,6 +88,17 @@ async def test_only_scaled_images_say_fast_and_keep_their_coordinates(address, k
         assert (found.label_map == expected.label_map).mean() > 0.99
 
 
+async def test_an_embedding_needs_twice_the_input_size(address):
+    Image.open(SCENE).resize((800, 600)).save(buffer := io.BytesIO(), "JPEG")
+    for embed, image, precision in (
+        (False, buffer.getvalue(), "PRECISION_FAST"),
+        (True, buffer.getvalue(), "PRECISION_EXACT"),
+        (True, large_jpeg(), "PRECISION_FAST"),
+    ):
+        task = vision_pb2.Task(model="resnet18@random", precision=Precision.FAST.value, classify={"embed": embed})
+        assert (await run(address, TaskKind.CLASSIFY, task, [item(image)]))["0"].precision == precision
+
+
 async def test_frames_are_scaled_only_if_every_task_is_fast(address, monkeypatch):
     # The detector's own shrinking would mark the result as FAST too.
     monkeypatch.setattr("zoofleet.worker.runtime.runners.task_runners._is_worth_shrinking", lambda *_: False)

@@ -109,6 +109,13 @@ class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
 
     options = _ClassifyOptions
 
+    def decode(
+        self, media: Sequence[bytes], options: _ClassifyOptions, min_side: int | None = None
+    ) -> Iterator[Image.Image]:
+        if min_side and (options.embed or not self.categories):
+            min_side *= 2  # decoding at the input's own size moved DINOv2's cosine to 0.98
+        return super().decode(media, options, min_side)
+
     def prepare(self, images: Iterable[Image.Image], options: _ClassifyOptions) -> Prepared:
         (image,) = images
         self._check_resized(image)

@@ -62,7 +62,8 @@ IMAGES: Final = 400
 def measure(folder: Path, kind: str) -> None:
     config = WorkerConfig(threads=1, weights_cache=str(folder))
     (folder / UPLOAD).write_bytes(onnx.parser.parse_model(GRAPH.format(kind=kind)).SerializeToString())
-    recipe: dict[str, Any] = {"onnx": {"outputs": "tensors"}, "preprocessing": {"resize_mode": "letterbox"}}
+    preprocessing = {"resize_mode": "letterbox", "mean": [0.0], "std": [1.0]}
+    recipe: dict[str, Any] = {"onnx": {"outputs": "tensors"}, "preprocessing": preprocessing}
     spec = models_pb2.WeightsSpec(model="onnx_tensors@shapes", **recipe)
     asyncio.run(adding.add(folder, *checked_spec(spec), (), config))
     WeightsCache(config).put(name := name_of("onnx_tensors", folder / FILE), folder / FILE, ())

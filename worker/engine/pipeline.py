@@ -201,7 +201,9 @@ class Pipeline:
         if device.type == "cuda":
             serving = Serving(residency.evict_idle, self.batcher.between_batches)
             residency.warm_up = self._warm_up
-        self._planner = Planner(config, residency.activations.on_growth, serving, residency.plan_capacity)
+        self._planner = Planner(
+            config, residency.activations.on_growth, serving, residency.plan_capacity, residency.idle_capacity
+        )
         residency.check_device = self.check_device
         self._residency = residency
         residency.on_custom_unload = self._forget

@@ -30,6 +30,7 @@ from torch.utils import _pytree as pytree
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.models.ops import box_iou
 from zoofleet.worker.plans.regions import calls
+from zoofleet.worker.runtime.onnx.execution import CLEAR_SCORE
 
 MIN_COSINE: Final = 0.995
 """Least cosine of an output: an error of a tenth. In bfloat16 RAFT's feature encoder, of 20 instance norms, is furthest
@@ -54,11 +55,8 @@ change places. bfloat16 has 8 bits: logits are off by about a hundredth."""
 MIN_PIXELS: Final = 0.99
 """Least share of equal labels among the pixels whose margin is clear."""
 
-_CLEAR_SCORE: Final = 0.6
-"""Least score of detections that the other side must have too, with some score of `_SOME_SCORE`. Scores of random
-detectors are below it."""
-
 _SOME_SCORE: Final = 0.3
+"""Least score with which the other side must have each detection of `CLEAR_SCORE`."""
 
 _SAME_BOX: Final = 0.7
 """Least overlap (IoU) of boxes that are the same."""
@@ -312,7 +310,7 @@ def same_detections(wanted: Mapping[str, Tensor], given: Mapping[str, Tensor]) -
 
 
 def _found(wanted: Mapping[str, Tensor], given: Mapping[str, Tensor]) -> float:
-    clear, some = wanted["scores"] >= _CLEAR_SCORE, given["scores"] >= _SOME_SCORE
+    clear, some = wanted["scores"] >= CLEAR_SCORE, given["scores"] >= _SOME_SCORE
     if not clear.any():
         return 1.0
     overlaps = box_iou(wanted["boxes"][clear], given["boxes"][some]) >= _SAME_BOX  # (clear, some)

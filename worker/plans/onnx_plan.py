@@ -1,6 +1,6 @@
 """The FAST plan of an ONNX model: a second process, with OpenVINO in bfloat16 on a CPU, or with TF32 on a GPU.
 
-It serves only if it is faster than the first process, and within tolerance of it on the first images that asked for it.
+It serves only if it is faster than the first process, and within tolerance of it on the first images with content.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from itertools import chain, cycle, islice
+from itertools import cycle, islice
 from typing import Final
 
 import torch
@@ -16,7 +16,7 @@ from torch import Tensor
 
 from zoofleet._values.results import Detections
 from zoofleet._values.tasks import Precision
-from zoofleet.errors import InternalError, InvalidArgumentError, ResourceExhaustedError
+from zoofleet.errors import InvalidArgumentError, ResourceExhaustedError
 from zoofleet.worker.plans.candidates import has_openvino
 from zoofleet.worker.plans.deviation import (
     MIN_COSINE,
@@ -42,7 +42,7 @@ _CLEARLY_FASTER: Final = 0.95
 _MIN_VALUE_COSINE: Final = 0.998
 """For embeddings and other outputs that users get as they are."""
 
-_MIN_IMAGES: Final = 2
+_MIN_IMAGES: Final = 3
 _SECONDS: Final = 3.0
 """Further samples are compared until this time has passed."""
 
@@ -69,18 +69,20 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
     Raises:
         ZoofleetError: the plan cannot be started or run. The caller must end it with `serve_fast`.
     """
-    pictures = islice(drawn_pictures(1, TRIAL_SIZE), _MIN_IMAGES)
-    drawn = [runner.prepare([picture], runner.default_options()) for picture in pictures]
+    first, second = islice(drawn_pictures(1, TRIAL_SIZE), 2)
+    saturated = first.point(lambda level: min(max(4 * level - 384, 0), 255))  # rounding may overflow at the extremes
+    drawn = [runner.prepare([picture], runner.default_options()) for picture in (saturated, second)]
     runner.outputs(drawn[:1], EXACT)
     if runner.process.cpu_seconds < _MIN_SECONDS:
         runner.serve_fast(None, message=f"the model is too small to gain from {plan.name}")
         return
+    _check_capacity(plan, capacity() - runner.process_bytes // 2)  # the least that it takes
     fast = runner.start_process(is_fast=True)
     runner.serve_fast(fast, state=PlanState.BUILDING)
-    samples = [item for item in list(runner.samples) if item.inputs[0].min() < item.inputs[0].max()]
-    least, times, compared, start = 1.0, [], [], time.monotonic()
+    times: list[tuple[float, float]] = []
+    least, compared, start = 1.0, [], time.monotonic()
     try:
-        for item in chain(samples, drawn):
+        for item in (drawn[0], *list(runner.samples), drawn[1]):
             if len(times) >= _MIN_IMAGES and time.monotonic() - start > _SECONDS:
                 break
             with contextlib.suppress(InvalidArgumentError):  # the item's own run reports it
@@ -100,10 +102,14 @@ def build(runner: _OnnxRunner, plan: Plan, capacity: Callable[[], int]) -> None:
     exact_ms, fast_ms = map(min, zip(*times, strict=True))
     if fast_ms > _CLEARLY_FASTER * exact_ms:
         runner.serve_fast(None, message=f"{plan.name} is no faster: {fast_ms:.1f} ms instead of {exact_ms:.1f} ms")
-    elif (left := capacity()) < 0:  # the process already counts
-        raise InternalError(f"{plan.name} needs {-left} more bytes than memory_budget_bytes leaves")
     else:
+        _check_capacity(plan, capacity())  # the process already counts
         runner.serve_fast(fast, plan=plan, milliseconds=fast_ms, exact_milliseconds=exact_ms, deviation=1 - least)
+
+
+def _check_capacity(plan: Plan, left: int) -> None:
+    if left < 0:
+        raise ResourceExhaustedError(f"{plan.name} needs at least {-left} more bytes than memory_budget_bytes leaves")
 
 
 def _compare(runner: _OnnxRunner, item: Prepared, wanted: Sequence[Tensor], given: Sequence[Tensor]) -> float:

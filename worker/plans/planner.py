@@ -12,6 +12,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -107,6 +108,7 @@ class Planner:
         on_ready: called, in any thread, once a plan takes memory.
         serving: on a GPU, makes room for searches and pauses while they measure.
         capacity: returns the bytes that the memory budget leaves for another plan of a model.
+        idle_capacity: the same without evicting models that are in use, for an ONNX model's second process.
     """
 
     def __init__(
@@ -115,9 +117,11 @@ class Planner:
         on_ready: Callable[[], object] = lambda: None,
         serving: Serving | None = None,
         capacity: Callable[[ModelName], int] = lambda _: sys.maxsize,
+        idle_capacity: Callable[[ModelName], int] = lambda _: sys.maxsize,
     ) -> None:
         self._serving = serving
         self._capacity = capacity
+        self._idle_capacity = idle_capacity
         self._config = config
         self._int8 = config.quantized_plans == "yes"
         self._all_threads = config.resolved_threads()
@@ -129,6 +133,7 @@ class Planner:
         self._is_stopped = False
         self._starting = threading.Lock()
         self._asked: weakref.WeakSet[_OnnxRunner] = weakref.WeakSet()
+        self._onnx_builder = ThreadPoolExecutor(1, "onnx-planner")  # its plans take seconds, so no search delays them
         self._progress: weakref.WeakKeyDictionary[Runner[Any], dict[tuple[int, ...], _Progress]]
         self._progress = weakref.WeakKeyDictionary()
         self._forms: weakref.WeakValueDictionary[Path, nn.Module] = weakref.WeakValueDictionary()
@@ -175,11 +180,22 @@ class Planner:
 
     def _ask_onnx(self, runner: _OnnxRunner) -> None:
         with self._lock:
-            if not self._is_stopped and runner not in self._asked:
+            if runner not in self._asked:
                 self._asked.add(runner)
-                if onnx_plan.candidate(runner):
-                    runner.serve_fast(None, state=PlanState.BUILDING)
-                    self._queue(_Wish(weakref.ref(runner), (), Precision.FAST))
+                if plan := onnx_plan.candidate(runner):
+                    wanted = "a confident box" if runner.name.info.task == "detection" else "content"
+                    runner.serve_fast(None, message=f"{plan.name} waits for an image with {wanted} to be validated on")
+                    self._await_sample(weakref.ref(runner), plan, 0)
+
+    def _await_sample(self, reference: weakref.ref[_OnnxRunner], plan: Plan, retries: int) -> None:
+        if runner := reference():
+            runner.on_sample = functools.partial(self._begin_onnx, plan, retries)
+
+    def _begin_onnx(self, plan: Plan, retries: int, runner: _OnnxRunner) -> None:
+        with self._lock:
+            if not self._is_stopped:
+                runner.serve_fast(None, state=PlanState.BUILDING)
+                self._onnx_builder.submit(self._serve_onnx, plan, retries, runner)
 
     def consider(
         self, runner: Runner[Any], shape_class: tuple[int, ...], done: int, item_seconds: float, waiting: int = 0
@@ -274,33 +290,25 @@ class Planner:
             self._is_stopped = True
             self._wishes.put(None)
         self._processes.close()
+        self._onnx_builder.shutdown(cancel_futures=True)
         if self._thread is not None:
             self._thread.join()
 
     def _run(self) -> None:
         while (wish := self._wishes.get()) is not None and not self._is_stopped:
-            (self._serve_onnx if isinstance(wish.runner(), _OnnxRunner) else self._serve)(wish)
+            self._serve(wish)
 
-    def _serve_onnx(self, wish: _Wish) -> None:
-        if not isinstance(runner := wish.runner(), _OnnxRunner):
-            return
+    def _serve_onnx(self, plan: Plan, retries: int, runner: _OnnxRunner) -> None:
         try:
-            if plan := onnx_plan.candidate(runner):
-                onnx_plan.build(runner, plan, lambda: self._capacity(runner.name))
-                self._on_ready()
+            onnx_plan.build(runner, plan, lambda: self._idle_capacity(runner.name))
+            self._on_ready()
         except Exception as error:  # noqa: BLE001 - whatever it is, EXACT serves
             known = error if isinstance(error, ZoofleetError) else fault("the search for a plan")
             runner.serve_fast(None, state=PlanState.FAILED, message=str(known))
-            if is_out_of_memory(error) or isinstance(error, UnavailableError):
-                self._repeat(wish)
+            if is_out_of_memory(error) or isinstance(error, ResourceExhaustedError | UnavailableError):
+                _retry(retries, self._await_sample, weakref.ref(runner), plan, retries + 1)
         status = runner.plans[()]
         _log.info("%s uses %s for FAST. %s", runner.name, status.plan.name, status.message)
-
-    def _repeat(self, wish: _Wish) -> None:
-        again = replace(wish, retries=wish.retries + 1)
-        timer = threading.Timer(_RETRY_SECONDS * 2**wish.retries, self._wishes.put, [again])
-        timer.daemon = True
-        timer.start()
 
     def _serve(self, wish: _Wish) -> None:
         """Search, and let the runner know what came of it."""
@@ -340,7 +348,7 @@ class Planner:
                     return
             serves = _install(runner, wish.precision, status, form)
         if is_transient:
-            self._repeat(wish)
+            _retry(wish.retries, self._wishes.put, replace(wish, retries=wish.retries + 1))
         precision = wish.precision.name
         if status.state is PlanState.FAILED:
             _log.warning("no %s plan for %s, using %s: %s", precision, runner.name, serves.name, status.message)
@@ -492,6 +500,12 @@ class Planner:
         plan = Plan(trial.plan_name, wish.precision, shape_class)
         times = (trial.milliseconds, trial.exact_milliseconds)
         return PlanStatus(PlanState.READY, plan, shape_class, *times, trial.deviation, size, "; ".join(notes)), form
+
+
+def _retry(retries: int, function: Callable[..., object], *arguments: object) -> None:
+    timer = threading.Timer(_RETRY_SECONDS * 2**retries, function, arguments)
+    timer.daemon = True
+    timer.start()
 
 
 def _install(runner: Runner[Any], precision: Precision, status: PlanStatus, form: nn.Module | None) -> Plan:

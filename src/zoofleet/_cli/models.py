@@ -117,7 +117,7 @@ def list_(
 def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str, as_json: bool) -> None:
     from zoofleet import TaskName
 
-    listing = table("model", "task", ">memory", "worker", "pinned", "fast")
+    listing = table("model", "task", ">memory", "worker", "pinned", "plans")
     places: list[LoadedModel] = []
     with connect(address) as client:
         for model in client.list_models(task=TaskName[kind.name] if kind else None):
@@ -126,9 +126,9 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
                 for place in model.loaded_models:
                     task = model.task.field.replace("_", "-")
                     pinned = "pinned" if place.pinned else ""
-                    fast = "\n".join(dict.fromkeys(_plan(plan) for plan in place.plans))
+                    plans = "\n".join(escape(f"{plan.precision.name}: {_plan(plan)}") for plan in place.plans)
                     listing.add_row(
-                        escape(place.model), task, gib(place.memory_bytes), escape(place.worker), pinned, escape(fast)
+                        escape(place.model), task, gib(place.memory_bytes), escape(place.worker), pinned, plans
                     )
     print_list(places, "loaded models", lambda _: listing, as_json)
 
@@ -157,7 +157,7 @@ def _described_custom(weights: CustomWeights) -> dict[str, Any]:
 
 
 def _plan(plan: Plan) -> str:
-    """Return what serves FAST in words, such as `compiled bfloat16, 11.2 ms (67.7), deviation 3e-05`."""
+    """Return a plan in words, such as `compiled bfloat16, 11.2 ms (67.7), deviation 3e-05`."""
     from zoofleet import PlanState
 
     frames = f"{plan.shape_class[0]} frames: " if plan.shape_class else ""

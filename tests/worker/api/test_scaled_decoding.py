@@ -32,7 +32,7 @@ SIZE = (1283, 1710)
 @pytest.fixture
 async def address(monkeypatch):
     """A worker that never has a plan."""
-    monkeypatch.setattr(Planner, "ask", lambda *_: None)
+    monkeypatch.setattr(Planner, "ask", lambda *_, **__: None)
     worker = Worker(WorkerConfig(schedulers=(), device="cpu"))
     await worker.start()
     yield worker.address

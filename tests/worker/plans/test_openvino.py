@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import numpy as np
+import onnx.parser
 import pytest
 import torch
 from PIL import Image
@@ -16,13 +17,14 @@ from tests.support.waiting import until
 from tests.support.worker.on_gpu import serving
 from tests.support.worker.onnx_models import added, searched
 
-from zoofleet import Detect, Precision
+from zoofleet import Classify, Detect, Precision
 from zoofleet.worker import WorkerConfig
 from zoofleet.worker.plans import candidates, onnx_plan
 from zoofleet.worker.plans.candidates import FLOAT32, OPENVINO, ladder
 from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.runtime.cache.loading import make_runner
 from zoofleet.worker.runtime.device.openvino_cpu import CompiledGraph, installed_version
+from zoofleet.worker.runtime.onnx.interface import adapt_inputs
 from zoofleet.worker.runtime.runners.plan import EXACT, PlanState
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not installed_version(), reason="OpenVINO is for x86-64")]
@@ -96,10 +98,71 @@ async def test_a_model_that_bfloat16_spoils_stays_in_float32(tmp_path):
         contextlib.closing(Planner(config)) as planner,
     ):
         planner.ask(runner, ())
+        runner.plan(Precision.FAST, runner.prepare([Image.new("RGB", (9, 9), "blue")], runner.default_options()))
         await until(lambda: runner.plans[()].state is not PlanState.BUILDING)
         assert "outside the tolerance of EXACT" in runner.plans[()].message and runner._fast is None
         item = runner.prepare([Image.new("RGB", (9, 9))], runner.default_options())
         assert runner.plan(Precision.FAST, item) is EXACT
+
+
+BYTES = """<ir_version: 8, opset_import: ["": 13]> g (uint8[N, 16, 16, 3] x) => (float[] y) {
+    floats = Cast<to = 1>(x)
+    planes = Transpose<perm = [0, 3, 1, 2]>(floats)
+    identity = Constant<value = float[3, 3, 1, 1] {1, 0, 0, 0, 1, 0, 0, 0, 1}>()
+    y = Conv(planes, identity)
+}"""
+
+
+def test_a_model_that_takes_bytes_sees_every_level():
+    adapt_inputs(model := onnx.parser.parse_model(BYTES))
+    levels = np.tile(np.arange(256, dtype=np.float32).reshape(16, 16), (1, 3, 1, 1))
+    (seen,) = CompiledGraph(model.SerializeToString(), threads=1).run([levels / 255])
+    assert np.array_equal(seen, levels)
+
+
+@pytest.mark.parametrize("body", ["z = Cast<to = 2>(x)", "z = Cast<to = 7>(x)", "z = Mod<fmod = 1>(x, x)"])
+def test_a_graph_in_which_rounding_can_wrap_around_is_refused(body):
+    with pytest.raises(ValueError, match="unsafe in bfloat16"):
+        CompiledGraph(graphs.model("y", f"{body} y = Cast<to = 1>(z)"), threads=1)
+    sizes = "s = Shape(x) f = Cast<to = 1>(s) i = Cast<to = 7>(f) y = Reshape(x, i)"
+    CompiledGraph(graphs.model("y", sizes, "N, 3, H, W"), threads=1)
+
+
+async def test_a_detector_gets_no_verdict_from_images_without_boxes(tmp_path):
+    async with serving("cpu", weights_cache=str(tmp_path)) as served:
+        served.models.fetch = None
+        options = {"preprocessing": {"resize_mode": "letterbox"}, "categories": graphs.COLORS}
+        name = str(await added(tmp_path, served.worker._config, graphs.yolo(), "yolo", "onnx_detector", **options))
+        task = Detect(name, precision=Precision.FAST)
+        for color in ("black", "blue"):
+            runner = await searched(served, task, graphs.picture(color=color))
+            assert "waits for an image with a confident box" in runner.plans[()].message and runner._fast is None
+        await searched(served, task, graphs.picture(red=(8, 16, 40, 32)))
+        assert runner.plans[()].plan.name == "OpenVINO bfloat16"
+
+
+async def test_a_second_process_evicts_only_models_that_are_not_in_use(tmp_path, monkeypatch):
+    monkeypatch.setattr("zoofleet.worker.plans.planner._RETRY_SECONDS", 0)
+    async with serving("cpu", weights_cache=str(tmp_path)) as served:
+        served.models.fetch, image = None, graphs.picture(color="blue")
+        shapes = "N, 3, 16, 16", "N, 3, 32, 32"
+        names = [str(await added(tmp_path, served.worker._config, graphs.classifier(shape))) for shape in shapes]
+        for name in names:
+            await served.outcome(Classify(name), image)
+        other, own = served.models.residents
+        served.models.budget = other.memory_bytes + own.memory_bytes + (1 << 20)
+        task = Classify(names[1], precision=Precision.FAST)
+        runner = await searched(served, task, image)
+        assert "more bytes than memory_budget_bytes leaves" in runner.plans[()].message
+        assert served.models.residents == [other, own] and runner._fast is None
+
+        other.used_at -= 3600
+        other.model_bytes += 1 << 30
+        served.models.budget += 1 << 30
+        await until(lambda: runner.on_sample)
+        await searched(served, task, image)
+        await until(lambda: served.models.residents == [own])
+        assert runner.plans[()].plan.name == "OpenVINO bfloat16"
 
 
 WATCH = """

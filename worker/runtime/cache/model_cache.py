@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import time
 import traceback
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -40,6 +41,9 @@ _log: Final = logging.getLogger(__name__)
 _EVICTION_SECONDS: Final = 60.0
 """Maximum time that another thread waits for an eviction."""
 
+_IN_USE_SECONDS: Final = 60.0
+"""How long after its last use a model is not evicted for another model's second process."""
+
 
 @dataclass(eq=False)
 class Resident:
@@ -51,6 +55,7 @@ class Resident:
         model_bytes: bytes of its parameters and buffers, measured.
         pinned: whether it is never unloaded to make room.
         use_count: number of uses at the moment. It is not unloaded before the last one ends.
+        used_at: the monotonic time at which it was loaded, or its last use ended.
         idle: set while there are no uses.
         unloading: the task that unloads it, once it has to leave. Its result is the number of bytes that came back.
     """
@@ -60,6 +65,7 @@ class Resident:
     model_bytes: int
     pinned: bool = False
     use_count: int = 0
+    used_at: float = field(default_factory=time.monotonic)
     idle: asyncio.Event = field(default_factory=asyncio.Event)
     unloading: asyncio.Task[int] | None = None
 
@@ -99,6 +105,7 @@ class ModelUse:
         """End the use. Must be called once, in the event loop."""
         del self.runner
         self._resident.use_count -= 1
+        self._resident.used_at = time.monotonic()
         if self._resident.use_count == 0:
             self._resident.idle.set()
 
@@ -257,6 +264,13 @@ class Residency:
     def plan_capacity(self, name: ModelName) -> int:
         """Return the bytes that the budget leaves after a model and the pinned ones. Any thread may call it."""
         return self.budget - sum(each.memory_bytes for each in self.residents if each.pinned or each.name == name)
+
+    def idle_capacity(self, name: ModelName) -> int:
+        """Return `plan_capacity` less the models that are loading or in use. Any thread may call it."""
+        since = time.monotonic() - _IN_USE_SECONDS
+        others = [each for each in self.residents if not each.pinned and each.name != name]
+        in_use = sum(each.memory_bytes for each in others if each.use_count or each.used_at > since)
+        return self.plan_capacity(name) - in_use - sum(list(self._reserved.values()))
 
     def evict_idle(self, keep: ModelName) -> bool:
         """Evict the least recently used model that is idle, not pinned and not `keep`. Return whether there was one.

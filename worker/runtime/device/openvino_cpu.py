@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import math
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,6 +23,9 @@ _SMALL_VALUES: Final = 3 * 256 * 256
 """A graph with weights and images up to these sizes runs that many images at once: MobileNetV3 then takes a quarter
 less time. Larger ones are fastest on single images, whose activations stay in the cache."""
 
+_ADAPTED: Final = re.compile(r"adapted\d+/\d+$")
+"""A value that `onnx.interface` has added. It casts only whole numbers up to 255, which bfloat16 holds exactly."""
+
 
 def installed_version() -> str | None:
     """Return the version of OpenVINO without importing it. None if it is not installed."""
@@ -39,6 +43,24 @@ def import_openvino() -> Any:
     return openvino
 
 
+def _check_continuous(model: Any) -> None:
+    """Raise ValueError if rounding can make a value wrap around. Validation would see that only on some images."""
+    from_pixels = {each.get_instance_id() for each in model.get_parameters()}
+    for node in model.get_ordered_ops():
+        kind, inputs = node.get_type_name(), node.input_values()
+        if kind == "ShapeOf" or not any(each.get_node().get_instance_id() in from_pixels for each in inputs):
+            continue
+        from_pixels.add(node.get_instance_id())
+        is_cast = kind in ("Convert", "ConvertLike") and node.get_output_element_type(0).is_integral_number()
+        is_whole = inputs[0].get_node().get_type_name() == "FakeQuantize" or any(
+            map(_ADAPTED.match, inputs[0].get_names())
+        )
+        if (is_cast or kind in ("Mod", "FloorMod")) and inputs[0].get_element_type().is_real() and not is_whole:
+            raise ValueError(
+                f"{node.get_friendly_name():.80} makes integers or remainders, which is unsafe in bfloat16"
+            )
+
+
 class CompiledGraph:
     """A graph that takes and returns its own types. Several threads may run it at once.
 
@@ -48,6 +70,9 @@ class CompiledGraph:
     Args:
         graph: an ONNX file, or its path.
         threads: CPU threads of one run.
+
+    Raises:
+        ValueError: the graph is not safe in bfloat16.
 
     Attributes:
         dtype: the type of the first input.
@@ -59,6 +84,7 @@ class CompiledGraph:
         settings = {"INFERENCE_PRECISION_HINT": "bf16", "NUM_STREAMS": streams, "ENABLE_CPU_PINNING": False}
         settings |= {"INFERENCE_NUM_THREADS": streams * threads, "ENABLE_HYPER_THREADING": True}
         model = core.read_model(graph)
+        _check_continuous(model)
         first, *others = model.inputs
         shape = [axis.get_length() if axis.is_static else 0 for axis in first.get_partial_shape()]
         self.dtype, self.is_gray = first.get_element_type().to_dtype(), shape[1:2] == [1]

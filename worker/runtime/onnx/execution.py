@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
@@ -27,7 +27,7 @@ from zoofleet.worker.runtime.onnx.process import ModelProcess
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, Prepared, Runner
 
-__all__ = ["TRIAL_SIZE", "run_batch", "start_runner"]
+__all__ = ["CLEAR_SCORE", "TRIAL_SIZE", "run_batch", "start_runner"]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -38,6 +38,9 @@ _STEADY_BATCHES: Final = 8
 """On a GPU, a batch is padded to the largest of that many before it: each new shape makes cuDNN plan again."""
 
 _SAMPLES: Final = 8
+
+CLEAR_SCORE: Final = 0.6
+"""The least score of a box that a plan must keep. An image without one says nothing about a detector's plan."""
 
 
 def run_batch(
@@ -92,7 +95,9 @@ class _OnnxRunner(Runner[Any]):
         self.start_process = partial(ModelProcess, str(name), path, device, config, trial)
         self.process = self.start_process()
         self.samples: deque[Prepared] = deque(maxlen=_SAMPLES)
-        """The latest items that asked for FAST while its plan is built, to validate it on."""
+        """The latest items that show something, while the plan for FAST is built. It is validated on them."""
+        self.on_sample: Callable[[_OnnxRunner], object] | None = None
+        """Called once, for the next such item."""
         self._fast: ModelProcess | None = None
         self._is_closed = False
         self._recent: deque[tuple[object, int]] = deque(maxlen=_STEADY_BATCHES)
@@ -120,9 +125,18 @@ class _OnnxRunner(Runner[Any]):
         if precision is Precision.EXACT:
             return EXACT
         status = self.plans[()]
-        if status.state is PlanState.BUILDING:
-            self.samples.append(prepared)
+        is_wanted = self.name.info.task != "detection" and (self.on_sample or status.state is PlanState.BUILDING)
+        if is_wanted and prepared.inputs[0].min() < prepared.inputs[0].max():
+            self._sample(prepared)
         return status.plan if self._fast and status.state is PlanState.READY else EXACT
+
+    def _sample(self, prepared: Prepared) -> None:
+        with self.plans_lock:
+            begin, self.on_sample = self.on_sample, None
+        if begin or self.plans[()].state is PlanState.BUILDING:
+            self.samples.append(prepared)
+        if begin:
+            begin(self)
 
     def serve_fast(self, process: ModelProcess | None, **status: Any) -> None:
         """Let a process serve FAST, or with None the one of EXACT. `status` has fields of its `PlanStatus`."""

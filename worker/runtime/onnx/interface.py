@@ -70,7 +70,8 @@ def adapt_inputs(model: onnx.ModelProto) -> dict[str, Any]:
         shape = [shape[axis] for axis in (0, 3, 1, 2)]
         notes.append("the model takes its channels last, so a transpose was prepended")
     if takes_bytes:
-        pixels = steps("Add", steps("Mul", pixels, steps.floats(255)), steps.floats(0.5))  # the cast truncates
+        # The cast truncates, but bfloat16 would first round 255.5 to 256, which is 0 as a byte.
+        pixels = steps("Floor", steps("Add", steps("Mul", pixels, steps.floats(255)), steps.floats(0.5)))
         notes.append("the model takes integers, so it gets the image's bytes without normalization")
     if tensor.elem_type not in _FLOATS:
         pixels, tensor.elem_type = steps("Cast", pixels, to=tensor.elem_type), FLOAT

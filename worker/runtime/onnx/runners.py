@@ -22,7 +22,7 @@ from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import upsampled_argmax
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.runtime.onnx.detections import decode
-from zoofleet.worker.runtime.onnx.execution import _OnnxRunner, start_runner
+from zoofleet.worker.runtime.onnx.execution import CLEAR_SCORE, _OnnxRunner, start_runner
 from zoofleet.worker.runtime.onnx.inputs import Placement
 from zoofleet.worker.runtime.onnx.layouts import check_tensor_bytes
 from zoofleet.worker.runtime.onnx.yolo_extras import with_extras
@@ -93,6 +93,8 @@ class _Detector(_OnnxRunner, _DetectRunner):
     def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
         placed = self._placement(prepared)
         found = decode(self._recipe.outputs, [*raw.values()], len(self.categories), placed.input_size, prepared.limits)
+        if (found.scores >= CLEAR_SCORE).any():
+            self._sample(prepared)
         corner = found.boxes.new_tensor(prepared.image_size[::-1])
         boxes = placed.to_image(found.boxes.view(-1, 2, 2)).clamp(min=0).minimum(corner).view(-1, 4)
         labels = found.labels.numpy()

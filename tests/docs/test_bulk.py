@@ -97,8 +97,7 @@ def test_the_guide(redis_installed: None, tmp_path: Path, media: Path, site: str
     assert read_output(home / "new").num_rows == 0
     assert "my dog.jpg" in printed[3] and printed[3].endswith("[]\n")
     assert "SUCCEEDED 2 0\n" in printed[-2] and "Classification(" in printed[-1]
-    (part,) = (home / "from-list").glob("part-*.parquet")
-    assert sorted(pd.read_parquet(part).item) == ["cat", "dog"]
+    assert sorted(pd.read_parquet(home / "from-list" / "results.parquet").item) == ["cat", "dog"]
     assert len((home / "collected" / "results.jsonl").read_text(encoding="utf-8").splitlines()) == 2
     files = fsspec.filesystem(
         "s3", key="a", secret="b", endpoint_url=bucket["AWS_ENDPOINT_URL"], skip_instance_cache=True

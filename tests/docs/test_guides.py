@@ -38,6 +38,8 @@ CLASSIFIER = "mobilenet_v3_small@SHAPES_V1"
 MODELS = {
     "maskrcnn_resnet50_fpn": DETECTOR,
     "fasterrcnn_resnet50_fpn": DETECTOR,
+    "fasterrcnn_mobilenet_v3_large_fpn": DETECTOR,
+    "hf://timm/resnet18.a1_in1k": CLASSIFIER,
     "ssdlite320_mobilenet_v3_large": DETECTOR,
     "resnet50": CLASSIFIER,
     "resnet50@IMAGENET1K_V1": CLASSIFIER,
@@ -52,7 +54,7 @@ TEXTS = {
     '["person", "car"]': '["circle", "square"], score_threshold=0, max_detections=2',
     "zoofleet bench": "zoofleet bench --duration 5 --warmup 0 --count 2 --job-items 2",
     "s3://recordings/2026-12": "recordings",
-    "s3://results/december": "december",
+    "--out s3://results/december": "--output-uri december",
     'Uri("rtsp://user:password@camera/stream")': '"clip.mp4"',
     "ResNet50_Weights, resnet50": "MobileNet_V3_Small_Weights, mobilenet_v3_small",
     "ResNet50_Weights.DEFAULT": "MobileNet_V3_Small_Weights.SHAPES_V1",
@@ -65,9 +67,9 @@ TEXTS = {
 WRITTEN = re.compile(rf"{'|'.join(map(re.escape, TEXTS))}|(?<!\w)(?:{'|'.join(reversed(MODELS))})(?![\w@])")
 
 ELSEWHERE = re.compile(
-    r"^(python3 -m venv|\. |pip |make |zoofleet (up|scheduler|worker)\b|ZOOFLEET_WEIGHTS_MIRROR=\S+ zoofleet up)"
+    r"^(python3 -m venv|pip |make |ssh |export ZOOFLEET_ADDRESS|(\w+=\S+ )?zoofleet (up|scheduler|worker)\b)"
 )
-"""Lines that install something, which scripts/install does, and that start what the fixture has started."""
+"""Lines that install something, which scripts/install does, and that start or reach what the fixture has started."""
 
 
 @pytest.fixture(scope="module")
@@ -94,6 +96,7 @@ def run(page: str, home: Path, up: Up) -> str:
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home)
+        patch.setenv("ZOOFLEET_DATA_DIR", str(home / "data"))  # of local_cluster()
         for variable, value in {"ZOOFLEET_ADDRESS": up.address, "COLUMNS": "200", "PATH": path}.items():
             patch.setenv(variable, value)
         for _, language, written in programs(page, "sh", "python"):
@@ -115,17 +118,23 @@ def run(page: str, home: Path, up: Up) -> str:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("page", ["docs/index.md", "README.md"])
-def test_transcripts(home: tuple[Path, Up], page: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_readme(home: tuple[Path, Up]) -> None:
+    printed = run("README.md", *home)
+    assert printed.count("succeeded: 2 results") == 3 and "out/clip.mp4" in printed
+    assert list((home[0] / "out" / "annotated").iterdir())
+
+
+@pytest.mark.cluster
+def test_the_quickstart(home: tuple[Path, Up], monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands print the lines that the page shows, except for IDs, times and what `…` stands for."""
     monkeypatch.setenv("MODEL", DETECTOR)  # the quickstart exports it, but each block has a shell of its own
+    page = "docs/index.md"
     printed = run(page, *home)
     shown = [line for each in snippets(page) if each.language == "text" for line in each.code.splitlines()]
     assert shown
     for line in shown:
         pattern = ".+".join(map(re.escape, re.split(r"…|[0-9a-f]{32}|\d+\.\d(?= s|/s)", line)))
         assert re.search(f"(?m)^{pattern}$", printed), f"{line}\nis not in:\n{printed}"
-    assert list((home[0] / "out" / "annotated").glob("demo_scene-*"))
 
 
 @pytest.mark.cluster

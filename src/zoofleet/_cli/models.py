@@ -126,7 +126,7 @@ def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: st
                 for place in model.loaded_models:
                     task = model.task.field.replace("_", "-")
                     pinned = "pinned" if place.pinned else ""
-                    plans = "\n".join(escape(f"{plan.precision.name}: {_plan(plan)}") for plan in place.plans)
+                    plans = "\n".join(dict.fromkeys(escape(_plan(plan)) for plan in place.plans))
                     listing.add_row(
                         escape(place.model), task, gib(place.memory_bytes), escape(place.worker), pinned, plans
                     )
@@ -157,16 +157,17 @@ def _described_custom(weights: CustomWeights) -> dict[str, Any]:
 
 
 def _plan(plan: Plan) -> str:
-    """Return a plan in words, such as `compiled bfloat16, 11.2 ms (67.7), deviation 3e-05`."""
+    """Return a plan in words, such as `FAST: compiled bfloat16, 11.2 ms (67.7 exact), deviation 3e-05`."""
     from zoofleet import PlanState
 
     frames = f"{plan.shape_class[0]} frames: " if plan.shape_class else ""
     if plan.state is not PlanState.READY:
         return f"{frames}{plan.state.name.lower()}" + (f": {plan.message}" if plan.message else "")
+    name = f"{frames}{plan.precision.name}: {plan.name}"
     if not plan.milliseconds:  # the model's only plan, which was not compared with another
-        return f"{frames}{plan.name}" + (f": {plan.message}" if plan.message else "")
+        return name + (f": {plan.message}" if plan.message else "")
     times = f"{plan.milliseconds:.3g} ms ({plan.exact_milliseconds:.3g} exact)"
-    return f"{frames}{plan.name}, {times}, deviation {plan.deviation:.1g}"
+    return f"{name}, {times}, deviation {plan.deviation:.1g}"
 
 
 @app.command()

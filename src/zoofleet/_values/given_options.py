@@ -25,7 +25,7 @@ def build_tasks(models: Sequence[str], given: Mapping[str, Any], spell: Callable
         InvalidArgumentError: an option would have no effect.
         NotFoundError: the catalog has no such model.
     """
-    values = {
+    values: dict[str, Any] = {
         name: ENUMS[name][value.upper().replace("-", "_")] if name in ENUMS else value for name, value in given.items()
     }
 

@@ -49,6 +49,7 @@ extra:
   redirects: # pages that have moved; see scripts/redirects.py
     air-gapped.md: installation.md#air-gapped-sites
     alerts.md: monitoring.md#alerts
+    benchmark-tables.md: benchmarks.md
     camera-counts.md: camera-events.md#counts-over-time
     custom-weights.md: models.md#custom-weights
     delta.md: second-runs.md#delta-tables

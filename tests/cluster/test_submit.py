@@ -329,7 +329,7 @@ def test_annotated_images_are_limited_with_a_notice_and_can_be_drawn_later(submi
 
     notice = submit("many", "--annotate-limit", "2").stdout.splitlines()[-1]
     assert drawn() == 2 and notice.startswith("3 results not annotated because of --annotate-limit")
-    command = [PYTHON, "-m", *notice.partition("To draw all: ")[2].split(), "-a", address]
+    command = [PYTHON, "-m", *notice.partition("on a running cluster: ")[2].split(), "-a", address]
     subprocess.run(command, capture_output=True, timeout=600, check=True)
     assert drawn() == 5
     assert "4 results not annotated" in submit("many", "--annotate-limit", "1").stdout and drawn() == 1

@@ -1,5 +1,6 @@
 """Commands without a cluster start their own, which shares only models with `zoofleet up`."""
 
+import json
 import os
 import shutil
 import signal
@@ -88,10 +89,14 @@ def test_two_commands_at_once_fill_one_table_and_a_changed_file_is_a_new_model()
     again = submit("--output-format", "coco")
     assert "Uploading" not in again and "Converting" not in again
     truth = COCO()
-    truth.dataset = {"images": [{"id": 1}, {"id": 2}], "categories": [{"id": 0}, {"id": 1}], "annotations": []}
+    images = sorted(
+        map(json.loads, Path("out/coco/images.jsonl").read_text().splitlines()), key=lambda row: row["item"]
+    )
+    red, green = (row["image_id"] for row in images)
+    truth.dataset = {"images": [{"id": red}, {"id": green}], "categories": [{"id": 0}, {"id": 1}], "annotations": []}
     truth.createIndex()
     found = truth.loadRes("out/coco/results.json").anns.values()
-    assert sorted((each["image_id"], each["category_id"]) for each in found) == [(1, 0), (2, 1)]
+    assert sorted((each["category_id"], each["image_id"]) for each in found) == [(0, red), (1, green)]
     assert categories("out") == [["red"], ["green"]]
     save_yolo("rot", "grün")
     assert "Converting" in finish(start(*table))
@@ -111,6 +116,7 @@ def test_it_shares_models_with_up_but_not_jobs(tmp_path):
                 save_yolo("rot", "grün")
                 second = other.add_model("Best Model.onnx").model
                 assert list(client.detect("photos/1.png", model=second).categories) == ["rot"]
+                assert "is on workers/" in finish(start("models", "load", "Best Model.onnx", "-a", up.address))
                 assert up.stop(signal.SIGTERM) == 0
                 assert not list(other.list_jobs())
                 other.remove_weights(first)

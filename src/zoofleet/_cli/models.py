@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from zoofleet._cli.connection import connect, reach
+from zoofleet._cli.connection import connect, reach, use_existing
 from zoofleet._cli.console import escape, fail, gib, stdout, table
 from zoofleet._cli.listing import AsJson, fields_of, print_json, print_list
 from zoofleet._cli.model_arguments import model_name
@@ -359,12 +359,15 @@ def _file_size(meta: Mapping[str, Any]) -> str:
 
 @app.command()
 def load(
+    context: typer.Context,
     name: _Model,
     worker: _Worker = "",
     pin: Annotated[bool, typer.Option("--pin", help="Pin the model so that it is never evicted.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Load a model into a worker's memory."""
+    use_existing(context)
+    name = model_name(context, name)
     with connect(address) as client:
         loaded = client.load_model(name, worker=worker, pin=pin)
     stdout().print(
@@ -374,6 +377,7 @@ def load(
 
 @app.command()
 def unload(
+    context: typer.Context,
     name: _Model,
     worker: Annotated[
         str,
@@ -382,6 +386,8 @@ def unload(
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Unload a model from workers."""
+    use_existing(context)
+    name = model_name(context, name)
     with connect(address) as client:
         freed = client.unload_model(name, worker=worker)
     stdout().print(f"{name} is unloaded, {gib(freed)} freed")
@@ -389,12 +395,15 @@ def unload(
 
 @app.command()
 def pin(
+    context: typer.Context,
     name: _Model,
     worker: Annotated[str, typer.Option("--worker", "-w", metavar="workers/ID", help="The worker.")],
     unpin: Annotated[bool, typer.Option("--unpin", help="Allow the worker to evict the model again.")] = False,
     address: Address = DEFAULT_ADDRESS,
 ) -> None:
     """Pin a loaded model so that the worker never evicts it."""
+    use_existing(context)
+    name = model_name(context, name)
     with connect(address) as client:
         loaded = client.pin_model(name, worker=worker, pinned=not unpin)
     stdout().print(f"{loaded.model} on {escape(loaded.worker)} is {'pinned' if loaded.pinned else 'unpinned'}")

@@ -75,7 +75,8 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     if writer.undrawn_count:
         folder = f'"{writer.file.path.parent}"' if WINDOWS else shlex.quote(str(writer.file.path.parent))
         stdout().print(
-            f"{counted(writer.undrawn_count, 'result')} not annotated because of --annotate-limit. To draw all: "
+            f"{counted(writer.undrawn_count, 'result')} not annotated because of --annotate-limit. To draw all, run "
+            "again without it, or on a running cluster: "
             f"zoofleet jobs results {escape(job.name)} --annotate --out {escape(folder)}",
             soft_wrap=True,
         )

@@ -8,7 +8,8 @@ from datetime import UTC, date, datetime
 import pytest
 from tests.support.s3 import s3
 
-from zoofleet import Result, errors, read_output
+from zoofleet import Detect, OutputFormat, Result, errors, read_output
+from zoofleet._cli.results import copies
 from zoofleet._formats.base import Layout
 from zoofleet._formats.records import record_of
 from zoofleet._formats.registry import FORMATS
@@ -95,6 +96,20 @@ def test_pass_through_values_are_the_same_in_every_format(tmp_path, form, of_fra
     assert repr(table.select(["float", "float_list"]).to_pydict()) == repr({k: VALUES[k] for k in VALUES if "fl" in k})
     for name in VALUES.keys() - {"float"}:
         assert read_output(tmp_path, columns=[name])[name].to_pylist() == VALUES[name]
+
+
+def test_the_copies_in_an_out_folder_have_the_values(tmp_path):
+    model = "retinanet_resnet50_fpn@COCO_V1"
+    record = with_values(2) | {"model": model}
+    frame = {"video": "v", "frame": 0, "pts": 0.0, "results": [{k: v for k, v in record.items() if k != "item"}]}
+    (tmp_path / "results.jsonl").write_text(lines(record, frame))
+    for form in (OutputFormat.PARQUET, OutputFormat.COCO):
+        copies.update(tmp_path, form, None, [Detect(model)], "")
+    found = read_output(tmp_path / "results.parquet", columns=list(VALUES)).to_pydict()
+    assert found == {name: [values[2]] * 2 for name, values in VALUES.items()}
+    expected = {name: record[name] for name in (*VALUES, "_types")}
+    assert json.loads((tmp_path / "coco/images.jsonl").read_text()) == {"item": "2", "image_id": 2} | expected
+    assert json.loads((tmp_path / "coco/videos.json").read_text())["videos"][0]["columns"] == expected
 
 
 def test_values_of_an_earlier_release_or_another_tool_stay_as_they_are(tmp_path):

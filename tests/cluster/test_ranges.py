@@ -5,7 +5,8 @@ import os
 import random
 import shutil
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 
 import pyarrow as pa
 import pytest
@@ -29,7 +30,7 @@ from tests.support.waiting import block_until
 from zoofleet import Classify, Client, JobMode, JobState, Manifest, Output, OutputFormat, Segment, read_output
 from zoofleet._serving.storage.storage import Storage
 from zoofleet._wire.names import parse_job_name
-from zoofleet.errors import DataLossError
+from zoofleet.errors import DataLossError, FailedPreconditionError
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc
 
@@ -192,6 +193,50 @@ def test_a_worker_that_cannot_read_the_shards_gets_their_items(cluster, tmp_path
         job, rows, _ = run(client, manifest, task, Output((tmp_path / "late").as_uri()))
         assert job.mode is JobMode.ITEMS and "workers/blind cannot run ranges" in job.mode_reason
     assert sorted(items_in(tmp_path / "early")) == sorted(row["item"] for row in rows)
+
+
+def test_the_estimate_is_within_a_factor_of_two_from_zero_workers_to_the_end(cluster, tmp_path, redis_server):
+    cluster.start_schedulers(1, *RANGES)
+    count, images = 600, {f"{n:04}.png": image(10 + n % 200) for n in range(600)}
+    write_source(tmp_path / "files", "list", images)
+    (tmp_path / "list.txt").write_text("".join(f"files/{name}\n" for name in images))
+    sources = (
+        shards(tmp_path / "shards", 3, count // 3),
+        Manifest((tmp_path / "list.txt").as_uri()),
+        Manifest(f"{tmp_path.as_uri()}/files/"),
+    )
+    with Client(cluster.addresses[0]) as client, redis.Redis.from_url(redis_server.url) as store:
+        jobs = [
+            client.create_job(source, [Classify(CLASSIFIER)], output=Output(f"{tmp_path.as_uri()}/out-{number}")).name
+            for number, source in enumerate(sources)
+        ]
+
+        def is_close(name):
+            job = client.get_job(name)
+            left, estimate = (
+                each - job.committed_count for each in (count, job.estimated_item_count or job.item_count)
+            )
+            return left / 2 <= estimate <= 2 * left
+
+        for name in jobs:
+            block_until(partial(is_close, name), "an estimate without workers")
+            client.pause_job(name)
+        for name in "ab":
+            cluster.start_worker(name, seconds=0.005)
+
+        def advance(name):
+            """Run some ranges, and stop: the estimate follows a commit with a delay."""
+            before = client.resume_job(name).committed_count
+            block_until(lambda: client.get_job(name).committed_count > before, "more results")
+            with suppress(FailedPreconditionError):  # it has finished
+                client.pause_job(name)
+            block_until(lambda: not store.exists(f"{keys.job(parse_job_name(name))}:leases"), "no range runs")
+
+        for name in jobs:
+            while client.get_job(name).committed_count < count:
+                advance(name)
+                block_until(partial(is_close, name), "an estimate within a factor of two")
+            assert client.get_job(name).mode is JobMode.RANGES
 
 
 def test_pause_cancel_and_a_changed_shard(cluster, tmp_path, redis_server):

@@ -68,8 +68,11 @@ def progress() -> Progress:
     """Return progress bars with counts, rate, errors and the time left, on standard error."""
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
 
+    spinner = SpinnerColumn(finished_text="[green]✓[/]")
+    if not stderr().is_terminal:  # a log gets only the last state, in which nothing spins
+        spinner.spinner.frames = [" "]
     return Progress(
-        SpinnerColumn(finished_text="[green]✓[/]"),
+        spinner,
         TextColumn("{task.description:<9}"),
         BarColumn(bar_width=32),
         MofNCompleteColumn(),

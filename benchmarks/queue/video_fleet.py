@@ -88,25 +88,25 @@ class VideoWorker(SimulatedWorker, vision_pb2_grpc.VisionServicer):
         await reading
 
 
-def _measured_cut(path: Path) -> Cut:
+def _measured_cut(path: Path, slowdown: float) -> Cut:
     segments: Cut = []
     with path.open("rb") as file:
         before = time.process_time()
         for item in SegmentedVideo("", read_index(file), video_tasks([_TASK])).items(file):
             segment = item.media[0].segment
             segment.SerializeToString()
-            segments.append((time.process_time() - before, *span_of(item.item_id)[1:], segment))
+            segments.append((slowdown * (time.process_time() - before), *span_of(item.item_id)[1:], segment))
             before = time.process_time()
-    milliseconds = 1000 * sum(each[0] for each in segments) / segments[-1][2]
+    milliseconds = 1000 * sum(each[0] for each in segments) / slowdown / segments[-1][2]
     print(f"{path.name}: the cutter takes {milliseconds:.3f} CPU ms per frame", flush=True)
     return segments
 
 
 async def serve(arguments: str) -> None:
     """Run the simulated workers."""
-    address, count, frame_seconds, paths = json.loads(arguments)
-    cuts = {Path(path).suffix: _measured_cut(Path(path)) for path in paths}
-    await asyncio.gather(*(VideoWorker(number, frame_seconds, cuts).run(address) for number in range(count)))
+    address, count, rate, slowdown, paths = json.loads(arguments)
+    cuts = {Path(path).suffix: _measured_cut(Path(path), slowdown) for path in paths}
+    await asyncio.gather(*(VideoWorker(number, slowdown / rate, cuts).run(address) for number in range(count)))
 
 
 def _between_key_frames(source: Path) -> Path:
@@ -129,13 +129,14 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=40, help="the length of each video")
     parser.add_argument("--workers", type=int, default=50)
     parser.add_argument("--rate", type=float, default=40, help="frames per second of one worker")
+    parser.add_argument("--slowdown", type=float, default=1, help="slow the workers and cutters down by this factor")
     options = parser.parse_args()
     print(Machine.here())
     with ExitStack() as stack:
-        rig = Rig(stack, 1)
+        rig = Rig(stack, 1, options.slowdown)
         whole = inputs.video(options.seconds * inputs.RATE // inputs.GROUP, rig.folder)
         paths = [whole, _between_key_frames(whole)]
-        arguments = json.dumps([rig.addresses[0], options.workers, 1 / options.rate, list(map(str, paths))])
+        arguments = json.dumps([rig.addresses[0], options.workers, options.rate, options.slowdown, list(map(str, paths))])
         rig.wait_for(options.workers, rig.start("workers", sys.executable, "-c", _WORKERS, arguments))
         print(*(line for line in (rig.folder / "workers.log").read_text().splitlines() if "cutter" in line), sep="\n")
         for path in paths:
@@ -148,11 +149,11 @@ def main() -> None:
             frames = Counter((frame.video, frame.frame_index) for frame in rig.client.read_video_results(job.name))
             with path.open("rb") as file:
                 assert len(frames) == frames.total() == options.videos * len(read_index(file)), "frames are missing"
-            busy = len(frames) / options.rate / options.workers / used["wall"]
+            busy = options.slowdown * len(frames) / options.rate / options.workers / used["wall"]
             print(
                 f"{path.suffix}: {len(frames):,} frames, each once, in {used['wall']:.1f} s; {options.workers} workers "
-                f"were {busy:.1%} busy; the scheduler took {used['schedulers']:.1f} CPU s for "
-                f"{options.videos * path.stat().st_size / 1e9:.1f} GB",
+                f"were {busy:.1%} busy; the scheduler took {used['schedulers']:.1f} and Redis {used['redis']:.1f} "
+                f"CPU s for {options.videos * path.stat().st_size / 1e9:.1f} GB",
                 flush=True,
             )
             rig.client.delete_job(job.name)

@@ -23,7 +23,7 @@ from zoofleet._serving.staged import label_result, short_status
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
-from zoofleet._wire.parts import Joiner, cut
+from zoofleet._wire.parts import Joiner, cut, split
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.splice import number_field, passing_bytes, splice, string_field
 from zoofleet._wire.status import DETAILS_KEY, error_result, from_rpc_error
@@ -196,6 +196,7 @@ class TaskStream:
         """Set when there is more to send, or nothing more will come."""
         self._numbers = itertools.count()
         """Places in the stream, which are the items' ids on the way."""
+        self._last_id = ""
         self._name = uuid.uuid4().hex
         self._expected: dict[str, tuple[Chunk, LeasedItem]] = {}
         self._fault: InternalError | None = None
@@ -274,6 +275,8 @@ class TaskStream:
                 request, count = splice(self._kind.request, ready) if self._takes_batches else (b"", 0)
                 if count:
                     yield request
+                elif len(ready[0]) > PART_BYTES:  # the last one taken; parsing it would cost more than sending it
+                    yield from (self._kind.request(part=part) for part in split(self._last_id, ready[0]))
                 else:
                     yield from cut(self._kind.request, vision_pb2.Item.FromString(ready[0]))
                 del ready[: count or 1]
@@ -287,11 +290,11 @@ class TaskStream:
             if chunk.lease.token not in self.chunks:
                 continue
             # Several chunks share the stream, and item ids are unique in their job only.
-            wire_id = str(next(self._numbers))
+            wire_id = self._last_id = str(next(self._numbers))
             self._expected[wire_id] = chunk, leased
             chunk.sent = True
             taken.append(leased.data + string_field(vision_pb2.Item.ITEM_ID_FIELD_NUMBER, wire_id) + chunk.tenant)
-            size += len(leased.data)
+            size += len(taken[-1])
         return taken
 
     async def _read(self) -> None:

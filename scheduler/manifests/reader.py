@@ -336,4 +336,7 @@ class _Batch:
 
 def digest(item: StagedItem) -> str:
     """Return what `lua/manifests/extend.lua` notes of a job's last item."""
-    return hashlib.sha1(item.item_id.encode() + item.content + item.refusal, usedforsecurity=False).hexdigest()
+    sha1 = hashlib.sha1(item.item_id.encode(), usedforsecurity=False)
+    sha1.update(memoryview(item.data)[: len(item.data) - item.source_bytes])
+    sha1.update(item.refusal)
+    return sha1.hexdigest()

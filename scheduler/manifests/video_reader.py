@@ -140,6 +140,7 @@ class VideoReader(ManifestReader):
                     item = replace(item, item_id=numbered(item.item_id, self.first + len(self.page)))
                 self.page.append(item)
                 size += len(item.data)
+            self._coming = self._coming or asyncio.ensure_future(anext(self._segments, None))  # read while Redis stores the page
         except ZoofleetError:
             self._segments = None
             if not self.page:

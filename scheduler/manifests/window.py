@@ -17,6 +17,7 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.reader import digest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.queue.retention import make_room
 from zoofleet.scheduler.store.store import Store
@@ -107,6 +108,7 @@ class Window:
         config = self._config
         fields = [field for item in items for field in (item.item_id, item.data, item.status)]
         notes = [(item.skipped, item.cursor, item.source_bytes) for item in items]
+        tail = digest(items[-1]) if items else ""
         outcome, *numbers = await self._store.run(
             "extend",
             job.job_id,
@@ -116,7 +118,7 @@ class Window:
             _share(config.max_tenant_bytes),
             _share(config.max_stored_bytes),
             *fields,
-            json.dumps([*notes, [skipped, findings, "" if unread is None else unread]]),
+            json.dumps([*notes, [skipped, findings, "" if unread is None else unread, tail]]),
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":

@@ -11,7 +11,7 @@
 --          STEP of them at most
 -- last     a JSON list: for each item [skipped files up to it or '', cursor or '', bytes of the source at its end], and
 --          then [skipped files of the whole manifest or '', the reader's findings or '', estimated plain items
---          from the first of these on or '']
+--          from the first of these on or '', digest of the last of these items or '']
 --
 -- Returns {OK, items that the job has, items that there is room for, bytes of its own results, 0, bytes of its items,
 -- ids that it keeps};
@@ -99,8 +99,12 @@ local function store()
     redis.call('HSET', name .. ':items', unpack(fields))
   end
   local last = 4 + 3 * #ids
-  local content = string.sub(ARGV[last + 1], 1, #ARGV[last + 1] - notes[#ids][3]) -- a file may change while the job runs
-  redis.call('HSET', name, 'tail', redis.sha1hex(ARGV[last] .. content .. ARGV[last + 2]), 'last', ARGV[last])
+  local tail = notes[given + 1][4] -- hashing a video's segments here would take most of Redis's time
+  if #ids < given then
+    local content = string.sub(ARGV[last + 1], 1, #ARGV[last + 1] - notes[#ids][3]) -- a file may change while the job runs
+    tail = redis.sha1hex(ARGV[last] .. content .. ARGV[last + 2])
+  end
+  redis.call('HSET', name, 'tail', tail, 'last', ARGV[last])
   redis.call('HINCRBY', name, 'bytes', bytes)
   redis.call('HINCRBY', name, 'result_bytes', id_bytes)
   count_bytes(tenant, bytes + id_bytes)

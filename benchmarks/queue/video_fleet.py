@@ -136,7 +136,9 @@ def main() -> None:
         rig = Rig(stack, 1, options.slowdown)
         whole = inputs.video(options.seconds * inputs.RATE // inputs.GROUP, rig.folder)
         paths = [whole, _between_key_frames(whole)]
-        arguments = json.dumps([rig.addresses[0], options.workers, options.rate, options.slowdown, list(map(str, paths))])
+        arguments = json.dumps(
+            [rig.addresses[0], options.workers, options.rate, options.slowdown, list(map(str, paths))]
+        )
         rig.wait_for(options.workers, rig.start("workers", sys.executable, "-c", _WORKERS, arguments))
         print(*(line for line in (rig.folder / "workers.log").read_text().splitlines() if "cutter" in line), sep="\n")
         for path in paths:

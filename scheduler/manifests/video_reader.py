@@ -16,7 +16,7 @@ from zoofleet._serving.manifests.formats import shortened
 from zoofleet._serving.manifests.source import ManifestItem
 from zoofleet._serving.storage.calls import in_thread
 from zoofleet._serving.storage.storage import Storage
-from zoofleet._values.recordings import consecutive_warning, order_of, place
+from zoofleet._values.recordings import clock_warning, consecutive_warning, order_of, place
 from zoofleet._values.segment_items import CUTTING_LEVEL, failed_segment, numbered, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
@@ -140,7 +140,9 @@ class VideoReader(ManifestReader):
                     item = replace(item, item_id=numbered(item.item_id, self.first + len(self.page)))
                 self.page.append(item)
                 size += len(item.data)
-            self._coming = self._coming or asyncio.ensure_future(anext(self._segments, None))  # read while Redis stores the page
+            self._coming = self._coming or asyncio.ensure_future(
+                anext(self._segments, None)
+            )  # read while Redis stores the page
         except ZoofleetError:
             self._segments = None
             if not self.page:
@@ -220,6 +222,8 @@ class VideoReader(ManifestReader):
                 request.item.CopyFrom(row.item)
             request.item.item_id, request.item.tenant = _name_of(row.item_id), self._tenant
             request.feature_level = self._level if self._level >= CUTTING_LEVEL else 0
+            if warning := clock_warning(request.item.item_id, self._recording):
+                self.choices.warn(warning)
             if previous is not None:
                 self._check_order(previous.request.item.item_id, request.item.item_id)
             elif last:

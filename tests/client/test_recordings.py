@@ -2,6 +2,7 @@
 
 import io
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 
 import av
 import pytest
@@ -91,6 +92,48 @@ def test_names_give_times_gaps_and_overlaps(tmp_path):
     assert "3 s before the previous one ends" in found[-1].error.message
     shifted = segments(tmp_path, files, recording=Recording(start_time=EIGHT + timedelta(seconds=100)))
     assert [start for start, _ in starts(shifted)] == [100, 104.4, 130, 131]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize(
+    ("container", "codec", "options", "cuts"),
+    [
+        ("mpegts", "mpeg2video", {"bf": "2"}, None),
+        ("matroska", "mpeg4", {"bf": "2"}, None),
+        ("mp4", "libx264", {"x264-params": "open-gop=1:b-adapt=0:scenecut=0"}, None),
+        ("mpegts", "libx264", {"x264-params": "b-adapt=0:scenecut=0"}, [0, 67, 160]),
+    ],
+)
+def test_frames_that_need_the_previous_file_keep_their_time(tmp_path, container, codec, options, cuts, is_named):
+    whole = video(container, codec, options={"g": "60", "sc_threshold": "1000000000", **options}, count=230)
+    files, truth = {}, []
+    with av.open(io.BytesIO(whole)) as source:
+        stream = source.streams.video[0]
+        packets = [each for each in source.demux() if each.size]
+        seconds = [float((each.pts - packets[0].pts) * stream.time_base) for each in packets]
+        keys = [at for at, each in enumerate(packets) if each.is_keyframe]
+        for first, end in pairwise([*(cuts or keys), len(packets)]):
+            with av.open(file := io.BytesIO(), "w", container) as target:
+                copy = target.add_stream_from_template(stream)
+                for packet in packets[first:end]:
+                    packet.stream = copy
+                    target.mux(packet)
+            files[f"20270301_0800{int(seconds[first]):02}.ts" if is_named else f"{first}.ts"] = file.getvalue()
+            truth.append(seconds[min(key for key in keys if key >= first)])
+    found = segments(tmp_path, files, recording=Recording(start_time=None if is_named else EIGHT))
+    assert len(taken(found)) < 230
+    assert [start for start, _ in starts(found)] == pytest.approx(truth)
+    assert [each.placement.start_seconds for each in found] == pytest.approx(truth)
+    assert [gap > 0 for _, gap in starts(found)] == [bool(cuts) and at == 1 for at in range(len(files))]
+
+
+@pytest.mark.parametrize(
+    ("day", "suffix", "count"), [("1025", "", 1), ("1025", "Z", 0), ("1024", "", 0), ("0329", "", 0)]
+)
+def test_names_in_a_repeated_hour_warn(day, suffix, count):
+    videos = Videos([f"2026{day}_02{minute}00{suffix}.mp4" for minute in (10, 20)])
+    SegmentItems(videos, video_tasks([VideoTask(DETECT, recording=Recording(time_zone="Europe/Berlin"))]))
+    assert ["repeats on 2026-10-25" in each for each in videos.warnings] == [True] * count
 
 
 def test_metadata_gives_times_unless_it_was_copied(tmp_path):

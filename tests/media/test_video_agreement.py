@@ -41,7 +41,8 @@ def test_the_last_frames_of_an_mp4_that_ffmpeg_copied_into_avi_keep_their_times(
 def test_a_raw_stream_has_the_rate_that_it_states(container, codec):
     buffer = io.BytesIO()
     with av.open(buffer, "w", format=container) as writer:
-        stream = writer.add_stream(codec, rate=Fraction(30000, 1001), options={"x265-params": "log-level=none"})
+        options = {"x265-params": "log-level=none"} if codec == "libx265" else {}
+        stream = writer.add_stream(codec, rate=Fraction(30000, 1001), options=options)
         stream.width = stream.height = 64
         for _ in range(5):
             writer.mux(stream.encode(av.VideoFrame(64, 64)))

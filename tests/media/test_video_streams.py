@@ -60,6 +60,18 @@ def test_the_containers_crop_is_applied_before_the_rotation(rotation):
         np.testing.assert_array_equal(cropped.pixels(), expected)
 
 
+@pytest.mark.parametrize("left", [2, 70])
+def test_a_left_crop_in_the_bitstream_is_exact(left):
+    whole, data = (
+        video("mp4", "libx264", options={"x264-params": f"crop-rect={crop},0,0,0"}, count=3) for crop in (0, left)
+    )
+    for cropped, full in zip(frames(data), frames(whole), strict=True):
+        np.testing.assert_array_equal(cropped.pixels(), full.pixels()[:, left:])
+    decoder = read_index(io.BytesIO(data)).codec.open(10**6)
+    with av.open(io.BytesIO(data)) as source:
+        assert [frame.width for packet in source.demux() for frame in decoder.decode(packet)] == [160 - left] * 3
+
+
 def test_the_last_frame_of_h264_in_a_padded_avi_has_its_time():
     file = io.BytesIO()
     with av.open(io.BytesIO(video("h264", "libx264", options={"bf": "0"}))) as raw, av.open(file, "w", "avi") as avi:

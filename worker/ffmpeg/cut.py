@@ -49,9 +49,7 @@ def cut_video(
     stream, legacy = stream_of(task.video for task in tasks), asked.feature_level < CUTTING_LEVEL
     index = read_index(file, max_pixels, output.go_on, stream=stream, legacy=legacy)
     if asked.describe:
-        described = vision_pb2.VideoSegment(
-            placement=describe(name, index.seconds, index.frame_rate, index.creation_time, tasks[0].video.recording)
-        )
+        described = vision_pb2.VideoSegment(placement=describe(name, index, tasks[0].video.recording))
         output.write_bytes("segment", described.SerializeToString(), start=0, end=len(index), last_taken=0)
         return {}
     video = SegmentedVideo(name, index, tasks, segment_frames, asked.placement if asked.HasField("placement") else None)

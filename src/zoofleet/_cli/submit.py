@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from zoofleet._cli.connection import connect, is_temporary, reach
-from zoofleet._cli.console import escape, stderr, stdout
+from zoofleet._cli.console import escape, stderr, stdout, warn
 from zoofleet._cli.model_arguments import model_names
 from zoofleet._cli.options import (
     Address,
@@ -242,6 +242,11 @@ def submit(
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
     video_tasks = [replace(task, recording=recording) for task in in_videos(tasks, options)]
+    if (since or until) and (destination.is_table or is_among(folder, earlier)):
+        warn(
+            "each video in the time range replaces all of its earlier results in the output, also those outside the "
+            "range; to keep them, use another output"
+        )
     if (prune or prune_all) and paths:
         job_options["output"] = with_prune_scope(job_options["output"], paths, found)
 

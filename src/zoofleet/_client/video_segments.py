@@ -14,7 +14,7 @@ from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
 from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.sources import read_error
-from zoofleet._values.recordings import consecutive_warning, describe, order_of, place
+from zoofleet._values.recordings import clock_warning, consecutive_warning, describe, order_of, place
 from zoofleet._values.segment_items import failed_segment, numbered, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._values.tasks import Task
@@ -104,6 +104,7 @@ class SegmentItems:
             self._files = {name: self._files[name] for name in names}
         found = (consecutive_warning(*pair, tasks) for pair in pairwise(sorted(names)))
         videos.warnings[:] = islice(filter(None, found), 1)
+        videos.warnings.extend(dict.fromkeys(filter(None, (clock_warning(name, self._recording) for name in names))))
         self._placements: dict[str, vision_pb2.Placement] = {}
         self._previous: vision_pb2.Placement | None = None
         self._videos = videos
@@ -152,11 +153,7 @@ class SegmentItems:
 
         index = read_index(file, stream=self._stream, legacy=self._is_legacy)
         if self._recording.joined:
-            self._placements[name] = place(
-                describe(name, index.seconds, index.frame_rate, index.creation_time, self._recording),
-                self._previous,
-                self._recording,
-            )
+            self._placements[name] = place(describe(name, index, self._recording), self._previous, self._recording)
         placement = self._placements[name] if self._recording.joined else None
         video = self._cut[name] = SegmentedVideo(name, index, self._tasks, self._videos.segment_frames, placement)
         self._videos.seconds[name] = video.seconds

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 import numpy as np
@@ -21,7 +21,19 @@ from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 from zoofleet.v1.vision_pb2 import Placement
 
-__all__ = ["Recording", "check_recording", "consecutive_warning", "describe", "frames_in_range", "order_of", "place"]
+if TYPE_CHECKING:
+    from zoofleet._media.video.cutting import VideoIndex
+
+__all__ = [
+    "Recording",
+    "check_recording",
+    "clock_warning",
+    "consecutive_warning",
+    "describe",
+    "frames_in_range",
+    "order_of",
+    "place",
+]
 
 _TOLERANCE: Final = 1.5
 """Seconds by which consecutive files may seem apart, because stated times are whole seconds."""
@@ -125,18 +137,27 @@ def consecutive_warning(earlier: str, later: str, tasks: Sequence[vision_pb2.Tas
     )
 
 
-def describe(
-    name: str, seconds: npt.NDArray[np.float64], frame_rate: float, creation_time: str, options: vision_pb2.Recording
-) -> Placement:
-    """Return the properties of a file that do not depend on other files, given those of its `VideoIndex`."""
-    steps = np.diff(seconds[-10:])
-    last = float(np.median(steps)) if len(steps) else 1 / (frame_rate or 25)
-    own = Placement(frame_count=len(seconds), duration_seconds=float(seconds[-1]) + last)
+def clock_warning(name: str, options: vision_pb2.Recording) -> str:
+    """Return a warning if the time in a file's name occurs twice in its time zone, else nothing."""
+    zone = _zone(options)
+    if (time := _named_time(name, zone)) is None or time >= (_named_time(name, zone, fold=1) or 0):
+        return ""
+    return (
+        f"some names are in the hour that {options.time_zone} repeats on {datetime.fromtimestamp(time, zone):%Y-%m-%d}"
+        ", and are taken for its first pass; to place them exactly, name the files in UTC, as in 20270301T080000Z.mp4"
+    )
+
+
+def describe(name: str, index: VideoIndex, options: vision_pb2.Recording) -> Placement:
+    """Return the properties of a file that do not depend on other files."""
+    steps = np.diff(index.seconds[-10:])
+    duration = float(index.seconds[-1]) + (float(np.median(steps)) if len(steps) else 1 / (index.frame_rate or 25))
+    own = Placement(frame_count=len(index), duration_seconds=duration, lead_seconds=index.lead_seconds)
     stated = _named_time(name, _zone(options))
     own.is_named = stated is not None
     if stated is None and not options.HasField("start_time"):
         with suppress(ValueError):
-            created = datetime.fromisoformat(creation_time)
+            created = datetime.fromisoformat(index.creation_time)
             if created.year in _YEARS:
                 stated = (created if created.tzinfo else created.replace(tzinfo=_zone(options))).timestamp()
     if stated is not None:
@@ -153,16 +174,21 @@ def place(own: Placement, previous: Placement | None, options: vision_pb2.Record
     if previous is not None:
         placed.earlier_frame_count = previous.earlier_frame_count + previous.frame_count
         start = _time(previous, "start_time")
-        expected = start + previous.duration_seconds if start is not None and previous.frame_count else None
+        expected = None
+        if start is not None and previous.frame_count:
+            expected = start + previous.duration_seconds + own.lead_seconds
     if not own.frame_count:
         return placed
-    stated, gap = _time(own, "stated_time"), 0.0
+    stated, lead = _time(own, "stated_time"), own.lead_seconds
+    gap = lead if lead > _TOLERANCE else 0.0
     if previous is not None and (before := _time(previous, "stated_time")) is not None and stated is not None:
-        step = stated - before - previous.duration_seconds
+        step = stated - before - previous.lead_seconds - previous.duration_seconds
         if not own.is_named and (stated <= before or step < -_TOLERANCE):
             stated = None  # tools that split a file copy its metadata, or write their own time
         elif abs(step) > _TOLERANCE:
-            gap = step
+            gap = step + lead if step > 0 else step
+    if stated is not None:
+        stated += lead
     if previous is not None and previous.HasField("shift_seconds"):
         placed.shift_seconds = previous.shift_seconds
     elif not options.HasField("start_time"):
@@ -171,11 +197,11 @@ def place(own: Placement, previous: Placement | None, options: vision_pb2.Record
         placed.shift_seconds = expected - stated
     clock = stated + placed.shift_seconds if stated is not None and placed.HasField("shift_seconds") else expected
     if clock is not None:
-        continues = expected is not None and not gap and abs(clock - expected) <= _TOLERANCE
+        continues = expected is not None and gap in (0, lead) and abs(clock - expected) <= _TOLERANCE
         placed.start_time.FromMicroseconds(round((expected if continues and expected else clock) * 1e6))
     if previous is not None:
         placed.gap_seconds = gap or (0.0 if previous.frame_count or stated is not None else _UNKNOWN_GAP)
-        placed.start_seconds = previous.start_seconds + previous.duration_seconds + max(placed.gap_seconds, 0.0)
+        placed.start_seconds = previous.start_seconds + previous.duration_seconds + max(placed.gap_seconds, lead)
     return placed
 
 
@@ -218,7 +244,7 @@ def _zone(options: vision_pb2.Recording) -> tzinfo:
     return time_zone(options.time_zone) if options.time_zone else UTC
 
 
-def _named_time(name: str, zone: tzinfo) -> float | None:
+def _named_time(name: str, zone: tzinfo, fold: int = 0) -> float | None:
     """Return the time in a file's name, which may begin in its folders' names, in seconds since the epoch."""
     path = unquote(name.partition("?")[0]) if "://" in name else name
     file_start = path.rfind("/") + 1
@@ -228,7 +254,7 @@ def _named_time(name: str, zone: tzinfo) -> float | None:
                 year, month, day, hour, minute, second = map(int, found.groups()[:6])
                 if year in _YEARS:
                     return datetime(
-                        year, month, day, hour, minute, second, tzinfo=UTC if found[7] else zone
+                        year, month, day, hour, minute, second, tzinfo=UTC if found[7] else zone, fold=fold
                     ).timestamp()
     unix = _UNIX_TIME.search(path, file_start)
     return float(unix[1]) if unix else None

@@ -72,9 +72,7 @@ class SegmentedVideo:
         self._frames = range(len(index))
         if tasks[0].video.HasField("recording"):
             options = tasks[0].video.recording
-            placement = placement or place(
-                describe(name, index.seconds, index.frame_rate, index.creation_time, options), None, options
-            )
+            placement = placement or place(describe(name, index, options), None, options)
             self._frames = frames_in_range(index.seconds, placement, options)
         self._placement = placement
         self._samplings = [_Sampling(task, index, self._frames, placement or vision_pb2.Placement()) for task in tasks]

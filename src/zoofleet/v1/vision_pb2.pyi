@@ -2528,6 +2528,7 @@ class Placement(message.Message):
     START_TIME_FIELD_NUMBER: builtins.int
     GAP_SECONDS_FIELD_NUMBER: builtins.int
     SHIFT_SECONDS_FIELD_NUMBER: builtins.int
+    LEAD_SECONDS_FIELD_NUMBER: builtins.int
     frame_count: builtins.int
     """The file's number of frames. 0 if it cannot be read."""
     duration_seconds: builtins.float
@@ -2542,6 +2543,8 @@ class Placement(message.Message):
     """The length of the outage before it. 0 if it continues the previous file, and negative if they overlap."""
     shift_seconds: builtins.float
     """What `Recording.start_time` adds to stated times."""
+    lead_seconds: builtins.float
+    """The duration of the frames before its first one that cannot be decoded without the previous file."""
     @builtins.property
     def stated_time(self) -> timestamp_pb2.Timestamp:
         """The start that its name or metadata states, if any."""
@@ -2562,10 +2565,11 @@ class Placement(message.Message):
         start_time: timestamp_pb2.Timestamp | None = ...,
         gap_seconds: builtins.float = ...,
         shift_seconds: builtins.float | None = ...,
+        lead_seconds: builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "shift_seconds", b"shift_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds", "duration_seconds", b"duration_seconds", "earlier_frame_count", b"earlier_frame_count", "frame_count", b"frame_count", "gap_seconds", b"gap_seconds", "is_named", b"is_named", "lead_seconds", b"lead_seconds", "shift_seconds", b"shift_seconds", "start_seconds", b"start_seconds", "start_time", b"start_time", "stated_time", b"stated_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shift_seconds: _TypeAlias = typing.Literal["shift_seconds"]  # noqa: Y015
     _WhichOneofArgType__shift_seconds: _TypeAlias = typing.Literal["_shift_seconds", b"_shift_seconds"]  # noqa: Y015

@@ -28,6 +28,9 @@ __all__ = ["Run", "VideoIndex", "cut", "read_index", "runs_of"]
 _RUN_BYTES: Final = 16 * 1024 * 1024
 """Bytes of packets from which on a run takes no further key frame: half of what servers accept by default."""
 
+_LEAD_PACKETS: Final = 4096
+"""More packets than come before the first key frame."""
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class VideoIndex:
@@ -46,6 +49,7 @@ class VideoIndex:
         warning: what the user should know about the video, or nothing.
         creation_time: the container's tag of this name, or nothing.
         frame_rate: the frames per second that the container states, or 0.
+        lead_seconds: the duration of earlier frames that cannot be decoded, because the file was cut from a longer one.
     """
 
     codec: Codec
@@ -59,6 +63,7 @@ class VideoIndex:
     warning: str = ""
     creation_time: str = ""
     frame_rate: float = 0.0
+    lead_seconds: float = 0.0
 
     def __len__(self) -> int:
         return len(self.packets)
@@ -218,6 +223,8 @@ class _Numbered(VideoReader):
         self.crop = ()  # no pixels are needed
         self._on_packet = on_packet
         self._sizes = array("q")
+        self._first_times: list[tuple[int | None, bool]] = []
+        """The pts of the first packets, and whether an edit list hides them."""
         context = self._stream.codec_context
         context.copy_opaque = True
         # Each thread has frames of its own, for which there may be no memory where they are large.
@@ -231,6 +238,8 @@ class _Numbered(VideoReader):
             if not isinstance(packet, str) and packet.size and (is_broadcast or not packet.is_corrupt):
                 packet.opaque = Position(len(self._sizes))
                 self._sizes.append(packet.size)
+                if len(self._first_times) < _LEAD_PACKETS:
+                    self._first_times.append((packet.pts, packet.is_discard))
             yield packet
 
     def numbered(self) -> Iterator[tuple[int, Packet[Any]]]:
@@ -288,7 +297,21 @@ class _Numbered(VideoReader):
         ranks = np.argsort(np.argsort(packets))
         depth = int((ranks - np.arange(len(packets))).max())
         offsets = np.concatenate([[0], np.cumsum(self._sizes)]).astype(np.int64)
-        return VideoIndex(Codec.of(self._stream.codec_context, depth), packets, seconds, is_key, offsets, damage)
+        codec, lead = Codec.of(self._stream.codec_context, depth), self._lead(int(packets[0]), seconds)
+        return VideoIndex(codec, packets, seconds, is_key, offsets, damage, lead_seconds=lead)
+
+    def _lead(self, first: int, seconds: npt.NDArray[np.float64]) -> float:
+        """Return the duration of the unbroken run of frames that precedes the frame of packet `first`."""
+        if len(seconds) < 2 or first >= len(self._first_times) or (start := self._first_times[first][0]) is None:
+            return 0.0
+        # Hidden packets before the first frame's were trimmed on purpose. A hole is a frame of the previous file.
+        times = {pts for pts, is_hidden in self._first_times if pts is not None and not (is_hidden and first)}
+        lead, most = 0.0, 1.5 * float(np.median(np.diff(seconds[:50])))
+        for back in sorted(float((start - pts) * self.time_base) for pts in times if pts < start):
+            if back - lead > most:
+                break
+            lead = back
+        return lead
 
 
 class _Decoding(SparseReader, _Numbered):

@@ -12,7 +12,7 @@ from av.video.codeccontext import VideoCodecContext
 from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 
-from zoofleet._media.video.videos import FFMPEG_ERRORS
+from zoofleet._media.video.videos import FFMPEG_ERRORS, decoder_options
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["CHECKED_KEYS", "Codec", "EncodedPacket", "Position", "decode", "is_predictable", "stands_alone"]
@@ -137,7 +137,7 @@ class Codec:
             context.reorder_depth = min(self.reorder_depth, _MAX_REORDER_DEPTH)
             context.colorspace, context.color_range = self.matrix, self.color_range
             context.color_trc, context.color_primaries = self.transfer or _UNSPECIFIED, self.primaries or _UNSPECIFIED
-            context.options = {"max_pixels": str(max_pixels)}
+            context.options = decoder_options(max_pixels)
             context.thread_count = 1
             context.copy_opaque = True
             context.open()

@@ -33,7 +33,7 @@ from zoofleet._media.video.streams import crop_of, cropped, filtered, other_stre
 from zoofleet._media.video.timeline import Timeline, fraction, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
-__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "sampled"]
+__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "decoder_options", "sampled"]
 
 # Playlists and the like make FFmpeg open other files and addresses, so only containers are read, without any protocol.
 _OPEN_OPTIONS: Final = {
@@ -240,8 +240,7 @@ class VideoReader:
         if context is None:  # whatever PyAV's types say
             raise InvalidMediaError("the video's codec is unknown")
         self._check_size(context.width, context.height)
-        # FFmpeg checks it wherever the size may change within the stream.
-        context.options = {"max_pixels": str(self._max_pixels)}
+        context.options = decoder_options(self._max_pixels)
         context.thread_count = 1
         self._timeline = Timeline(self._stream, self.time_base)
         return self._decode(container)
@@ -418,6 +417,11 @@ class VideoReader:
                 f"a video of {width} x {height} pixels; accepted: at most {self._max_pixels} pixels per frame "
                 "(the worker's --max-pixels)"
             )
+
+
+def decoder_options(max_pixels: int) -> dict[str, str]:
+    """Return the options that limit frames, also after a change of size, and keep a left crop from being rounded."""
+    return {"max_pixels": str(max_pixels), "flags": "+unaligned"}
 
 
 def _open_live(url: str) -> InputContainer:

@@ -93,7 +93,8 @@ def wait_for_plans(address: str, fast: Contestant, default: Contestant, video: P
             deadline = deadline or time.monotonic() + WARMING_SECONDS
             default.run(video, inputs.RATE)
             plans = client.load_model(inputs.MODEL).plans
-            if any(plan.milliseconds for plan in plans[1:]) or time.monotonic() > deadline:
+            is_late = time.monotonic() > deadline and all(plan.state is not PlanState.BUILDING for plan in plans)
+            if any(plan.milliseconds for plan in plans[1:]) or is_late:
                 return [f"{plan.precision.name}: {plan.name}" for plan in plans]
 
 

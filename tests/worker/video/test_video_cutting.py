@@ -59,6 +59,7 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
         skipped="",
         cursor="",
         warnings=(),
+        table_version=None,
         spec=jobs_pb2.Job(tasks=TASKS, feature_level=5, manifest_uri=f"{uri}list.txt"),
     )
     found: list[StagedItem] = []

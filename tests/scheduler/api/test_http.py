@@ -180,6 +180,13 @@ async def test_bad_requests_are_refused_before_a_worker_is_needed(cluster):
     assert all(f'"name": "{parameter_name(option)}"' in json.dumps(document) for option in TASK_OPTIONS)
 
 
+async def test_health_and_the_list_of_models(cluster):
+    api = await start(cluster)
+    assert await api.ask(None, "/healthz", "GET") == (200, {"status": "ok"})
+    status, listing = await api.ask(None, "/v1/models", "GET")
+    assert status == 200 and {"model": DETECTOR, "task": "detect"} in listing["models"]
+
+
 async def test_a_slow_body_is_cut_off(cluster):
     api = await start(cluster, http_timeout=0.2)
     async with api.begin("content-length: 10", b"half") as reader:

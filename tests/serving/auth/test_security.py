@@ -374,8 +374,10 @@ async def test_each_http_route_lets_in_whom_it_should(cluster: Cluster, media: P
     picture = (media / "rocket.jpg").read_bytes()
     async with with_http(cluster) as (_, url):
         predict = f"{url}/v1/models/{MODEL}:predict"
+        readable = [(f"{url}/{path}", None, "read") for path in ("openapi.json", "v1/models")]
+        assert (await fetch(cluster, f"{url}/healthz")).status == 200
         for caller in ("", "stranger", *CALLERS):
-            for route, data, role in ((predict, picture, "submit"), (f"{url}/openapi.json", None, "read")):
+            for route, data, role in ((predict, picture, "submit"), *readable):
                 expected = 401 if caller not in MAY else 200 if role in MAY[caller] else 403
                 assert (await fetch(cluster, route, caller, data)).status == expected, (caller, route)
                 for origin in ("https://elsewhere.example", "null", url):

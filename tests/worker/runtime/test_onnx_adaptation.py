@@ -79,6 +79,13 @@ def test_a_decoded_yolox_is_not_decoded_again(adapt):
     assert columns[0, :, 0] == pytest.approx([25, 25, 30, 30, 0.81])
 
 
+def test_boxes_and_scores_on_one_integer_scale_get_a_note(adapt):
+    body = "s = Constant<value_ints = [1, 6, 2048]>() z = Reshape(x, s) "
+    body += "q = QuantizeLinear(z, scale) y = DequantizeLinear(q, scale)"
+    adaptation, _ = adapt(graph("y", body, scale=2.5), "yolo", "bolt", "nut")
+    assert "quantized on one scale" in adaptation.notes[0]
+
+
 def test_a_binary_mask_needs_only_the_name_of_its_foreground(adapt):
     adaptation, _ = adapt(
         graph("bool[1, 1, 64, 64] y", "z = Conv(x, w) y = Greater(z, t)", w=KERNEL, t=0), "label-map", "rust"

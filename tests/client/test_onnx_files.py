@@ -224,6 +224,14 @@ def test_steps_of_single_processors(fetch, tmp_path, kind, settings, expected):
     assert found.notes[-1] == "did not follow the image processor's do_sharpen=True"
 
 
+@pytest.mark.parametrize("size", [{"shortest_edge": 40}, {"height": 40, "width": 40}])
+def test_a_crop_that_pads_has_no_resize_mode(fetch, tmp_path, size):
+    processor = COLORS | {"image_processor_type": "BitImageProcessor", "size": size, "crop_size": 48}
+    (tmp_path / "proof.safetensors").touch()
+    with pytest.raises(InvalidArgumentError, match=r"no resize mode matches .*'crop_size': 48.*--no-verify"):
+        fetch("classifier", repository(tmp_path, {"logits": [1, 2]}, VIT, processor))
+
+
 def test_exports_without_json_files(fetch, tmp_path):
     found = fetch("detector", save(tmp_path / "rf.onnx", {"dets": [1, 300, 4], "labels": [1, 300, 4]}))[1]
     assert (found.recipe.outputs, found.preprocessing.interpolation) == ("detr-sigmoid", "bilinear-opencv")
@@ -233,6 +241,13 @@ def test_exports_without_json_files(fetch, tmp_path):
     assert (found.recipe.outputs, found.preprocessing.resize_mode, found.labels.names) == ("tensors", "letterbox", ())
     with pytest.raises(InvalidWeightsError, match="graph without outputs"):
         fetch("tensors", save(tmp_path / "empty.onnx", {}))
+
+
+def test_each_task_of_ultralytics_has_its_own_resize_mode(fetch, tmp_path):
+    found = fetch("tensors", save(tmp_path / "depth.onnx", {"y": [1, 1, 8, 8]}, YOLO | {"task": "depth"}, size="hw"))[1]
+    assert (found.preprocessing.resize_mode, found.preprocessing.stride) == ("squash", None)
+    with pytest.raises(InvalidArgumentError, match=r"task 'normals'\); give --resize-mode"):
+        fetch("tensors", save(tmp_path / "normals.onnx", {"y": [1, 3, 8, 8]}, YOLO | {"task": "normals"}))
 
 
 def test_names_that_timm_has_moved(fetch, tmp_path):

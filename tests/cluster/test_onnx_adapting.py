@@ -16,6 +16,7 @@ from tests.support.onnx_text import KERNEL, LINEAR, ONE_LOGIT, fixed, graph, row
 
 from zoofleet import (
     Client,
+    Detections,
     Infer,
     JobMode,
     Manifest,
@@ -28,6 +29,7 @@ from zoofleet import (
     read_output,
 )
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ItemTooLargeError
+from zoofleet.worker.runtime.onnx.proof import _boxes_difference
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -147,8 +149,9 @@ def test_detectors_find_one_nut(client, add, case):
         ("detector", fixed(y=YOLOX), "yolo", "offsets from the cells of a grid"),
         ("segmenter", graph("y", "z = Conv(x, w) y = Relu(z)", w=KERNEL), "label-map", "depths or mattes"),
         ("tensors", graph("y", "s = Constant<value_ints = [1, 400, 3, 64, 64]>() y = Expand(x, s)"), "", "16777216"),
+        ("tensors", graph("int64[1, 1] y", "y = Constant<value = int64[1, 1] {-16777217}>()"), "", "would round"),
     ],
-    ids=["YOLOX as YOLOv5", "depths as labels", "large tensors"],
+    ids=["YOLOX as YOLOv5", "depths as labels", "large tensors", "large integers"],
 )
 def test_look_alikes_are_refused(add, kind, data, outputs, message):
     with pytest.raises((InvalidArgumentError, ItemTooLargeError), match=message):
@@ -195,18 +198,25 @@ def test_a_proof_names_the_stage_that_differs(client, tmp_path):
     assert add(verify=False).notes[-1].startswith("unverified")
 
 
+def test_a_proof_needs_the_detections_that_the_library_keeps():
+    """Conditional DETR keeps 100, however few queries it has."""
+    boxes, scores, labels = np.ones((100, 4), np.float32), np.linspace(0.9, 0.5, 100), np.zeros(100, np.int64)
+    ours = Detections((8, 8), boxes[:12], scores[:12], labels[:12], ("a",) * 12)
+    assert "only 12 of the 50" in _boxes_difference(ours, {"boxes": boxes, "scores": scores, "labels": labels})
+
+
 def test_tensors_in_calls_jobs_and_videos(client, add, home):
     """`points` has no batch axis and a varying length, like the outputs of many face detectors."""
     body = "means = ReduceMean<axes = [2, 3], keepdims = 0>(x) bright = Greater(x, high) all = NonZero(bright) "
-    body += "points = Transpose(all) copy = Identity(x)"
-    data = graph("float[1, 3] means, int64[K, 4] points, float[1, 3, 64, 64] copy", body, high=0.9)
+    body += "points = Transpose(all) logs = Log(x)"
+    data = graph("float[1, 3] means, int64[K, 4] points, float[1, 3, 64, 64] logs", body, high=0.9)
     model = add("tensors", data, preprocessing=Preprocessing(resize_mode="letterbox", **UNIT)).model
     images = [picture((128, 64), red=(40, 20, 60, 30)), picture((32, 64))]
     red, black = expected = [client.infer(image, model=model) for image in images]
     assert (red.image_size, red.input_size, red.content_size, red.offset) == ((64, 128), (64, 64), (32, 64), (16, 0))
-    assert black["points"].shape == (0, 4) and red["copy"].shape == (3, 64, 64)
+    assert black["points"].shape == (0, 4) and red["logs"].shape == (3, 64, 64) and np.isinf(red["logs"]).any()
     assert red.to_image(red["points"][0, :1:-1] + 0.5) == pytest.approx([43, 23])
-    assert red.to_pandas()["name"].tolist() == ["means", "points", "copy"]
+    assert red.to_pandas()["name"].tolist() == ["means", "points", "logs"]
 
     (folder := home / "images").mkdir()
     for number, image in enumerate(images * 20):

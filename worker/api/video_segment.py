@@ -131,7 +131,8 @@ class Segments:
             if size > SEGMENT_RESULT_BYTES:
                 raise ItemTooLargeError(
                     f"the results of {len(results.frames)} frames have {size} bytes; accepted: "
-                    f"{SEGMENT_RESULT_BYTES} per segment. Lower segment_frames, or analyze fewer frames"
+                    f"{SEGMENT_RESULT_BYTES} per segment. Analyze fewer frames, or lower "
+                    "Videos.segment_frames in Python"
                 )
 
         try:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import torch
 from PIL import Image
 from torch import Tensor
+from torch.nn import functional
 
 from zoofleet._client.checkpoints import Source
 from zoofleet._client.onnx_models.transformers import CLASS_TOKENS, head_of
@@ -22,6 +23,8 @@ __all__ = ["from_timm", "from_transformers"]
 _UNUSED: Final = ("num_batches_tracked", "mask_token")
 """The tensors that only training reads."""
 
+_NO_QUERY: Final = (("logits", -1e4), ("pred_boxes", 0.0))
+
 
 def from_timm(files: Source, revision: str | None, config: dict[str, Any], folder: Path) -> Model:
     """Load a classifier or an image encoder."""
@@ -30,8 +33,7 @@ def from_timm(files: Source, revision: str | None, config: dict[str, Any], folde
     hub = f"hf-hub:{files.origin}" + (f"@{revision}" if revision else "")
     module = timm.create_model(f"local-dir:{files.origin}" if Path(files.origin).is_dir() else hub, pretrained=True)
     transform = timm.data.create_transform(**timm.data.resolve_model_data_config(module))
-    if module.pretrained_cfg["input_size"][0] == 1:
-        raise InvalidWeightsError("timm has no preprocessing for a model with one input channel")
+    mode = "L" if module.pretrained_cfg["input_size"][0] == 1 else "RGB"
     config = config | {"num_classes": module.num_classes}
     if names := described(folder, files.origin, files.fetch("config.json")).labels.names:
         config["label_names"] = names  # those of timm's own repositories follow from their names
@@ -46,12 +48,13 @@ def from_timm(files: Source, revision: str | None, config: dict[str, Any], folde
         f"timm {timm.__version__}",
         "onnx_classifier",
         module.eval(),
-        lambda image: transform(image)[None],
+        lambda image: transform(image.convert(mode))[None],
         lambda pixels: {name: module(pixels)},
         answer,
     )
 
 
+@torch.no_grad()
 def from_transformers(files: Source, revision: str | None, config: dict[str, Any], folder: Path) -> Model:
     """Load a model that takes one image. Of a model of images and text, only the image encoder is used."""
     import transformers
@@ -93,8 +96,8 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
         pixels: Tensor = processor(image, return_tensors="pt")["pixel_values"]
         return pixels
 
-    with torch.no_grad():
-        builder, names = _outputs(head, module.config.model_type, run(preprocess(Image.new("RGB", (320, 240)))))
+    first = run(preprocess(blank := Image.new("RGB", (320, 240))))
+    builder, names = _outputs(head, module.config.model_type, first)
 
     def answer(pixels: Tensor, image: Image.Image) -> Mapping[str, Tensor]:
         outputs, sizes = run(pixels), [(image.height, image.width)]
@@ -112,8 +115,14 @@ def from_transformers(files: Source, revision: str | None, config: dict[str, Any
         is_multi_label = module.config.problem_type == "multi_label_classification"
         return {"scores": _scores(outputs["logits"][0], is_multi_label=is_multi_label)}
 
+    padding = 0
+    if builder == "onnx_detector":
+        padding = len(answer(preprocess(blank), blank)["scores"]) - first["logits"].shape[1]
+
     def forward(pixels: Tensor) -> dict[str, Tensor]:
         outputs = run(pixels)
+        if padding > 0:  # workers keep as many detections as queries, but Conditional DETR keeps 100 of any number
+            return {name: functional.pad(outputs[name], (0, 0, 0, padding), value=fill) for name, fill in _NO_QUERY}
         return {name: outputs[name] for name in names}
 
     is_regression = module.config.problem_type == "regression"

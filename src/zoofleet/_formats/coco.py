@@ -42,7 +42,7 @@ class Coco(Format):
         """Accept only a single detection task."""
         if list(kinds) != [TaskKind.DETECT]:
             raise InvalidArgumentError(
-                "the output format COCO requires a job with a single detection task; accepted: JSONL, PARQUET"
+                "the output format COCO requires a job with a single detection task; accepted: JSONL, PARQUET, DELTA"
             )
 
     def part_names(self, number: int) -> tuple[str, ...]:

@@ -153,7 +153,7 @@ def _plain(value: Any) -> Any:
 
 def _lossless(array: np.ndarray[Any, np.dtype[np.float32]]) -> Any:
     """Return numbers with the 9 significant digits that identify a float32, not the 17 of its double."""
-    values = np.nan_to_num(array).astype(np.float64)
+    values = np.nan_to_num(array.astype(np.float64), posinf=1e39, neginf=-1e39)  # infinite again as float32
     scale = 10.0 ** (8 - np.floor(np.log10(np.abs(values), out=np.zeros_like(values), where=values != 0)))
     return (np.rint(values * scale) / scale).tolist()
 

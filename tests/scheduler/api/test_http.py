@@ -182,7 +182,11 @@ async def test_bad_requests_are_refused_before_a_worker_is_needed(cluster):
 
 async def test_health_and_the_list_of_models(cluster):
     api = await start(cluster)
-    assert await api.ask(None, "/healthz", "GET") == (200, {"status": "ok"})
+
+    async def is_healthy():
+        return await api.ask(None, "/healthz", "GET") == (200, {"status": "ok"})
+
+    await until(is_healthy)
     status, listing = await api.ask(None, "/v1/models", "GET")
     assert status == 200 and {"model": DETECTOR, "task": "detect"} in listing["models"]
 

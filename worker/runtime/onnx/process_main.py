@@ -39,6 +39,7 @@ MESSAGE_BYTES: Final = 64 * 1024
 TABLE_BYTES: Final = 3 * 256 * 4
 
 _ALIGNMENT: Final = 64
+_MAX_INTEGER: Final = 2**24
 
 
 def _open(settings: dict[str, Any], report: dict[str, Any]) -> Session:
@@ -96,7 +97,12 @@ def _run(session: Session, area: mmap.mmap, request: dict[str, Any]) -> dict[str
     if sum(4 * output.size + _ALIGNMENT for output in outputs) > AREA_BYTES:
         raise MemoryError
     start, described = 0, []
-    for output in outputs:
+    for name, output in zip(request["outputs"], outputs, strict=True):
+        if output.dtype.kind in "iu" and output.size and max(int(output.max()), -int(output.min())) > _MAX_INTEGER:
+            raise ValueError(
+                f"{name!r:.80} has integers beyond {_MAX_INTEGER}, which float32 would round; leave it out with "
+                "--output-names"
+            )
         dtype = output.dtype if output.itemsize < 8 else np.dtype(np.float32)
         np.ndarray(output.shape, dtype, area, start)[...] = output
         described.append((output.shape, dtype.name, start))

@@ -161,6 +161,6 @@ def _boxes_difference(ours: Detections, theirs: _Arrays) -> str:
         & (np.abs(ours.scores[:, None] - theirs["scores"][best]) <= _SCORE)
         & (np.abs(ours.boxes[:, None] - boxes).max(axis=2) <= _BOX_PIXELS)
     )  # (ours, theirs)
-    count = min(-(-min(matches.shape) // 2), _BOXES)
+    count = min(-(-int((theirs["scores"] > 0).sum()) // 2), _BOXES)
     same = min(matches[:, :count].any(axis=0).sum(), matches[:count].any(axis=1).sum())
     return "" if same == count > 0 else f"the inputs agree, but only {same} of the {count} best detections do"

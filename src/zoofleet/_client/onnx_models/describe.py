@@ -223,6 +223,8 @@ def _check_complete(model: ModelName, graph: Graph, found: Description) -> None:
     options = ", ".join(f"--{name.replace('_', '-')}{choices.get(name, '')}" for name in missing)
     reasons = [*dict.fromkeys(found.doubts[name] for name in missing if name in found.doubts)] or found.notes
     reason = "; ".join(reasons) or "the file has no metadata from Ultralytics, and no JSON files describe it"
+    if found.proof and "resize_mode" in missing:
+        options += ", and --no-verify, because the inputs will differ from the library's"
     raise InvalidArgumentError(
         f"cannot infer how to run this model ({reason}); give {options}. Its input is {shown(graph.input_shape)}, and "
         f"its outputs are {graph.listing}",

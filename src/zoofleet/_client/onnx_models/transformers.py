@@ -211,7 +211,7 @@ def _resizing(processor: Mapping[str, Any], kind: str, defaults: _Defaults) -> P
     if size.keys() == {"height", "width"}:
         if not crop or crop == size:
             return _sized("squash", size)
-        is_square = size["height"] == size["width"]
+        is_square = size["height"] == size["width"] >= max(crop.values())
         return replace(_sized("squash", crop), resize_size=size["height"], floor_crop=True) if is_square else None
     if (side := size.get("shortest_edge")) is None:
         return None
@@ -222,6 +222,8 @@ def _resizing(processor: Mapping[str, Any], kind: str, defaults: _Defaults) -> P
     if not crop:
         stride = _YOLOS_STRIDE if kind == "yolos" else None
         return Preprocessing(side, max_size=size.get("longest_edge"), resize_mode="shorter-side", stride=stride)
+    if side < max(crop.values()):  # the processor pads
+        return None
     return None if "longest_edge" in size else replace(_sized("center-crop", crop), resize_size=side, floor_crop=True)
 
 

@@ -54,6 +54,9 @@ def from_ultralytics(graph: Graph) -> Description:
         if task == "semantic":
             recipe = OnnxRecipe("label-map")
         elif task not in ("detect", "segment", "pose"):
+            if task != "obb":
+                preprocessing = replace(preprocessing, resize_mode="squash" if task == "depth" else "", stride=None)
+                doubts["resize_mode"] = f"it is not known how Ultralytics resizes images for the task {task!r:.40}"
             what = "rotated boxes (obb)" if task == "obb" else f"the results of Ultralytics' task {task!r:.40}"
             recipe, doubts["outputs"] = OnnxRecipe("tensors"), f"{what} are returned only as tensors"
         elif not recipe.outputs:

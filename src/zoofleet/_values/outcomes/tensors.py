@@ -57,10 +57,11 @@ class Tensors(Viewable):
         """
         if record.get("output_tensors") is None:
             raise InvalidArgumentError(f"the record has no output_tensors; its error is {record.get('error')!r:.300}")
-        outputs = {
-            each["name"]: np.array(each["values"], np.float32).reshape(tuple(each["shape"]))
-            for each in record["output_tensors"]
-        }
+        with np.errstate(over="ignore"):  # JSON has 1e39 for infinity
+            outputs = {
+                each["name"]: np.array(each["values"], np.float32).reshape(tuple(each["shape"]))
+                for each in record["output_tensors"]
+            }
         return cls(
             outputs, *map(_pair, [record["image_size"], *(record["image_placement"][key] for key in _PLACEMENT)])
         )

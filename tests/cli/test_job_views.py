@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import itertools
+import threading
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -12,7 +14,7 @@ from typer.testing import CliRunner
 
 from zoofleet import Job
 from zoofleet._catalog import ModelName
-from zoofleet._cli import _commands, doctor, jobs, options, top
+from zoofleet._cli import _commands, doctor, jobs, options, reports, top
 from zoofleet._cli.console import job_state
 from zoofleet._serving.findings import Verdict
 from zoofleet._wire.status import to_status
@@ -99,3 +101,21 @@ def test_unknown_models_get_a_suggestion(typed, hint):
 def test_help_shows_no_type_after_flags(command):
     run = CliRunner().invoke(_commands, [*command, "--help"])
     assert run.exit_code == 0 and "--help" in run.output and "<bool>" not in run.output
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+def test_a_job_that_the_scheduler_is_slow_to_accept_says_so(monkeypatch, capsys, stalls):
+    monkeypatch.setattr(reports, "_SLOW_QUEUEING_SECONDS", 0.001)
+    counts, reached = itertools.count(), threading.Event()
+
+    def sent():
+        if (count := next(counts)) == 6:
+            reached.set()
+        return min(count, 5) if stalls else count
+
+    with reports.queueing_notice(sent):
+        watchers = [each for each in threading.enumerate() if each.name == "queueing-notice"]
+        assert reached.wait(30)
+    for each in watchers:
+        each.join()
+    assert capsys.readouterr().err.count("has not accepted the job yet") == stalls

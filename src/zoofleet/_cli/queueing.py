@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zoofleet._cli.console import Bar, progress, stderr, warn
-from zoofleet._cli.reports import print_failures
+from zoofleet._cli.reports import print_failures, queueing_notice
 from zoofleet._portable import WINDOWS
 from zoofleet.errors import (
     NotFoundError,
@@ -96,7 +96,8 @@ def _queue_in_place(
         return None
     try:
         listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, found.items))
-        job = client.create_job(listed, tasks, **options)
+        with queueing_notice():
+            job = client.create_job(listed, tasks, **options)
     except ZoofleetError as error:
         manifest.unlink(missing_ok=True)
         if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
@@ -111,7 +112,7 @@ def _queue_in_place(
 def _upload(client: Client, found: Selection, tasks: list[Task], options: dict[str, Any]) -> Run:
     from zoofleet._cli.inputs import Upload
 
-    with progress() as bars:
+    with progress() as bars, queueing_notice(lambda: sum(task.completed for task in bars.tasks)):
         bar = Bar(bars, "Sending", len(found.items), "items")
         upload = Upload(found.items, lambda count, errors: bar.show(count, errors=errors))
         try:

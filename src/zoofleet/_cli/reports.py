@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Self
@@ -22,6 +22,7 @@ _SHOWN_ERRORS: Final = 20
 
 _POLL_SECONDS: Final = 0.5
 _SLOW_OUTPUT_SECONDS: Final = 5.0
+_SLOW_QUEUEING_SECONDS: Final = 4.0
 
 _SKIP_HINTS: Final = {
     "video": " (pass --frame-step 1 to analyze the videos instead)",
@@ -78,6 +79,29 @@ def wait_for_output(client: Client, name: str, notices: WaitNotices | None = Non
             stderr().print(f"waiting: {name} has finished, and the scheduler is still writing its output")
         time.sleep(pause := min(1.5 * pause, _POLL_SECONDS))
     return job
+
+
+@contextmanager
+def queueing_notice(sent: Callable[[], float] = lambda: 0) -> Iterator[None]:
+    """Print why a job is not queued yet, if the block takes long and the number of `sent` items stops growing."""
+    stop = threading.Event()
+
+    def watch() -> None:
+        last = sent()
+        while not stop.wait(_SLOW_QUEUEING_SECONDS):
+            if last == (last := sent()):
+                stderr().print(
+                    "waiting: the scheduler has not accepted the job yet; it may be busy, or the storage of the input "
+                    "or output may be slow or unavailable",
+                    soft_wrap=True,
+                )
+                return
+
+    threading.Thread(target=watch, name="queueing-notice", daemon=True).start()
+    try:
+        yield
+    finally:
+        stop.set()
 
 
 class JobMonitor:

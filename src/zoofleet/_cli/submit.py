@@ -23,7 +23,7 @@ from zoofleet._cli.options import (
     warn_unused,
 )
 from zoofleet._cli.queueing import Run, queue_jobs
-from zoofleet._cli.reports import WaitNotices, interruptible, print_failures
+from zoofleet._cli.reports import WaitNotices, interruptible, print_failures, queueing_notice
 from zoofleet._cli.results.video_jobs import recording_of
 from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
 from zoofleet._portable import path_of
@@ -259,7 +259,8 @@ def submit(
         uri = to_uri(manifest)
         result_folders = (to_uri(f"{folder}/"),) if uri.startswith("file:") or is_among(folder, earlier) else ()
         listed = Manifest(uri, result_folders, columns or (), image_column, member_suffix)
-        return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
+        with queueing_notice():
+            return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
 
     with connect(reach(context), pool=pool) as client:
         with ExitStack() as stack:

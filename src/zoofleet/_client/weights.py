@@ -113,7 +113,7 @@ class WeightsCalls(Connection):
                 builder = await asyncio.to_thread(export_model, location, folder / "export")
             except FailedPreconditionError as error:
                 raise FailedPreconditionError(
-                    f"{error}\nOr, where they are installed, run this and use FOLDER as the model: "
+                    f"{error}; or, where they are installed, run this and use FOLDER as the model: "
                     f"zoofleet models export {shlex.quote(location)} FOLDER"
                 ) from None
             return await add(f"{builder}@{found.name}", folder / "export")

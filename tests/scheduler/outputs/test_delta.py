@@ -146,6 +146,7 @@ async def test_a_cancelled_job_keeps_every_row_and_a_second_job_is_refused_meanw
         assert float(await cluster.store.call("ZSCORE", f"{keys.ROOT}:outputs", job.name[5:])) > 1.5e14
         error = await refusal(cluster, table_at(table))
         assert isinstance(error, errors.AlreadyExistsError) and job.name in str(error)
+        assert error.resource == job.name
         await client.cancel_job(job.name)
         await client.wait_output(job.name)
     assert answers_in(table) == answers_to(files)

@@ -330,6 +330,7 @@ async def test_folders_are_refused_before_anything_is_sent(cluster: Cluster, tmp
     assert isinstance(error, errors.NotFoundError) and "part-00000.parquet/out' cannot be written" in str(error)
     error = await failure(client, Output(uri=f"{allowed.as_uri()}/b"))
     assert isinstance(error, errors.AlreadyExistsError) and "part-00000.parquet" in str(error)
+    assert "--skip-done" in str(error) and "--output-format delta" in str(error)
     assert [path.name for path in allowed.rglob("*")] == ["b", "part-00000.parquet"]
 
 

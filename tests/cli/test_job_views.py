@@ -105,16 +105,18 @@ def test_help_shows_no_type_after_flags(command):
 
 @pytest.mark.parametrize("stalls", [False, True])
 def test_a_job_that_the_scheduler_is_slow_to_accept_says_so(monkeypatch, capsys, stalls):
-    monkeypatch.setattr(reports, "_SLOW_QUEUEING_SECONDS", 0.001)
-    counts, reached = itertools.count(), threading.Event()
+    monkeypatch.setattr(reports, "_POLL_SECONDS", 0.001)
+    counts, started, reached = itertools.count(), threading.Event(), threading.Event()
 
     def sent():
-        if (count := next(counts)) == 6:
+        started.wait()
+        if (count := next(counts)) == 13:
             reached.set()
         return min(count, 5) if stalls else count
 
     with reports.queueing_notice(sent):
         watchers = [each for each in threading.enumerate() if each.name == "queueing-notice"]
+        started.set()
         assert reached.wait(30)
     for each in watchers:
         each.join()

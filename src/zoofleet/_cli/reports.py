@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
@@ -22,7 +23,7 @@ _SHOWN_ERRORS: Final = 20
 
 _POLL_SECONDS: Final = 0.5
 _SLOW_OUTPUT_SECONDS: Final = 5.0
-_SLOW_QUEUEING_SECONDS: Final = 4.0
+_SLOW_QUEUEING_POLLS: Final = 8
 
 _SKIP_HINTS: Final = {
     "video": " (pass --frame-step 1 to analyze the videos instead)",
@@ -87,9 +88,10 @@ def queueing_notice(sent: Callable[[], float] = lambda: 0) -> Iterator[None]:
     stop = threading.Event()
 
     def watch() -> None:
-        last = sent()
-        while not stop.wait(_SLOW_QUEUEING_SECONDS):
-            if last == (last := sent()):
+        counts = deque([sent()], maxlen=_SLOW_QUEUEING_POLLS + 1)
+        while not stop.wait(_POLL_SECONDS):
+            counts.append(sent())
+            if len(counts) == counts.maxlen and counts[0] == counts[-1]:
                 stderr().print(
                     "waiting: the scheduler has not accepted the job yet; it may be busy, or the storage of the input "
                     "or output may be slow or unavailable",

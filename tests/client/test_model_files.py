@@ -12,6 +12,7 @@ from tests.support import onnx_graphs as graphs
 from zoofleet._catalog import ModelName
 from zoofleet._cli.model_arguments import is_source
 from zoofleet._client.model_files import identify
+from zoofleet._formats.identity import unversioned
 from zoofleet.errors import InvalidArgumentError
 
 TIMM = {"input_size": [3, 224, 224], "mean": [0.5] * 3, "std": [0.5] * 3}
@@ -47,6 +48,9 @@ def test_any_changed_file_changes_the_name(found, tmp_path, config, builder):
     assert found(save(folder, config).name) == first
     others = [found(save(folder, config, b"retrained")), found(save(folder, config | {"label_names": ["a", "b"]}))]
     assert len({each.name for each in (first, *others)}) == 3
+    assert len({unversioned(each.name) for each in (first, *others)}) == 1
+    twins = [found(save(tmp_path / name, config).name).name for name in ("猫", "犬")]
+    assert len(set(map(unversioned, twins))) == 2
 
 
 def test_external_data_is_part_of_the_name(found, tmp_path):

@@ -81,7 +81,7 @@ def categories(location):
     return [row["categories"] for row in read_output(location).sort_by("item").to_pylist()]
 
 
-def test_two_commands_at_once_fill_one_table_and_a_changed_file_is_a_new_model():
+def test_two_commands_at_once_fill_one_table_and_a_changed_file_replaces_its_results():
     table = ("submit", "photos", "-m", "Best Model.onnx", "--out", "table", "--output-format", "delta")
     printed = [finish(each) for each in [start(*table), start(*table)]]
     assert all(each.count(STARTS) == 1 for each in printed) and not processes()
@@ -100,7 +100,9 @@ def test_two_commands_at_once_fill_one_table_and_a_changed_file_is_a_new_model()
     assert categories("out") == [["red"], ["green"]]
     save_yolo("rot", "grün")
     assert "Converting" in finish(start(*table))
-    assert categories("table")[-1] in (["green"], ["grün"]) and ["rot"] in categories("table")
+    submit("--skip-done", "out")
+    assert categories("table") == categories("out") == [["rot"], ["grün"]]
+    assert "already done" in submit("--skip-done", "out", "--skip-done", "table")
     assert [each.name for each in Path("data/temporary").iterdir() if each.is_dir()] == []
 
 

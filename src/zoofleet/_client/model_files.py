@@ -97,5 +97,7 @@ def _name(source: Source, files: list[Path], description: str) -> str:
             digest.update(hashlib.file_digest(file, "sha256").digest())
     stem = posixpath.splitext(posixpath.basename(source.name))[0]
     stem = Path(os.path.abspath(source.origin)).name if stem in _GENERIC_STEMS else stem  # noqa: PTH100 - resolves `..`
-    slug = re.sub(r"[^a-z0-9._]+", "-", stem.lower())[:50].strip("-._")
-    return f"{slug or 'model'}-{digest.hexdigest()[:12]}"
+    slug = re.sub(r"[^a-z0-9._]+", "-", stem.lower())[:42].strip("-._") or "model"
+    if not stem.isascii() or len(stem) > 42:  # other files must not look like versions of this one
+        slug += f"-{hashlib.sha256(os.fsencode(stem)).hexdigest()[:6]}"
+    return f"{slug}--{digest.hexdigest()[:12]}"

@@ -76,9 +76,10 @@ class WeightsCalls(Connection):
     ) -> CustomWeights:
         """Add a model under a name derived from its files, unless the cluster has it. Use the result's `model`.
 
-        The name ends with a hash of the files, so a changed file is a new model. A model of transformers, or one of
-        timm that the zoo has no builder for, is exported first, which needs that library. To choose the name or any
-        setting, use `add_weights`, whose errors this raises too.
+        The name is the file's, followed by a hash of its content. In an output, the results of a changed file replace
+        those of earlier versions. A model of transformers, or one of timm that the zoo has no builder for, is exported
+        first, which needs that library. To choose the name or any setting, use `add_weights`, whose errors this
+        raises too.
 
         Args:
             source: an ONNX file, a model's folder, `hf://OWNER/REPO`, or another URI of `add_weights`.

@@ -33,7 +33,7 @@ from zoofleet._formats.delta_copy import (
 )
 from zoofleet._formats.delta_features import TABLE_FORMAT, VERSION_PROPERTY, check_readable, check_writable
 from zoofleet._formats.guard import UNLIMITED, Guard
-from zoofleet._formats.identity import ENTRY_KEYS, Entry
+from zoofleet._formats.identity import ENTRY_KEYS, FILE_VERSION, Entry
 from zoofleet._formats.parquet import schema_of
 from zoofleet._formats.whole_videos import WholeVideo, added_bytes
 from zoofleet.errors import AlreadyExistsError, FailedPreconditionError, InvalidArgumentError, NotFoundError
@@ -129,7 +129,7 @@ def has_empty_column(opener: Opener, lister: Lister, guard: Guard, names: Sequen
         with read_snapshot(opener, lister, guard) as snapshot:
             columns = ["model_name", "model", *names]
             for rows in snapshot.scan(columns) if set(columns) <= set(snapshot.schema.names) else ():
-                own = rows.filter(pc.is_in(pc.coalesce(rows["model_name"], rows["model"]), pa.array(models)))
+                own = rows.filter(pc.is_in(_models(rows), pa.array(models)))
                 if not (empty := {name for name in empty if own[name].null_count == own.num_rows}):
                     break
     return bool(empty)
@@ -142,13 +142,20 @@ def _entries(rows: Any) -> Iterator[Entry]:
 
     columns = (
         pc.coalesce(rows["video"], rows["item"], ""),
-        pc.coalesce(rows["model_name"], rows["model"], ""),
+        _models(rows),
         *(rows[name].fill_null("") for name in ("source", "source_version", "task_digest")),
         pc.if_else(rows["error"].is_valid(), rows["error"].field("type").fill_null("Error"), ""),
         pc.if_else(rows["video"].is_valid(), rows["frame"].fill_null(0), pa.scalar(None, pa.int64())),
         rows["by_source"].fill_null(False),
     )
     return map(Entry._make, zip(*(column.to_pylist() for column in columns), strict=True))
+
+
+def _models(rows: Any) -> Any:
+    from pyarrow import compute as pc
+
+    names = pc.coalesce(rows["model_name"], rows["model"], "").dictionary_encode()
+    return pc.replace_substring_regex(names.dictionary, FILE_VERSION, "").take(names.indices)
 
 
 def _has_key(rows: Any) -> Any:

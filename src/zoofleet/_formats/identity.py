@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -24,6 +25,9 @@ ENTRY_KEYS: Final = (
 
 ITEM_DIGITS: Final = 24
 
+FILE_VERSION: Final = r"--[0-9a-f]{12}$"
+"""How `add_model` ends a name: with a hash of the model's files."""
+
 _NEVER_RAN: Final = frozenset({"CancelledError", "AbortedError", "DeadlineExceededError"})
 _COLUMNS_MARK: Final = "+columns-"
 _SECOND_URI: Final = re.compile(r" (?=[a-z][a-z0-9+]*://)")
@@ -37,7 +41,7 @@ class Entry(NamedTuple):
 
     Attributes:
         name: the item's id, or the video's name.
-        model: the model's name: that of custom weights if the record has it, otherwise the resolved model.
+        model: the `unversioned` name of custom weights if the record has one, otherwise the resolved model.
         source: the record's `source`.
         version: its `source_version`.
         digest: its `task_digest`.
@@ -65,7 +69,7 @@ class Entry(NamedTuple):
             raise TypeError
         error = "" if get("error") is None else str(record["error"].get("type") or "Error")
         frame = int(get("frame") or 0) if get("video") else None
-        return cls(name, model, source, version, digest, error, frame, bool(get("by_source")))
+        return cls(name, unversioned(model), source, version, digest, error, frame, bool(get("by_source")))
 
     @property
     def identity(self) -> tuple[str, str]:
@@ -130,7 +134,13 @@ def _file_name(location: str) -> str:
 
 def model_name_of(task: vision_pb2.Task) -> str:
     """Return the `Entry.model` of a resolved task's results."""
-    return task.model_name or task.model
+    return unversioned(task.model_name or task.model)
+
+
+@lru_cache
+def unversioned(model: str) -> str:
+    """Return the name that all versions of a model's file share, so that their results replace each other."""
+    return re.sub(FILE_VERSION, "", model)
 
 
 def version_with_columns(version: str, source: vision_pb2.Source) -> str:

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, BinaryIO, Final
 
 from zoofleet._formats.base import Format, Layout, Opener, Record
-from zoofleet._formats.identity import Entry
+from zoofleet._formats.identity import Entry, unversioned
 from zoofleet._formats.records import rfc3339
 from zoofleet.errors import InvalidArgumentError
 
@@ -62,7 +62,8 @@ class JsonLines(Format):
                 if other:
                     yield from _checked(other.encode(errors="surrogateescape"), number, name)
                 else:
-                    yield new(Entry, (item, named or model, source, version, digest, "", None, by_source != ""))
+                    key = unversioned(named) if named else model
+                    yield new(Entry, (item, key, source, version, digest, "", None, by_source != ""))
             if not block.endswith(b"\n"):  # the rest of the line may be written at any moment
                 return
 
@@ -125,7 +126,7 @@ def entries_of(line: bytes) -> list[Entry]:
     if found is None or found.lastindex == found.re.groups:
         return _parsed(line)
     item, model, named, by_source, source, version, digest, _ = found.groups("")
-    return [Entry(item, named or model, source, version, digest, "", None, by_source != "")]
+    return [Entry(item, unversioned(named or model), source, version, digest, "", None, by_source != "")]
 
 
 def _parsed(line: bytes) -> list[Entry]:

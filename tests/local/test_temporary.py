@@ -152,6 +152,21 @@ def test_it_ends_with_the_command(number):
         block_until(lambda: not processes(), "the cluster still runs")
 
 
+def test_an_interrupt_keeps_the_finished_results_of_a_table():
+    for place in range(300):
+        shutil.copy("photos/1.png", f"photos/copy-{place}.png")
+    command = start("submit", "photos", "-m", "resnet50@random", "--out", "table", "--output-format", "delta")
+    block_until(lambda: list(Path("data/temporary").glob("*/ready")), "no cluster")
+    (ready,) = Path("data/temporary").glob("*/ready")
+    with Client(ready.read_text().strip()) as client:
+        block_until(lambda: any(job.committed_count for job in client.list_jobs()), "no result")
+        (job,) = client.list_jobs()
+    command.send_signal(signal.SIGINT)
+    assert "Writing the finished results" in finish(command, 130)
+    errors = read_output("table")["error"]
+    assert job.committed_count <= errors.null_count < 302
+
+
 def test_a_table_in_a_bucket(s3):  # noqa: F811
     submit("--out", "s3://bucket/table", "--output-format", "delta")
     assert categories("s3://bucket/table") == [["red"], ["green"]]

@@ -136,16 +136,28 @@ class JobMonitor:
 
 
 @contextmanager
-def interruptible(*names: str, keeps_running: bool = True) -> Iterator[None]:
-    """Exit with code 130 on Ctrl-C, and say whether these jobs keep running."""
+def cancelled_on_interrupt(client: Client, jobs: Sequence[Job]) -> Iterator[None]:
+    """Exit with code 130 on Ctrl-C, once the jobs of a temporary cluster have written the results that they have."""
     try:
         yield
     except KeyboardInterrupt:
-        if not keeps_running:
-            stderr().print(
-                "\n[yellow]Stopped; the results are incomplete.[/] To keep them in a rerun, use --skip-done."
-            )
-        for name in names if keeps_running else ():
+        stderr().print("\n[yellow]Stopped; the results are incomplete.[/]")
+        for job in (each for each in jobs if each.output is not None):
+            stderr().print("Writing the finished results. Press Ctrl-C again to discard them.")
+            client.cancel_job(job.name)
+            if (output := wait_for_output(client, job.name).output) is not None and output.error is not None:
+                stderr().print(f"They were not written: {escape(str(output.error))}", soft_wrap=True)
+        stderr().print("To continue, rerun with --skip-done, or with the same Delta table.")
+        raise typer.Exit(130) from None
+
+
+@contextmanager
+def interruptible(*names: str) -> Iterator[None]:
+    """Exit with code 130 on Ctrl-C, and say that these jobs keep running."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        for name in names:
             stderr().print(
                 f"\n[yellow]Stopped watching; the job keeps running.[/] Follow it with [bold]zoofleet jobs watch "
                 f"{name}[/], or stop it with [bold]zoofleet jobs cancel {name}[/].",

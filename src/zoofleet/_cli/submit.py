@@ -23,7 +23,7 @@ from zoofleet._cli.options import (
     warn_unused,
 )
 from zoofleet._cli.queueing import Run, queue_jobs
-from zoofleet._cli.reports import WaitNotices, interruptible, print_failures, queueing_notice
+from zoofleet._cli.reports import WaitNotices, cancelled_on_interrupt, interruptible, print_failures, queueing_notice
 from zoofleet._cli.results.video_jobs import recording_of
 from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
 from zoofleet._portable import path_of
@@ -280,7 +280,9 @@ def submit(
             except KeyboardInterrupt:
                 stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
                 raise typer.Exit(130) from None
-            with interruptible(*(run.job.name for run in runs), keeps_running=not is_temporary(context)):
+            jobs = [run.job for run in runs]
+            names = (job.name for job in jobs)
+            with cancelled_on_interrupt(client, jobs) if is_temporary(context) else interruptible(*names):
                 succeeded = [
                     _detach(run) if detach else _follow(client, run, writer, video_tasks, annotate=bool(annotate))
                     for run in runs

@@ -78,6 +78,8 @@ class Destination:
             warn_unused(context, f"with --detach; {remedy}", "out", "output_format")
             warn_unused(context, "with --detach", "annotate_limit", *["annotate"] * bool(given["annotate"]))
             return cls(folder)
+        if (folder / "_delta_log").is_dir():
+            warn(f"{folder} has a Delta table, which this run does not update; add --output-format delta")
         return cls(folder, is_written_here=True, copy=None if form is OutputFormat.JSONL else form)
 
     @property

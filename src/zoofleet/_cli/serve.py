@@ -65,17 +65,16 @@ def scheduler(
         from zoofleet.scheduler import serve
     except ModuleNotFoundError as error:
         raise _missing("scheduler", error) from None
-    _serve(serve(config, _weights_home()), config.log_format)
+    shared = os.environ.get("ZOOFLEET_SHARED_DATA_DIR")
+    _serve(serve(config, _weights_home(Path(shared))) if shared else serve(config), config.log_format)
 
 
-def _weights_home() -> WeightsHome | None:
-    """Return where `zoofleet up` keeps its weights, if `temporary_cluster` has started this scheduler."""
+def _weights_home(data_dir: Path) -> WeightsHome:
+    """Return where `zoofleet up` keeps its weights, for a scheduler that `temporary_cluster` has started."""
     from zoofleet._local.data_dir import visit_redis
     from zoofleet.scheduler.queue.shared_weights import WeightsHome
 
-    if not (data_dir := os.environ.get("ZOOFLEET_SHARED_DATA_DIR")):
-        return None
-    return WeightsHome(partial(visit_redis, Path(data_dir)), os.environ["ZOOFLEET_SHARED_BLOB_URI"])
+    return WeightsHome(partial(visit_redis, data_dir), os.environ["ZOOFLEET_SHARED_BLOB_URI"])
 
 
 @takes(WorkerConfig)

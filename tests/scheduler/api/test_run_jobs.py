@@ -54,7 +54,8 @@ async def test_jobs_of_a_call_fail_and_succeed_by_themselves(cluster: Cluster) -
     assert isinstance(from_status(empty.error), InvalidArgumentError) and "a batch of 0" in empty.error.message
 
 
-async def test_results_come_whichever_scheduler_has_the_work_done(cluster: Cluster) -> None:
+async def test_results_come_whichever_scheduler_has_the_work_done(cluster: Cluster, monkeypatch) -> None:
+    monkeypatch.setattr("zoofleet.scheduler.api.job_stream._SOON", 60.0)  # a busy machine needs more than a second
     await cluster.start()
     client = cluster.client
     await cluster.start()

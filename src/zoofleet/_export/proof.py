@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +19,7 @@ import torch
 from PIL import Image
 from safetensors.numpy import save_file
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from zoofleet.errors import InvalidWeightsError
 
@@ -73,14 +74,29 @@ def write_proof(model: Model, path: Path) -> list[Tensor]:
     return inputs
 
 
+class _DynamicSizes(TorchFunctionMode):
+    """Replaces the functions whose arguments the exporter would fix at the example's size, as in Deformable DETR."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.as_tensor and args and isinstance(args[0], list):
+            func = torch.tensor
+        if func is not torch.linspace or len(args) != 3 or not isinstance(args[2], torch.SymInt):
+            return func(*args, **kwargs or {})
+        start, end, count = args
+        steps = torch.arange(count, **kwargs or {})
+        return start + steps / steps.max().clamp(min=1) * (end - start)
+
+
 class _Graph(nn.Module):
-    def __init__(self, model: Model) -> None:
+    def __init__(self, model: Model, *, is_strict: bool) -> None:
         super().__init__()
+        self._mode = nullcontext if is_strict else _DynamicSizes
         self.module = model.module
         self._forward = model.forward
 
     def forward(self, pixel_values: Tensor) -> tuple[Tensor, ...]:
-        return tuple(self._forward(pixel_values).values())
+        with self._mode():
+            return tuple(self._forward(pixel_values).values())
 
 
 @torch.no_grad()
@@ -91,7 +107,7 @@ def write_graph(model: Model, inputs: Sequence[Tensor], path: Path) -> None:
     pair = torch.cat([inputs[0]] * 2)
 
     def export(example: Tensor, axes: Sequence[int], *, is_strict: bool = False) -> None:
-        graph: Any = _Graph(model).eval()
+        graph: Any = _Graph(model, is_strict=is_strict).eval()
         shapes = [dict.fromkeys(axes, torch.export.Dim.AUTO)]
         if is_strict:
             graph = torch.export.export(graph, (example,), dynamic_shapes=shapes, strict=True)

@@ -69,7 +69,8 @@ class Site:
         prefix = query.get("prefix", "")
         start = max(bisect.bisect_left(self.keys, prefix), bisect.bisect_right(self.keys, query.get("start-after", "")))
         start = int(query.get("continuation-token", start))
-        end = start + next(self.page_sizes, 1000)
+        is_empty = not any(key.startswith(prefix) for key in self.keys[start : start + 1])  # as in a probe for a table
+        end = start + (0 if is_empty else next(self.page_sizes, 1000))
         keys = [key for key in self.keys[start:end] if key.startswith(prefix)]
         more = end < len(self.keys) and self.keys[end].startswith(prefix)
         rows = "".join(f"<Contents><Key>{escape(key)}</Key><Size>{len(self.body)}</Size></Contents>" for key in keys)

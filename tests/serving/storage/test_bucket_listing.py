@@ -56,7 +56,14 @@ def listed(uri: str, after: str = "") -> list[str]:
 
 def reader_of(uri: str, **settings: float) -> ManifestReader:
     job = SimpleNamespace(
-        spec=jobs_pb2.Job(manifest_uri=uri), items=0, tail="", last="", skipped="", cursor="", warnings=[]
+        spec=jobs_pb2.Job(manifest_uri=uri),
+        items=0,
+        tail="",
+        last="",
+        skipped="",
+        cursor="",
+        warnings=[],
+        table_version=None,
     )
     return ManifestReader(STORAGE, job, SchedulerConfig(**settings), Turns())
 

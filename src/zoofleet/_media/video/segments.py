@@ -12,7 +12,7 @@ from av.video.codeccontext import VideoCodecContext
 from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 
-from zoofleet._media.video.videos import FFMPEG_ERRORS, decoder_options
+from zoofleet._media.video.videos import FFMPEG_ERRORS, check_memory, decoder_options
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError
 
 __all__ = ["CHECKED_KEYS", "Codec", "EncodedPacket", "Position", "decode", "is_predictable", "stands_alone"]
@@ -209,6 +209,7 @@ def _frames(context: VideoCodecContext, packet: Packet[Any] | None) -> Iterator[
     except MemoryError:
         raise
     except FFMPEG_ERRORS:
+        check_memory(context)
         return  # the frames are missing: whoever knows which there should be sees it
     for frame in frames:
         if isinstance(frame.opaque, Position):

@@ -19,6 +19,7 @@ from av.container import InputContainer
 from av.format import Flags
 from av.packet import Packet
 from av.sidedata.sidedata import SideDataContainer
+from av.video.codeccontext import VideoCodecContext
 from av.video.frame import VideoFrame
 from PIL import Image
 
@@ -33,7 +34,11 @@ from zoofleet._media.video.streams import crop_of, cropped, filtered, other_stre
 from zoofleet._media.video.timeline import Timeline, fraction, frame_rate, has_flag
 from zoofleet.errors import InvalidMediaError, ItemTooLargeError, UnavailableError, ZoofleetError
 
-__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "decoder_options", "sampled"]
+__all__ = ["ANY_SIZE", "FFMPEG_ERRORS", "Frame", "VideoReader", "check_memory", "decoder_options", "sampled"]
+
+_MAX_PIXEL_BYTES: Final = 6
+_MAX_PROBE_BYTES: Final = 128 * 1024 * 1024
+"""Limits the frame size that a damaged header can claim."""
 
 # Playlists and the like make FFmpeg open other files and addresses, so only containers are read, without any protocol.
 _OPEN_OPTIONS: Final = {
@@ -338,6 +343,7 @@ class VideoReader:
                     faults = 0
                     yield planar(frame) if self._stream.codec_context.is_hwaccel else frame
             except FFMPEG_ERRORS as error:
+                check_memory(self._stream.codec_context)
                 yield _fault(error)
                 faults += 1
                 if faults == _MAX_FAULTS:
@@ -422,6 +428,11 @@ class VideoReader:
 def decoder_options(max_pixels: int) -> dict[str, str]:
     """Return the options that limit frames, also after a change of size, and keep a left crop from being rounded."""
     return {"max_pixels": str(max_pixels), "flags": "+unaligned"}
+
+
+def check_memory(context: VideoCodecContext) -> None:
+    """Raise MemoryError if no further frame fits. Decoders report some failed allocations as invalid data."""
+    np.empty(min(_MAX_PIXEL_BYTES * context.width * context.height, _MAX_PROBE_BYTES), np.uint8)
 
 
 def _open_live(url: str) -> InputContainer:

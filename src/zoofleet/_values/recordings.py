@@ -56,6 +56,8 @@ _UNIX_TIME: Final = re.compile(r"(?<![\da-f])(1[5-9]\d{8})(?:\d{3})?(?![\da-f])"
 class Recording:
     """Gives the frames of a video job clock time, and may join its files and select a time range.
 
+    In a Delta table, each video in the range replaces all of its earlier rows, also those outside the range.
+
     Attributes:
         joined: treat the files as one recording, so that sampling, tracks and counts continue across them.
         start_time: the time of the first frame. If None, file names and then metadata provide it. Requires `joined`.

@@ -11,7 +11,7 @@ from PIL import Image
 
 from zoofleet import AsyncClient, Detect, Detections, FlowEncoding, MaskEncoding
 from zoofleet._media.image.png import decode_png
-from zoofleet._values import results
+from zoofleet._values.outcomes import detections
 from zoofleet.worker import Worker
 
 
@@ -46,7 +46,7 @@ async def test_masks_travel_as_run_lengths_or_pngs(
         decoded.append(options["mode"])
         return decode_png(*args, **options)
 
-    monkeypatch.setattr(results, "decode_png", counting)
+    monkeypatch.setattr(detections, "decode_png", counting)
     strip = Image.open(media / "coffee.png").crop((0, 150, 400, 190))  # R-CNNs enlarge it less than a square
     found: dict[MaskEncoding | None, Detections] = {}
     async with AsyncClient(worker.address) as client:

@@ -133,7 +133,7 @@ def test_a_slow_model_runs_few_items_in_its_search(tmp_path: Path, monkeypatch: 
     runner = make_runner(ModelName.parse(name), torch.device("cpu"), WorkerConfig(device="cpu"))
     sizes: list[int] = []
     runner.module.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))  # plans copy the hook
-    monkeypatch.setattr("time.thread_time", lambda: 30.0 * sum(sizes))
+    monkeypatch.setattr("time.process_time", lambda: 30.0 * sum(sizes))
     request = Request(name, (), "cpu", 1, str(tmp_path))
     builder = _Builder(runner, request)
     assert builder.trial(Rung("folded float32", "float32")).is_valid

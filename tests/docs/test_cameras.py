@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @pytest.fixture
-def camera(tmp_path):
-    server = RtspServer(tmp_path)
+def camera(tmp_path_factory):
+    server = RtspServer(tmp_path_factory.mktemp("camera"))  # the page writes a mediamtx.yml of its own
     camera = RtspCamera(server.url("stream"))
     yield f"127.0.0.1:{server.port}"
     camera.kill()

@@ -54,8 +54,6 @@ def snippets(page, camera):
 def test_from_a_url_to_counted_objects(camera, up, tmp_path, capsys):
     printed = ""
     for language, title, code in snippets("docs/cameras.md", camera):
-        if title == "mediamtx.yml":  # the test's own server would load it, and fetch the example's URL
-            continue
         if title:
             (tmp_path / title).write_text(code)
         elif language == "python":

@@ -114,7 +114,7 @@ def test_what_is_loaded_is_asked_of_the_scheduler() -> None:
     assert run.returncode == 0, run.stderr
     (row,) = [cells(line) for line in run.stdout.splitlines()[3:] if line.strip()]
     assert row[:5] == ["resnet50@random", "classify", "98 MiB", "workers/1", "pinned"]
-    assert row[5:] == ["FAST: compiled bfloat16, 11.2 ms (67.7 exact), deviation 3e-05"]
+    assert row[5:] == ["compiled bfloat16, 11.2 ms (67.7 exact), deviation 3e-05"]
     address = f"127.0.0.1:{free_port()}"
     assert f"no Zoofleet server answers at {address}" in models("list", "--loaded", address=address).stderr
 

@@ -117,7 +117,7 @@ def list_(
 def _list_loaded(patterns: Sequence[str] | None, kind: _Kind | None, address: str, as_json: bool) -> None:
     from zoofleet import TaskName
 
-    listing = table("model", "task", ">memory", "worker", "pinned", "plans")
+    listing = table("model", "task", ">memory", "worker", "pinned", "fast")
     places: list[LoadedModel] = []
     with connect(address) as client:
         for model in client.list_models(task=TaskName[kind.name] if kind else None):
@@ -157,17 +157,16 @@ def _described_custom(weights: CustomWeights) -> dict[str, Any]:
 
 
 def _plan(plan: Plan) -> str:
-    """Return a plan in words, such as `FAST: compiled bfloat16, 11.2 ms (67.7 exact), deviation 3e-05`."""
+    """Return what serves FAST in words, such as `compiled bfloat16, 11.2 ms (67.7), deviation 3e-05`."""
     from zoofleet import PlanState
 
     frames = f"{plan.shape_class[0]} frames: " if plan.shape_class else ""
     if plan.state is not PlanState.READY:
         return f"{frames}{plan.state.name.lower()}" + (f": {plan.message}" if plan.message else "")
-    name = f"{frames}{plan.precision.name}: {plan.name}"
     if not plan.milliseconds:  # the model's only plan, which was not compared with another
-        return name + (f": {plan.message}" if plan.message else "")
+        return f"{frames}{plan.name}" + (f": {plan.message}" if plan.message else "")
     times = f"{plan.milliseconds:.3g} ms ({plan.exact_milliseconds:.3g} exact)"
-    return f"{name}, {times}, deviation {plan.deviation:.1g}"
+    return f"{frames}{plan.name}, {times}, deviation {plan.deviation:.1g}"
 
 
 @app.command()

@@ -127,7 +127,7 @@ def test_both_modes_give_the_same_rows(cluster, tmp_path, seed):
                 job, *rest = run(
                     client, manifest, tasks, Output(second.as_uri(), output_format), skip_done=[first.as_uri()]
                 )
-                assert job.mode is mode and job.skipped["done"] > 10
+                assert job.mode is mode and job.skipped["done"] > (10 if seed else 20)  # other seeds may skip fewer
                 found[mode, kind, 2] = summary(job, *rest)
             letters = [letter.item_id for letter in client.list_dead_letters()]
             assert len(set(letters)) == 1 and len(letters) in (1, 2, 4), "only the crashing image is a dead letter"

@@ -140,9 +140,8 @@ class VideoReader(ManifestReader):
                     item = replace(item, item_id=numbered(item.item_id, self.first + len(self.page)))
                 self.page.append(item)
                 size += len(item.data)
-            self._coming = self._coming or asyncio.ensure_future(
-                anext(self._segments, None)
-            )  # read while Redis stores the page
+            # Read ahead while Redis stores the page.
+            self._coming = self._coming or asyncio.ensure_future(anext(self._segments, None))
         except ZoofleetError:
             self._segments = None
             if not self.page:

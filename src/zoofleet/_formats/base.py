@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, BinaryIO, ClassVar
 
+from zoofleet._formats.delta_copy import Opener
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.image_ids import ImageIds
 from zoofleet._values.columns import Column
@@ -14,9 +15,6 @@ from zoofleet._wire.kinds import TaskKind
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 Record = dict[str, Any]
-
-Opener = Callable[[str], BinaryIO]
-"""Opens a path or URI. It raises NotFoundError if there is no such file, and otherwise only errors of Zoofleet."""
 
 
 @dataclass(frozen=True, slots=True)

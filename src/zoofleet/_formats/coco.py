@@ -7,7 +7,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, Final
 
-from zoofleet._formats.base import Format, Layout, Opener, Record
+from zoofleet._formats.base import Format, Layout, Record
+from zoofleet._formats.delta_copy import Opener
 from zoofleet._formats.identity import Entry
 from zoofleet._formats.image_ids import ImageIds, stable_id
 from zoofleet._formats.json_lines import json_line, read_lines

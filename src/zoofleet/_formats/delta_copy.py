@@ -35,7 +35,7 @@ _STATISTICS_BYTES: Final = 24
 """Memory of `deltalake` per byte of a log, per byte of a long JSON text, and per data file and object of the schema."""
 
 Opener = Callable[[str], BinaryIO]
-"""Opens a file by its path in the table. It raises NotFoundError if there is none."""
+"""Opens a file by name. It raises NotFoundError if there is none, and otherwise only errors of Zoofleet."""
 
 Lister = Callable[[str], Iterable[str]]
 """Returns the sorted paths of the table's files that match a glob."""

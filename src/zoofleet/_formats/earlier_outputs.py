@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from itertools import count, takewhile
 from typing import BinaryIO, Final
 
-from zoofleet._formats.base import Opener
-from zoofleet._formats.delta_copy import Lister
+from zoofleet._formats.delta_copy import Lister, Opener
 from zoofleet._formats.delta_log import has_table, read_entries
 from zoofleet._formats.guard import UNLIMITED, Guard
 from zoofleet._formats.identity import Entry

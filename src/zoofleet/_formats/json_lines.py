@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, BinaryIO, Final
 
-from zoofleet._formats.base import Format, Layout, Opener, Record
+from zoofleet._formats.base import Format, Layout, Record
+from zoofleet._formats.delta_copy import Opener
 from zoofleet._formats.identity import Entry, unversioned
 from zoofleet._formats.records import rfc3339
 from zoofleet.errors import InvalidArgumentError

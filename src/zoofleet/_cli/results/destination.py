@@ -13,6 +13,7 @@ from zoofleet import Client, Output, OutputFormat, Task
 from zoofleet._cli.console import warn
 from zoofleet._cli.options import is_uri, to_uri, warn_unused
 from zoofleet._cli.results import copies
+from zoofleet._formats.delta_copy import LOG
 from zoofleet._portable import path_of
 from zoofleet._wire.credentials import is_loopback
 from zoofleet.errors import FailedPreconditionError
@@ -62,23 +63,24 @@ class Destination:
         folder = Path(path_of(out)) if is_folder else Path("out")
         if not uri:
             _warn_if_named_like_a_file(out, form)
+        drawing = ["annotate_limit", "annotate"] if given["annotate"] else ["annotate_limit"]
         if uri or is_table or not is_folder:
             if is_local_table := is_folder and not uri:
                 if not is_loopback(given["address"]):
                     raise typer.BadParameter(_REMOTE_TABLE)
                 out = folder.absolute().resolve().as_uri()
-            reason = "with --output-uri" if uri else "when the scheduler writes the results"
-            warn_unused(
-                context, reason, "annotate_limit", *["out"] * bool(uri), *["annotate"] * bool(given["annotate"])
-            )
+            if uri:
+                warn_unused(context, "with --output-uri", "out", *drawing)
+            else:
+                warn_unused(context, "when the scheduler writes the results", *drawing)
             output = Output(to_uri(uri or out), form, prune=prune, prune_all=given["prune_all"])
             return cls(folder, output, is_local_table=is_local_table)
         if detach:
             remedy = "pass a URI as --out, or use --output-uri"
             warn_unused(context, f"with --detach; {remedy}", "out", "output_format")
-            warn_unused(context, "with --detach", "annotate_limit", *["annotate"] * bool(given["annotate"]))
+            warn_unused(context, "with --detach", *drawing)
             return cls(folder)
-        if (folder / "_delta_log").is_dir():
+        if (folder / LOG).is_dir():
             warn(f"{folder} has a Delta table, which this run does not update; add --output-format delta")
         return cls(folder, is_written_here=True, copy=None if form is OutputFormat.JSONL else form)
 
@@ -95,7 +97,7 @@ class Destination:
         """
         if self.is_written_here:
             copies.update(self.folder, self.copy, client, tasks, tenant)
-        elif self.is_local_table and not (self.folder / "_delta_log").is_dir():
+        elif self.is_local_table and not (self.folder / LOG).is_dir():
             raise FailedPreconditionError(f"there is no table in {self.folder} on this machine: {_REMOTE_TABLE}")
 
 

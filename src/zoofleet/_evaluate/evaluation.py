@@ -91,7 +91,7 @@ class Evaluation:
               "per_category": {"person": {"box_AP": 0.33}, ...},
               "notes": [],
               "date": "2026-01-31T12:00:00+00:00",
-              "zoofleet": "0.5.0",
+              "zoofleet": "0.6.0",
               "duration_s": 812.4
             }
 

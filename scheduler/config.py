@@ -9,7 +9,7 @@ from typing import Final
 from zoofleet._compat import classes as deprecated
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
-from zoofleet._serving.storage.schemes import (
+from zoofleet._storage.schemes import (
     BUCKET_PREFIX_RULE,
     CALLERS,
     NETWORK_RULE,

@@ -13,7 +13,7 @@ from zoofleet._compat import classes as deprecated
 from zoofleet._kinds import KINDS
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
-from zoofleet._serving.storage.schemes import (
+from zoofleet._storage.schemes import (
     BUCKET_PREFIX_RULE,
     CALLERS,
     NETWORK_RULE,

@@ -35,7 +35,7 @@ Results = Iterator[tuple[str, dict[str, Any]]]
 
 def export(name: str, folder: Path) -> None:
     site.addsitedir(os.environ["BENCH_SITE_PACKAGES"])  # after the peers' own packages
-    from zoofleet._export import export_model
+    from zoofleet._model_files.export import export_model
 
     export_model(HUB[name], folder)
 

@@ -25,11 +25,11 @@ from benchmarks.harness.noop_model import MODEL, SCHEDULER, free_port, process_s
 from benchmarks.queue.folder import peak_mib
 
 from zoofleet import Classify, Client
-from zoofleet._formats.base import Layout
-from zoofleet._formats.parquet import Parquet
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._serving.data_files import table_batches
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.data_files import table_batches
+from zoofleet._outputs.parquet import Parquet
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.sources import file_version, task_digest
 from zoofleet.scheduler.outputs.delta.table import Table

@@ -16,12 +16,12 @@ import grpc.aio
 
 from zoofleet import errors
 from zoofleet._catalog import ModelName
+from zoofleet._inputs.ranges import RangeReader
+from zoofleet._inputs.reading.budget import Account
+from zoofleet._inputs.staged import StagedItem
 from zoofleet._serving.faults import fault
-from zoofleet._serving.manifests.ranges import RangeReader
-from zoofleet._serving.reading.budget import Account
-from zoofleet._serving.staged import StagedItem
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.levels import RANGES, level_of
 from zoofleet._wire.names import job_name

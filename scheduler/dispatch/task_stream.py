@@ -17,9 +17,9 @@ import grpc
 import grpc.aio
 
 from zoofleet._catalog import ModelName
+from zoofleet._inputs.retries import is_throttled, retry_after
+from zoofleet._inputs.staged import label_result, short_status
 from zoofleet._serving.faults import fault
-from zoofleet._serving.retries import is_throttled, retry_after
-from zoofleet._serving.staged import label_result, short_status
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
-from zoofleet._formats.done_items import DONE_REASONS, DoneItems
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.sources import identity_of
 from zoofleet.errors import InvalidArgumentError

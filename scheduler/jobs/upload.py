@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._serving.manifests.formats.choices import Choices
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.formats.choices import Choices
+from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.recordings import check_recording
 from zoofleet._values.segment_items import CUTTING_LEVEL, mark_sampling

@@ -12,17 +12,17 @@ from contextlib import contextmanager
 from itertools import chain, groupby, islice
 from typing import BinaryIO, Final, cast
 
-from zoofleet._formats.done_items import done_count
+from zoofleet._inputs.formats import is_listing, is_shard, is_tar, read_rows
+from zoofleet._inputs.formats.choices import Choices
+from zoofleet._inputs.formats.embedded import ROW_POSITIONS
+from zoofleet._inputs.formats.rows import FormatError
+from zoofleet._inputs.formats.tar import read_tar
+from zoofleet._inputs.formats.text import decode
+from zoofleet._inputs.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet._media.discovery import FileKind
-from zoofleet._serving.manifests.formats import is_listing, is_shard, is_tar, read_rows
-from zoofleet._serving.manifests.formats.choices import Choices
-from zoofleet._serving.manifests.formats.embedded import ROW_POSITIONS
-from zoofleet._serving.manifests.formats.rows import FormatError
-from zoofleet._serving.manifests.formats.tar import read_tar
-from zoofleet._serving.manifests.formats.text import decode
-from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
-from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._storage.calls import progress
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing

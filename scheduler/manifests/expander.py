@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet._serving.faults import fault
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AbortedError,

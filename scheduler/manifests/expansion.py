@@ -12,9 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from zoofleet._formats.done_items import DONE_REASONS, done_count
-from zoofleet._serving.reading.budget import SETTING
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.reading.budget import SETTING
+from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (

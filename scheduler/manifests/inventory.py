@@ -8,10 +8,10 @@ from typing import Final
 
 from google.rpc import status_pb2
 
-from zoofleet._serving.manifests.identities import Identities
-from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import redacted
+from zoofleet._inputs.identities import Identities
+from zoofleet._storage.calls import progress
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import redacted
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.config import SchedulerConfig

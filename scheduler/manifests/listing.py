@@ -12,7 +12,17 @@ from itertools import chain, dropwhile, islice
 from typing import Final
 from urllib.parse import unquote
 
-from zoofleet._formats.table_formats import UNCOMMITTED
+from zoofleet._inputs.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
+from zoofleet._inputs.formats.choices import ChoiceError, Choices
+from zoofleet._inputs.formats.columns import positions
+from zoofleet._inputs.formats.embedded import passed_columns
+from zoofleet._inputs.formats.members import Repeats
+from zoofleet._inputs.formats.parquet import EmbeddedImagesError
+from zoofleet._inputs.formats.rows import to_row
+from zoofleet._inputs.formats.table_rows import TableRows
+from zoofleet._inputs.reading.parquet_file import UnreadableError
+from zoofleet._inputs.shards import Shards
+from zoofleet._inputs.source import ManifestItem, read_parts, require_unique_ids, to_item
 from zoofleet._media.braces import expand, has_braces, unquote_braces
 from zoofleet._media.discovery import (
     HEAD_BYTES,
@@ -24,20 +34,10 @@ from zoofleet._media.discovery import (
     output_folders,
     selects_type,
 )
-from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
-from zoofleet._serving.manifests.formats.choices import ChoiceError, Choices
-from zoofleet._serving.manifests.formats.columns import positions
-from zoofleet._serving.manifests.formats.embedded import passed_columns
-from zoofleet._serving.manifests.formats.members import Repeats
-from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
-from zoofleet._serving.manifests.formats.rows import to_row
-from zoofleet._serving.manifests.formats.table_rows import TableRows
-from zoofleet._serving.manifests.shards import Shards
-from zoofleet._serving.manifests.source import ManifestItem, read_parts, require_unique_ids, to_item
-from zoofleet._serving.reading.parquet_file import UnreadableError
-from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import LINK_MARK, redacted, shown, split_pattern
+from zoofleet._outputs.table_formats import UNCOMMITTED
+from zoofleet._storage.calls import progress
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler.manifests.tables import DeltaManifest, Tables

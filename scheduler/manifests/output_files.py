@@ -7,12 +7,12 @@ import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, BinaryIO, Final, cast
 
-from zoofleet._formats.done_items import DoneItems
-from zoofleet._formats.identity import Entry
-from zoofleet._formats.whole_videos import added_bytes
-from zoofleet._serving.reading.budget import JSON_COPIES, SETTING, current_budget, keep, reserve
-from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.reading.budget import JSON_COPIES, SETTING, current_budget, keep, reserve
+from zoofleet._inputs.reading.parquet_file import ParquetFile, UnreadableError
+from zoofleet._outputs.updates.done_items import DoneItems
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.whole_videos import added_bytes
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 

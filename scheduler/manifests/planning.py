@@ -14,8 +14,8 @@ from typing import Any, Final
 import grpc.aio
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.manifests.ranges import shard_of
-from zoofleet._serving.storage.calls import in_thread
+from zoofleet._inputs.ranges import shard_of
+from zoofleet._storage.calls import in_thread
 from zoofleet._wire.levels import RANGES, level_of
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import from_rpc_error

@@ -10,15 +10,15 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
-from zoofleet._formats.done_items import done_count
+from zoofleet._inputs.formats import Row, location
+from zoofleet._inputs.ranges import MAX_RANGE_BYTES, RangeReader, pack, shard_of, witness_of
+from zoofleet._inputs.reading.budget import keep
+from zoofleet._inputs.shards import shard_cursor
+from zoofleet._inputs.source import ManifestItem
 from zoofleet._media.discovery import SHARD_SUFFIXES
-from zoofleet._serving.manifests.formats import Row, location
-from zoofleet._serving.manifests.ranges import MAX_RANGE_BYTES, RangeReader, pack, shard_of, witness_of
-from zoofleet._serving.manifests.shards import shard_cursor
-from zoofleet._serving.manifests.source import ManifestItem
-from zoofleet._serving.reading.budget import keep
-from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._storage.calls import progress
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.splice import bytes_field, string_field
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader

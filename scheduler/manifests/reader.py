@@ -13,18 +13,18 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from zoofleet._formats.done_items import done_count
+from zoofleet._inputs.formats import is_list, is_listing, is_shard, is_tar
+from zoofleet._inputs.formats.choices import Choices
+from zoofleet._inputs.formats.parquet import EmbeddedImagesError
+from zoofleet._inputs.reading.budget import SETTING, Account
+from zoofleet._inputs.selection import Selection
+from zoofleet._inputs.source import ManifestItem, ShardListError, read_manifest
 from zoofleet._media.braces import expand
+from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._serving.faults import fault
-from zoofleet._serving.manifests.formats import is_list, is_listing, is_shard, is_tar
-from zoofleet._serving.manifests.formats.choices import Choices
-from zoofleet._serving.manifests.formats.parquet import EmbeddedImagesError
-from zoofleet._serving.manifests.selection import Selection
-from zoofleet._serving.manifests.source import ManifestItem, ShardListError, read_manifest
-from zoofleet._serving.reading.budget import SETTING, Account
-from zoofleet._serving.storage.calls import Call, progress
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import shown
+from zoofleet._storage.calls import Call, progress
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
 from zoofleet.errors import (
     DataLossError,
     DeadlineExceededError,

@@ -8,16 +8,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from zoofleet._formats.delta_log import has_empty_column, has_table
-from zoofleet._formats.done_items import DoneItems
-from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
-from zoofleet._formats.identity import Entry, model_name_of
-from zoofleet._formats.records import column_keys
-from zoofleet._serving.reading.guard import WITHIN_BUDGET
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.folder_files import FolderFiles
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import shown, split_pattern
+from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._outputs.delta.log import has_empty_column, has_table
+from zoofleet._outputs.records import column_keys
+from zoofleet._outputs.updates.done_items import DoneItems
+from zoofleet._outputs.updates.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
+from zoofleet._outputs.updates.identity import Entry, model_name_of
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.folder_files import FolderFiles
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown, split_pattern
 from zoofleet.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.output_files import index_of, open_output

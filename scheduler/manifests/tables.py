@@ -6,16 +6,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 
-from zoofleet._formats.delta_log import read_snapshot
-from zoofleet._formats.table_formats import DELTA_TABLE, table_format
-from zoofleet._serving.manifests.formats import is_tar
-from zoofleet._serving.manifests.formats.table_rows import TableFile
-from zoofleet._serving.reading.budget import keep
-from zoofleet._serving.reading.guard import WITHIN_BUDGET
-from zoofleet._serving.storage.calls import progress
-from zoofleet._serving.storage.folder_files import FolderFiles
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import shown
+from zoofleet._inputs.formats import is_tar
+from zoofleet._inputs.formats.table_rows import TableFile
+from zoofleet._inputs.reading.budget import keep
+from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._outputs.delta.log import read_snapshot
+from zoofleet._outputs.table_formats import DELTA_TABLE, table_format
+from zoofleet._storage.calls import progress
+from zoofleet._storage.folder_files import FolderFiles
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
 from zoofleet.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 
 

@@ -12,10 +12,10 @@ from itertools import dropwhile
 from typing import Any, Final, cast
 
 from zoofleet._catalog import ModelName
-from zoofleet._serving.manifests.formats import shortened
-from zoofleet._serving.manifests.source import ManifestItem
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.formats import shortened
+from zoofleet._inputs.source import ManifestItem
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._values.recordings import clock_warning, consecutive_warning, order_of, place
 from zoofleet._values.segment_items import CUTTING_LEVEL, failed_segment, numbered, span_of
 from zoofleet._wire.backoff import backoff

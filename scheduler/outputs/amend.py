@@ -16,12 +16,12 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.image_ids import ImageIds
-from zoofleet._formats.registry import FORMATS
-from zoofleet._serving.reading.budget import JSON_COPIES, SETTING, current_budget
-from zoofleet._serving.reading.guard import WITHIN_BUDGET
-from zoofleet._serving.reading.parquet_file import UnreadableError
+from zoofleet._inputs.reading.budget import JSON_COPIES, SETTING, current_budget
+from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._inputs.reading.parquet_file import UnreadableError
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.image_ids import ImageIds
+from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.names import job_name

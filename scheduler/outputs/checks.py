@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import require_deltalake
-from zoofleet._formats.identity import model_name_of
-from zoofleet._formats.registry import FORMATS
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import filters, split_pattern
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import require_deltalake
+from zoofleet._outputs.registry import FORMATS
+from zoofleet._outputs.updates.identity import model_name_of
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import filters, split_pattern
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import (
     AlreadyExistsError,

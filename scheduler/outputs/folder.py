@@ -9,11 +9,11 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
-from zoofleet._formats.delta_log import has_table
-from zoofleet._formats.registry import FORMATS
-from zoofleet._serving.parts import TABLE_FILES as TABLE_FILES
-from zoofleet._serving.reading.budget import JSON_COPIES, require
-from zoofleet._serving.storage.folder_files import FolderFiles
+from zoofleet._inputs.reading.budget import JSON_COPIES, require
+from zoofleet._outputs.delta.log import has_table
+from zoofleet._outputs.parts import TABLE_FILES as TABLE_FILES
+from zoofleet._outputs.registry import FORMATS
+from zoofleet._storage.folder_files import FolderFiles
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AlreadyExistsError,

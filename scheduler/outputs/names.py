@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from zoofleet._formats.identity import ITEM_DIGITS, covers_content, hashed, item_key
+from zoofleet._outputs.updates.identity import ITEM_DIGITS, covers_content, hashed, item_key
 from zoofleet.scheduler.outputs.folder import TABLE_FILES
 from zoofleet.v1 import vision_pb2
 

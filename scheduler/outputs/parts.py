@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.registry import FORMATS
-from zoofleet._serving.parts import File as File
-from zoofleet._serving.parts import Row, in_parallel, read_stored, with_files
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.parts import File as File
+from zoofleet._outputs.parts import Row, in_parallel, read_stored, with_files
+from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet.scheduler.outputs.videos import read_frames
 from zoofleet.scheduler.store.versions import OUTPUT_FORMAT

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
-from zoofleet._formats.delta_log import DataFile
-from zoofleet._formats.registry import FORMATS
-from zoofleet._serving.range_parts import encode_range_part
+from zoofleet._outputs.delta.log import DataFile
+from zoofleet._outputs.range_parts import encode_range_part
+from zoofleet._outputs.registry import FORMATS
 from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.queue.records import JobRecord

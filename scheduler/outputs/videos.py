@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from zoofleet._formats.records import frame_rows, harmless_name
-from zoofleet._serving.parts import BREATH
+from zoofleet._outputs.parts import BREATH
+from zoofleet._outputs.records import frame_rows, harmless_name
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Result
 from zoofleet._values.video import FrameResults

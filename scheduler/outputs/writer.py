@@ -11,14 +11,14 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import require_deltalake
-from zoofleet._formats.done_items import done_count
-from zoofleet._formats.image_ids import ENTRY_KEY, ImageIds
+from zoofleet._inputs.reading.budget import Account
 from zoofleet._media.discovery import FileKind
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import require_deltalake
+from zoofleet._outputs.image_ids import ENTRY_KEY, ImageIds
+from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._serving.faults import fault
-from zoofleet._serving.reading.budget import Account
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (

@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import unquote
 
-from zoofleet._serving.storage.disk_space import check_reserve
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.disk_space import check_reserve
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import (
     AbortedError,
     DataLossError,

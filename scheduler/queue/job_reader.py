@@ -7,8 +7,8 @@ import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from zoofleet._serving.manifests.ranges import unpack_results
-from zoofleet._serving.staged import status_result
+from zoofleet._inputs.ranges import unpack_results
+from zoofleet._inputs.staged import status_result
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import CancelledError, DataLossError, FailedPreconditionError, JobNotFoundError, NotFoundError

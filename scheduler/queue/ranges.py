@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from zoofleet._formats.done_items import DONE_REASONS, done_count
-from zoofleet._serving.manifests.ranges import unpack_results
+from zoofleet._inputs.ranges import unpack_results
+from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import AbortedError, JobNotFoundError, LeaseLostError, ZoofleetError

@@ -11,7 +11,7 @@ from enum import StrEnum
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import code_pb2, status_pb2
 
-from zoofleet._serving.staged import StagedItem as StagedItem
+from zoofleet._inputs.staged import StagedItem as StagedItem
 from zoofleet._wire.names import job_name
 from zoofleet.scheduler.queue.output_state import OutputRecord
 from zoofleet.scheduler.queue.range_state import RangeState

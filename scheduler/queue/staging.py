@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from zoofleet._serving.parts import TABLE_FILES, File, in_parallel
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.parts import TABLE_FILES, File, in_parallel
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import DataLossError, NotFoundError
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from zoofleet._inputs.reading.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
 from zoofleet._serving.host_memory import host_memory
-from zoofleet._serving.reading.budget import MAX_BUDGET, Account, MemoryBudget, shared_budget
-from zoofleet._serving.storage.calls import in_thread
+from zoofleet._storage.calls import in_thread
 from zoofleet.scheduler.config import SchedulerConfig
 
 _T = TypeVar("_T")

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from redis.exceptions import MovedError, NoScriptError, RedisClusterException, ResponseError, TryAgainError
 
-from zoofleet._serving.storage.disk_space import is_full
+from zoofleet._storage.disk_space import is_full
 from zoofleet.errors import UnavailableError, ZoofleetError
 from zoofleet.scheduler.store import keys, scripts
 from zoofleet.scheduler.store.client import MAX_CONNECTIONS, Cancellable, connect, disconnect, greeting

@@ -14,12 +14,12 @@ from datetime import UTC, datetime
 from itertools import chain
 from typing import Any, Final
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.records import attachment_of, stream_rows
-from zoofleet._formats.registry import FORMATS
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.parts import BREATH, in_parallel
+from zoofleet._outputs.records import attachment_of, stream_rows
+from zoofleet._outputs.registry import FORMATS
 from zoofleet._serving.faults import fault
-from zoofleet._serving.parts import BREATH, in_parallel
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._values.stream_records import StreamRecord
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.status import to_status

@@ -10,7 +10,7 @@ from typing import Final
 
 from google.rpc import status_pb2
 
-from zoofleet._serving.storage.uris import redacted
+from zoofleet._storage.uris import redacted
 from zoofleet._wire.names import worker_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import SourceUnavailableError, ZoofleetError

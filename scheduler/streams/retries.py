@@ -7,7 +7,7 @@ from collections.abc import Collection
 from http import HTTPStatus
 from typing import Final
 
-from zoofleet._serving.storage.camera_logins import refusal_status
+from zoofleet._storage.camera_logins import refusal_status
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import (
     InvalidMediaError,

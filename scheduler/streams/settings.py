@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from google.protobuf.duration_pb2 import Duration
 
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import redacted, shown
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import redacted, shown
 from zoofleet._wire import kinds
 from zoofleet._wire.fingerprints import checked_fingerprint
 from zoofleet._wire.levels import check_known

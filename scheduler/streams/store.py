@@ -11,7 +11,7 @@ from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from zoofleet._serving.storage.camera_logins import refusal_status
+from zoofleet._storage.camera_logins import refusal_status
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.levels import level_of
 from zoofleet._wire.names import stream_name

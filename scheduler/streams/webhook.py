@@ -19,8 +19,8 @@ from typing import Final
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._values.counts import CountEvent
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.status import to_status

@@ -19,8 +19,8 @@ import numpy as np
 from zoofleet._client.client import Client
 from zoofleet._client.items import Item
 from zoofleet._evaluate.coco import find_images, read_coco
-from zoofleet._formats.records import record_of
 from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.records import record_of
 from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._values.results import Detections
 from zoofleet._values.tasks import Task

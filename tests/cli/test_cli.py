@@ -23,9 +23,9 @@ from zoofleet._cli import _commands
 from zoofleet._cli.options import to_uri
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._client.items import item_ids
-from zoofleet._formats.records import record_of
 from zoofleet._media.rle import encode
 from zoofleet._media.sources import read_error
+from zoofleet._outputs.records import record_of
 from zoofleet._values.results import Flow, Result, Segmentation
 from zoofleet._wire.status import to_status
 from zoofleet.errors import DeadlineExceededError, InvalidMediaError, MediaPermissionError

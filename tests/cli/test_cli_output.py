@@ -6,18 +6,18 @@ import json
 import pytest
 from rich.console import Console
 
+from zoofleet._cli import console
 from zoofleet._cli.console import escape, printable
-from zoofleet._cli.results import result_file
-from zoofleet._cli.results.merged_results import FileNames
-from zoofleet._cli.results.result_file import ResultFile
-from zoofleet._formats.json_lines import json_line
+from zoofleet._outputs.json_lines import json_line
+from zoofleet._outputs.updates.merged_results import FileNames
+from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet.errors import FailedPreconditionError
 
 
 @pytest.fixture
 def notices(monkeypatch):
     text = io.StringIO()
-    monkeypatch.setattr(result_file, "stderr", lambda: Console(file=text))
+    monkeypatch.setattr(console, "stderr", lambda: Console(file=text))
     return text
 
 
@@ -49,9 +49,9 @@ def test_a_failed_start_changes_nothing_and_replacing_is_announced(tmp_path, not
     ResultFile(path).close()
     assert not path.exists()
     path.write_text("earlier\n")
-    ResultFile(path).close()
+    ResultFile(path, notify=console.notice).close()
     assert (path.read_text(), notices.getvalue()) == ("earlier\n", "")
-    with ResultFile(path) as file:
+    with ResultFile(path, notify=console.notice) as file:
         file.write({"run": 2})
     assert path.read_text() == '{"run":2}\n'
     assert "Replacing the earlier results" in notices.getvalue()
@@ -60,7 +60,7 @@ def test_a_failed_start_changes_nothing_and_replacing_is_announced(tmp_path, not
 def test_appended_records_start_on_a_new_line_and_are_flushed(tmp_path, notices):
     path = tmp_path / "camera.jsonl"
     path.write_text('{"frame":0}\n{"fra')
-    with ResultFile(path, append=True) as file:
+    with ResultFile(path, append=True, notify=console.notice) as file:
         file.write({"frame": 0})
         assert path.read_text() == '{"frame":0}\n{"fra\n{"frame":0}\n'
     assert "Appending to" in notices.getvalue()

@@ -33,7 +33,7 @@ def guarded(name, globals=None, *rest, **more):
     assert not (importer.startswith("zoofleet") and name in {POSIX_MODULES}), f"{{importer}} imports {{name}}"
     return original(name, globals, *rest, **more)
 builtins.__import__ = guarded
-for name in ("_cli", "_client", "_bench", "_evaluate", "_serving.manifests.formats"):
+for name in ("_cli", "_client", "_bench", "_evaluate", "_inputs.formats"):
     package = importlib.import_module("zoofleet." + name)
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
         importlib.import_module(module.name)

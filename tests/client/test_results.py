@@ -12,8 +12,8 @@ from PIL import ExifTags, Image
 from tests.support.client.outcomes import OUTCOMES, detections
 
 from zoofleet import Classification, Detections, Result
-from zoofleet._formats.records import record_of
 from zoofleet._media.rle import encode
+from zoofleet._outputs.records import record_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, InvalidMediaError, MediaNotFoundError
 
 

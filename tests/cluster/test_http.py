@@ -19,7 +19,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import block_until
 
 from zoofleet import Classify, Client, OnnxRecipe
-from zoofleet._formats.records import record_of
+from zoofleet._outputs.records import record_of
 from zoofleet.models import get_model
 
 MODEL = "mobilenet_v3_small@random"

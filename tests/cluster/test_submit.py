@@ -15,8 +15,8 @@ from tests.support.cluster import Cluster
 from tests.support.forked import PYTHON
 
 from zoofleet import Client, read_output
-from zoofleet._cli.results.result_file import ResultFile
 from zoofleet._local.redis_server import RedisServer
+from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet.errors import ItemTooLargeError
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from tests.support.docs import programs
 from tests.support.s3 import s3
 
 from zoofleet import read_output
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 
 __all__ = ["s3"]  # a fixture
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

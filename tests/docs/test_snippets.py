@@ -14,8 +14,8 @@ import yaml
 from tests.support.docs import NOT_RUN, ROOT, anchor, parse, programs, read, snippets
 
 from zoofleet import _cli
-from zoofleet._serving.manifests.formats import read_rows
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.formats import read_rows
+from zoofleet._storage.storage import Storage
 
 PAGES: Final = ["README.md", *sorted(f"docs/{path.name}" for path in ROOT.glob("docs/*.md"))]
 

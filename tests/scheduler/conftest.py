@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.scheduler import queue_steps
-from tests.support.scheduler.cluster import SHORT_TIMEOUTS, Cluster
+from tests.support.scheduler.fixtures import cluster, short_timeouts
 from tests.support.scheduler.queue_steps import LIMITS
 from tests.support.scheduler.timed_store import TimedStore
 
@@ -17,19 +17,7 @@ from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.store.store import Store
 
-
-@pytest.fixture
-async def cluster(redis_server: RedisServer, tmp_path: Path) -> AsyncIterator[Cluster]:
-    """Redis, with no scheduler yet."""
-    cluster = Cluster(redis_server, tmp_path)
-    yield cluster
-    await cluster.close()
-
-
-@pytest.fixture
-def short_timeouts(cluster: Cluster) -> None:
-    """Let leases, heartbeats and Redis commands time out after about a second."""
-    cluster.config = replace(cluster.config, **SHORT_TIMEOUTS)
+__all__ = ["cluster", "short_timeouts"]
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 from benchmarks.harness.slow_server import s3_environment
 from moto.server import ThreadedMotoServer
 
-from zoofleet._serving.storage import object_files
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage import object_files
+from zoofleet._storage.storage import Storage
 
 SECRET = "wJalrXUtnFEMIK7MDENGbPxRfiCYEXAMPLEKEY"
 

@@ -22,9 +22,9 @@ from tests.support.worker.videos import decoded
 
 import zoofleet
 from zoofleet import _launcher
+from zoofleet._inputs.reading import parquet_file
 from zoofleet._local.program import Program
 from zoofleet._media.image.images import decode_image
-from zoofleet._serving.reading import parquet_file
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.ffmpeg import forkserver
 from zoofleet.worker.plans.search_client import SearchProcesses

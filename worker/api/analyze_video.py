@@ -19,8 +19,8 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 
 from zoofleet._media.image.reduction import original_size
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import shown
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
 from zoofleet._tracking.checkpoints import places_in
 from zoofleet._wire import kinds
 from zoofleet._wire.fingerprints import checked_fingerprint

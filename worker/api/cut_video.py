@@ -14,8 +14,8 @@ from concurrent.futures import Executor, Future
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, BinaryIO, Final
 
-from zoofleet._serving.storage.calls import Call
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import Call
+from zoofleet._storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, segment_item, set_source, span_of
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import InternalError, InvalidArgumentError, UnavailableError, ZoofleetError

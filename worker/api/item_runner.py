@@ -12,8 +12,8 @@ from typing import Final
 from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.tracing import is_traced, trace_of

@@ -12,14 +12,14 @@ from typing import Any, Final, TypeVar
 
 import grpc.aio
 
+from zoofleet._inputs.ranges import RangeItem, RangeReader, pack_by_shard, pack_results
+from zoofleet._inputs.reading.budget import MAX_BUDGET, Account, shared_budget
+from zoofleet._inputs.retries import is_throttled, retry_after
+from zoofleet._inputs.staged import label_result, short_status, status_result
+from zoofleet._outputs.range_parts import encode_range_part
 from zoofleet._serving.host_memory import host_memory
-from zoofleet._serving.manifests.ranges import RangeItem, RangeReader, pack_by_shard, pack_results
-from zoofleet._serving.range_parts import encode_range_part
-from zoofleet._serving.reading.budget import MAX_BUDGET, Account, shared_budget
-from zoofleet._serving.retries import is_throttled, retry_after
-from zoofleet._serving.staged import label_result, short_status, status_result
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import split
 from zoofleet._wire.sources import task_digest

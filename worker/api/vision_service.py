@@ -15,7 +15,7 @@ import grpc.aio
 from zoofleet._serving.auth.access import current_caller
 from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.handlers import aborting, check_first
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.parts import cut

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from zoofleet._serving.storage.connections import PORTS
-from zoofleet._serving.storage.hosts import Hosts
-from zoofleet._serving.storage.schemes import LIVE_PORTS, TENANT, is_uri_prefix
-from zoofleet._serving.storage.uris import shown, split
+from zoofleet._storage.connections import PORTS
+from zoofleet._storage.hosts import Hosts
+from zoofleet._storage.schemes import LIVE_PORTS, TENANT, is_uri_prefix
+from zoofleet._storage.uris import shown, split
 from zoofleet.errors import FailedPreconditionError, PermissionDeniedError
 
 __all__ = ["with_login"]

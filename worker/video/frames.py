@@ -18,7 +18,7 @@ from typing import Any, Final
 from PIL import Image
 
 from zoofleet._media.image.reduction import original_size
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.config import WorkerConfig

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.camera_logins import refusal_status
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.camera_logins import refusal_status
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet.errors import SourceUnavailableError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2

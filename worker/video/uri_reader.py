@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from typing import BinaryIO, cast
 
-from zoofleet._serving.storage.calls import in_thread
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import ResourceExhaustedError
 

@@ -18,7 +18,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Scope, Send
 
 from zoofleet._catalog import RANDOM, ModelName, builders
-from zoofleet._formats.records import attachment_of, record_of
+from zoofleet._outputs.records import attachment_of, record_of
 from zoofleet._serving.auth.access import Access, current_caller
 from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.faults import fault

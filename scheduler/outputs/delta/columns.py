@@ -9,11 +9,11 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import compute as pc
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import JOB, KEY, DataFile, Snapshot
-from zoofleet._formats.guard import Charge
-from zoofleet._formats.identity import ITEM_DIGITS, hashed, item_key, model_name_of, without_columns
-from zoofleet._formats.records import column_keys
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import JOB, KEY, DataFile, Snapshot
+from zoofleet._outputs.guard import Charge
+from zoofleet._outputs.records import column_keys
+from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, item_key, model_name_of, without_columns
 from zoofleet._values.columns import values_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.outputs.delta.rows import Mask, keys_in, mask_of, name_keys, of_models, with_column

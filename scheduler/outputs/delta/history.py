@@ -9,9 +9,9 @@ from typing import Final
 
 import pyarrow as pa
 
-from zoofleet._formats.delta_log import DataFile, Snapshot
-from zoofleet._formats.precedence import is_newer
 from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.delta.log import DataFile, Snapshot
+from zoofleet._outputs.updates.precedence import is_newer
 from zoofleet._wire.names import job_name
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.outputs.delta.table import Table

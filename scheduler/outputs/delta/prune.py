@@ -9,11 +9,11 @@ from urllib.parse import unquote
 import numpy as np
 from pyarrow import compute as pc
 
-from zoofleet._formats.delta_log import JOB, MANIFEST, Snapshot
-from zoofleet._formats.identity import ITEM_DIGITS, hashed, model_name_of
-from zoofleet._serving.data_files import KEY_COLUMNS
-from zoofleet._serving.storage.storage import Storage
-from zoofleet._serving.storage.uris import filters, split_pattern
+from zoofleet._outputs.delta.data_files import KEY_COLUMNS
+from zoofleet._outputs.delta.log import JOB, MANIFEST, Snapshot
+from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, model_name_of
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import filters, split_pattern
 from zoofleet._wire.sources import folder_uri, uri_name
 from zoofleet.errors import NotFoundError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import item_parts, keys_in, mask_of, of_models

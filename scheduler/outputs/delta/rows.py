@@ -10,9 +10,9 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute as pc
 
-from zoofleet._formats.delta_log import KEY, check_keys
-from zoofleet._formats.identity import ITEM_DIGITS, hashed
-from zoofleet._serving.data_files import MODEL_DIGITS, model_part
+from zoofleet._outputs.delta.data_files import MODEL_DIGITS, model_part
+from zoofleet._outputs.delta.log import KEY, check_keys
+from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed
 
 Mask = NDArray[np.bool_]
 

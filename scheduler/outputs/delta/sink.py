@@ -11,14 +11,14 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import compute as pc
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import JOB, KEY, MANIFEST, DataFile, Snapshot
-from zoofleet._formats.identity import ENTRY_KEYS, Entry, model_name_of
-from zoofleet._formats.precedence import conclusive_rows, keeps_stored, kept_notice
-from zoofleet._serving.data_files import KEY_COLUMNS, key_of, model_part, table_batches
-from zoofleet._serving.parts import in_parallel, with_files
-from zoofleet._serving.reading.guard import WITHIN_BUDGET
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.data_files import KEY_COLUMNS, key_of, model_part, table_batches
+from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, DataFile, Snapshot
+from zoofleet._outputs.parts import in_parallel, with_files
+from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, model_name_of
+from zoofleet._outputs.updates.precedence import conclusive_rows, keeps_stored, kept_notice
+from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
 from zoofleet._wire.sources import uri_name

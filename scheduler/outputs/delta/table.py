@@ -12,8 +12,10 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import (
+from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.data_files import KEY_COLUMNS, encode_data_file, table_schema
+from zoofleet._outputs.delta.log import (
     JOB,
     KEY,
     MANIFEST,
@@ -24,10 +26,8 @@ from zoofleet._formats.delta_log import (
     has_table,
     read_snapshot,
 )
-from zoofleet._formats.identity import ENTRY_KEYS
-from zoofleet._formats.records import column_keys
-from zoofleet._serving.data_files import KEY_COLUMNS, encode_data_file, table_schema
-from zoofleet._serving.reading.guard import WITHIN_BUDGET
+from zoofleet._outputs.records import column_keys
+from zoofleet._outputs.updates.identity import ENTRY_KEYS
 from zoofleet.errors import AbortedError, AlreadyExistsError, ZoofleetError
 from zoofleet.scheduler.outputs.delta.rows import Mask
 from zoofleet.scheduler.outputs.folder import Folder

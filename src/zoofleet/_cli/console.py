@@ -183,6 +183,11 @@ def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
     return result
 
 
+def notice(text: str) -> None:
+    """Print a highlighted message on standard error."""
+    stderr().print(escape(text), style="yellow", soft_wrap=True)
+
+
 def warn(text: str) -> None:
     """Print a warning on standard error."""
-    stderr().print(escape(f"warning: {text}"), style="yellow", soft_wrap=True)
+    notice(f"warning: {text}")

@@ -22,10 +22,10 @@ from zoofleet._cli.options import is_uri
 from zoofleet._cli.results.video_jobs import names_videos
 from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
-from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.braces import has_braces
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._media.sources import unreadable
+from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._portable import file_uri
 
 _LISTS: Final = frozenset({".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt", ".gz", ".tar", ".tgz"})

@@ -102,8 +102,8 @@ def results(
     """
     from zoofleet._cli.results.collect import collect, collect_videos
     from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
-    from zoofleet._formats.json_lines import json_line
-    from zoofleet._formats.records import frame_record, record_of
+    from zoofleet._outputs.json_lines import json_line
+    from zoofleet._outputs.records import frame_record, record_of
 
     with connect(address) as client:
         job = client.get_job(name)

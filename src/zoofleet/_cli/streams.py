@@ -250,8 +250,8 @@ def watch(
     address: shared.Address = DEFAULT_ADDRESS,
 ) -> None:
     """Print a camera's results, events and outages as they arrive."""
-    from zoofleet._formats.json_lines import json_line
-    from zoofleet._formats.records import stream_rows
+    from zoofleet._outputs.json_lines import json_line
+    from zoofleet._outputs.records import stream_rows
 
     with connect(address) as client:
         only_new = follow and not from_start

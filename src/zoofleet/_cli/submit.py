@@ -213,9 +213,9 @@ def submit(
     from zoofleet._cli.inputs import are_clips, choose
     from zoofleet._cli.results.copies import can_write
     from zoofleet._cli.results.destination import Destination
-    from zoofleet._cli.results.merged_results import is_among
     from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
     from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
+    from zoofleet._outputs.updates.merged_results import is_among
 
     if prune_all and not manifest:
         raise typer.BadParameter("--prune-all needs --manifest")

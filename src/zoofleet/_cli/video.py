@@ -77,7 +77,7 @@ def video(
     camera already uses NAME, the host, path and a hash are used instead.
     """
     from zoofleet._cli.results.video_results import open_results
-    from zoofleet._formats.records import frame_record
+    from zoofleet._outputs.records import frame_record
 
     video, names = _opened(source)
     live = live or source.lower().startswith(("rtsp://", "rtsps://"))

@@ -219,7 +219,7 @@ def export(
     ],
 ) -> None:
     """Export a model to ONNX, with its library's answers for 'models add' to verify. Needs that library and torch."""
-    from zoofleet._export import export_model
+    from zoofleet._model_files.export import export_model
 
     builder = export_model(source, folder)
     command = f"zoofleet models add {builder}@NAME {shlex.quote(str(folder))}"

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, overload
 
-from zoofleet._formats.delta_copy import Lister, Opener
+from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._portable import path_of, slashed
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 
@@ -52,7 +52,7 @@ def read_output(
         raise FailedPreconditionError("pandas is not installed: run pip install pandas")
     if isinstance(columns, str) or (columns is not None and not columns):
         raise InvalidArgumentError(f"columns is {columns!r}; accepted: a list of one or more names, or None")
-    from zoofleet._formats.output_tables import OutputReader
+    from zoofleet._outputs.output_tables import OutputReader
 
     location = path_of(os.fspath(uri))
     files, location = _in_bucket if "://" in location else _on_disk, location.rstrip("/") or "/"
@@ -99,7 +99,7 @@ def _on_disk(location: str) -> tuple[Opener, Lister]:
 
 def _in_bucket(folder: str) -> tuple[Opener, Lister]:
     try:
-        from zoofleet._serving.storage.storage import Storage
+        from zoofleet._storage.storage import Storage
     except ImportError as error:
         raise FailedPreconditionError(
             f"{error.name} is not installed: run pip install '.[s3]', '.[gcs]' or '.[azure]' in a clone"

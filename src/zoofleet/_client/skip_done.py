@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
 
-from zoofleet._formats.done_items import DONE_REASONS, DoneItems
-from zoofleet._formats.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
-from zoofleet._formats.identity import Entry
-from zoofleet._formats.json_lines import entries_of
-from zoofleet._formats.whole_videos import WholeVideos
+from zoofleet._outputs.json_lines import entries_of
+from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
+from zoofleet._outputs.updates.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.whole_videos import WholeVideos
 from zoofleet._portable import slashed
 from zoofleet._wire.sources import Identity, LocalSources
 from zoofleet.errors import InvalidArgumentError, NotFoundError

@@ -12,8 +12,8 @@ from typing import BinaryIO
 from zoofleet._catalog import ModelName
 from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
-from zoofleet._formats.identity import needs_by_source
 from zoofleet._media.sources import read_error
+from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._values.recordings import clock_warning, consecutive_warning, describe, order_of, place
 from zoofleet._values.segment_items import failed_segment, numbered, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo

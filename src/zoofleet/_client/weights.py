@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeAlias
 
 from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
-from zoofleet._client.checkpoints import fetch_checkpoint
 from zoofleet._client.connection import Connection
 from zoofleet._client.items import MediaSource, item_to_proto
-from zoofleet._client.label_files import Categories, Labels, read_labels
-from zoofleet._client.model_files import add_command, identify
-from zoofleet._client.onnx_models import Description, fetch_onnx
 from zoofleet._client.retry import Backoff
 from zoofleet._media.discovery import FileKind, discover
+from zoofleet._model_files.checkpoints import fetch_checkpoint
+from zoofleet._model_files.identify import add_command, identify
+from zoofleet._model_files.label_files import Categories, Labels, read_labels
+from zoofleet._model_files.onnx_models import Description, fetch_onnx
 from zoofleet._values.weights import (
     CustomWeights,
     OnnxRecipe,
@@ -90,7 +90,7 @@ class WeightsCalls(Connection):
             InvalidArgumentError: the files do not say how to run the model. Nothing was uploaded.
             FailedPreconditionError: the model must be exported, and its library is not installed.
         """
-        from zoofleet._export import export_model
+        from zoofleet._model_files.export import export_model
 
         location, report = os.fspath(source), on_progress or (lambda *_: None)
         with tempfile.TemporaryDirectory(prefix="zoofleet-") as temporary:

@@ -13,13 +13,13 @@ from typing import Final
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.spec import spec_of
-from zoofleet._client.label_files import read_labels
 from zoofleet._evaluate.average_precision import keypoints_of
 from zoofleet._evaluate.coco import CocoCategory, CocoFile, read_coco, without_keypoints
 from zoofleet._evaluate.files import files_with, listed, read_text
 from zoofleet._evaluate.matching import ClassOrder, categories_of, finder, matched, normalized, object_labels
 from zoofleet._evaluate.voc import read_voc
 from zoofleet._evaluate.yolo import name_files, read_yolo
+from zoofleet._model_files.label_files import read_labels
 from zoofleet.errors import InvalidArgumentError
 
 ACCEPTED: Final = "a COCO JSON file, or a folder of YOLO or Pascal VOC files"

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 from zoofleet._evaluate.details import Media, Shard, ShardImage
 from zoofleet._evaluate.files import listed
 from zoofleet._evaluate.splits import SPLIT_NAME, choose
-from zoofleet._formats.table_formats import UNCOMMITTED, table_format
 from zoofleet._media.braces import expand, has_braces
 from zoofleet._media.discovery import TAR_SUFFIXES, FileKind, describe, discover, kind_of
+from zoofleet._outputs.table_formats import UNCOMMITTED, table_format
 from zoofleet._portable import slashed
 from zoofleet.errors import InvalidArgumentError, InvalidMediaError, ZoofleetError
 from zoofleet.v1 import jobs_pb2, vision_pb2
 
 if TYPE_CHECKING:
-    from zoofleet._serving.manifests.formats.members import Member
+    from zoofleet._inputs.formats.members import Member
 
 _MAX_BYTES: Final = 1 << 28
 _LABEL_NAMES: Final = ("label", "labels", "cls", "class", "class_name", "class_id", "target", "category")
@@ -123,8 +123,8 @@ def _is_tar(path: Path) -> bool:
 
 def _label_column(path: Path, chosen: str | None) -> tuple[str, Sequence[str]]:
     """Return a shard's label column, and the class names that Hugging Face's metadata gives it."""
-    from zoofleet._serving.manifests.formats.choices import position_of
-    from zoofleet._serving.reading.parquet_file import ParquetFile, UnreadableError
+    from zoofleet._inputs.formats.choices import position_of
+    from zoofleet._inputs.reading.parquet_file import ParquetFile, UnreadableError
 
     if _is_tar(path):
         return chosen or "cls", ()
@@ -168,9 +168,9 @@ def _class_of(value: object, names: Sequence[str], where: str) -> str | None:
 
 
 def _members(shard: Shard, start: int, column: str = "", notes: list[str] | None = None) -> Iterator[Member]:
-    from zoofleet._serving.manifests.formats.choices import Choices
-    from zoofleet._serving.manifests.formats.embedded import read_embedded
-    from zoofleet._serving.manifests.formats.tar import read_tar
+    from zoofleet._inputs.formats.choices import Choices
+    from zoofleet._inputs.formats.embedded import read_embedded
+    from zoofleet._inputs.formats.tar import read_tar
 
     job = jobs_pb2.Job(
         tasks=[vision_pb2.Task(classify_clip=vision_pb2.ClassifyClipOptions())] if shard.has_clips else [],

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from zoofleet._client.label_files import parse_yaml
 from zoofleet._evaluate.files import files_with, listed, locate, read_text
 from zoofleet._evaluate.metrics import Sample
 from zoofleet._media.sources import IMAGE_SUFFIXES
+from zoofleet._model_files.label_files import parse_yaml
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
 

@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from zoofleet import _launcher
 from zoofleet._local import child, conda_forge
-from zoofleet._serving.storage.disk_space import is_full
+from zoofleet._storage.disk_space import is_full
 from zoofleet.errors import UnavailableError
 
 _PACKAGE: Final = "redis-server=8"

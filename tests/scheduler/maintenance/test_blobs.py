@@ -20,7 +20,7 @@ from tests.support.scheduler.fake_worker import label
 from tests.support.scheduler.queue_steps import stored_bytes
 from tests.support.waiting import further_calls, until
 
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.dispatcher import Dispatcher

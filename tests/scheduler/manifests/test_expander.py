@@ -25,9 +25,9 @@ from tests.support.scheduler.queue_steps import MODEL, left_over, stored_bytes
 from tests.support.waiting import further_calls, until
 
 from zoofleet import AsyncClient, Classify, Client, Job, JobState, Manifest
+from zoofleet._inputs.source import ManifestItem, read_manifest
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._serving.manifests.source import ManifestItem, read_manifest
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.status import from_status
 from zoofleet.errors import (
     DataLossError,

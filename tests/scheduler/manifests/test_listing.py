@@ -12,7 +12,7 @@ from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, ClassifyClip, EstimateFlow, JobState, Manifest
 from zoofleet._media.discovery import FileKind, discover
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing

@@ -14,9 +14,9 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from zoofleet._serving.manifests import source as manifest
-from zoofleet._serving.manifests.source import ManifestItem, read_manifest
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs import source as manifest
+from zoofleet._inputs.source import ManifestItem, read_manifest
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import (
     InvalidArgumentError,
     NotFoundError,

@@ -10,7 +10,7 @@ from tests.support.scheduler.shards import embedded, parquet_of, rest_of, spec_o
 
 from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, OutputFormat
 from zoofleet._client.skip_done import read_done
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.kinds import resolve
 from zoofleet._wire.sources import task_digest, uri_name
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError, PermissionDeniedError

@@ -17,9 +17,9 @@ from tests.support.scheduler.tables import answers_in, answers_to, listing, run,
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, Item, JobState, Manifest, Output, Task, errors, read_output
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import read_entries
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import read_entries
+from zoofleet._storage.storage import Storage
 from zoofleet.scheduler.outputs.checks import check_output
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import Folder

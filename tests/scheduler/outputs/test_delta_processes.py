@@ -19,9 +19,9 @@ from tests.support.scheduler.tables import answers_in, answers_to, run, table_at
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Item, Task, read_output
-from zoofleet._formats.base import Layout
-from zoofleet._serving.data_files import key_of
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.data_files import key_of
+from zoofleet._storage.storage import Storage
 from zoofleet.scheduler.outputs.delta.table import Table
 from zoofleet.scheduler.outputs.folder import Folder
 

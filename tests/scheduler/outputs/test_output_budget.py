@@ -10,12 +10,12 @@ import pytest
 from deltalake import DeltaTable
 from pyarrow import parquet
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.delta_log import read_snapshot
-from zoofleet._formats.earlier_outputs import read_output
-from zoofleet._serving.reading.budget import Account, MemoryBudget
-from zoofleet._serving.reading.guard import WITHIN_BUDGET
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.reading.budget import Account, MemoryBudget
+from zoofleet._inputs.reading.guard import WITHIN_BUDGET
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import read_snapshot
+from zoofleet._outputs.updates.earlier_outputs import read_output
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError
 from zoofleet.scheduler.manifests.output_files import open_output
 from zoofleet.scheduler.outputs.amend import _parquet_without

@@ -21,11 +21,11 @@ from tests.support.scheduler import queue_steps
 from tests.support.scheduler.cluster import Cluster
 from tests.support.waiting import until
 
-from zoofleet._formats.base import Layout
-from zoofleet._formats.image_ids import ImageIds
-from zoofleet._formats.registry import FORMATS
 from zoofleet._media.flows import decode_flo
 from zoofleet._media.rle import encode
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.image_ids import ImageIds
+from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
 from zoofleet._wire.levels import level_of

@@ -24,7 +24,7 @@ from tests.support.waiting import until
 
 import zoofleet
 from zoofleet import AsyncClient, Task, errors
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.status import from_status
 from zoofleet.scheduler.queue.output_state import Ending, Progress

@@ -21,8 +21,8 @@ from tests.support.scheduler.queue_steps import (
 from tests.support.scheduler.timed_store import TimedStore
 
 from zoofleet import errors
-from zoofleet._serving.retries import retry_after
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._inputs.retries import retry_after
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.status import error_result, from_status
 from zoofleet.errors import InvalidArgumentError, LeaseLostError, ZoofleetError
 from zoofleet.scheduler import SchedulerConfig

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet.errors import FailedPreconditionError, UnavailableError
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import Folder

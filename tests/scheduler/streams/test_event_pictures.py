@@ -14,9 +14,9 @@ from tests.support.client.cli import zoofleet
 from tests.support.scheduler.recorded_streams import MODEL, SOURCE, TASK, Scene, add
 
 from zoofleet import AsyncClient, CountEvent, Detect, OutputFormat, StreamPictures, StreamRecord, VideoTask, Zone
-from zoofleet._formats.base import Layout
-from zoofleet._formats.records import stream_rows
-from zoofleet._formats.registry import FORMATS
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.records import stream_rows
+from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.tracking import TrackedTask
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, LeaseLostError, NotFoundError
 from zoofleet.scheduler.streams import picture_format

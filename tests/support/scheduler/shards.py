@@ -10,7 +10,7 @@ from pyarrow import parquet
 from tests.support.scheduler.queue_steps import MODEL
 
 from zoofleet import Classify
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._values.columns import Column
 from zoofleet.scheduler import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader, digest

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zoofleet._serving.storage.local_files import LocalFiles
+from zoofleet._storage.local_files import LocalFiles
 from zoofleet.scheduler import SchedulerConfig, serve
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.outputs.folder import Folder

@@ -17,7 +17,7 @@ from tests.support.scheduler.shards import tar_of
 from tests.support.waiting import block_until
 
 from zoofleet import Classify, Client, JobMode, JobState, Manifest, Output, OutputFormat, read_output
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.names import parse_job_name
 from zoofleet.scheduler.store import keys
 

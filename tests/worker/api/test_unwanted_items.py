@@ -19,7 +19,7 @@ from tests.support.worker.calls import item, png, run
 
 from zoofleet import AsyncClient, Classify, Item, Task, errors
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.traffic import name_metadata
 from zoofleet.scheduler import Scheduler, SchedulerConfig

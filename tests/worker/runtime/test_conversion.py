@@ -19,8 +19,8 @@ from safetensors.torch import load_file, save_file
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
-from zoofleet._client.checkpoints import fetch_checkpoint
-from zoofleet._client.label_files import read_labels
+from zoofleet._model_files.checkpoints import fetch_checkpoint
+from zoofleet._model_files.label_files import read_labels
 from zoofleet._values.weights import checked_spec, preprocessing_to_proto
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, NotFoundError

@@ -33,9 +33,9 @@ from zoofleet import (
     ZoneCount,
 )
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._formats.base import Layout
-from zoofleet._formats.parquet import Parquet
-from zoofleet._formats.records import record_of
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.parquet import Parquet
+from zoofleet._outputs.records import record_of
 from zoofleet._tracking.checkpoints import places_in
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.tracking import TrackedTask

@@ -21,7 +21,7 @@ from tests.support.worker.videos import decoders
 
 from zoofleet import Classify
 from zoofleet._client.video_segments import video_tasks
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._values.segment_items import span_of
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.status import from_status

@@ -11,7 +11,7 @@ from tests.support.drawn_cameras import PASSWORD, USER, MjpegCamera
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, Uri
-from zoofleet._serving.storage.mjpeg import split_jpegs
+from zoofleet._storage.mjpeg import split_jpegs
 from zoofleet.errors import FailedPreconditionError, InvalidMediaError, PermissionDeniedError, SourceUnavailableError
 from zoofleet.worker import Worker, WorkerConfig
 from zoofleet.worker.video.camera_secrets import with_login

@@ -12,8 +12,8 @@ from tests.support.worker.calls import analyze, run_segments
 
 from zoofleet import Classify, Detect, FrameResults, Line, Result, Videos, VideoTask, Zone
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._formats.records import record_of
 from zoofleet._media.video.videos import Frame
+from zoofleet._outputs.records import record_of
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._tracking.ignored import remove_ignored
 from zoofleet._tracking.tracking import TrackedTask

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 
 from zoofleet import Classify, Videos
 from zoofleet._client.video_segments import SegmentItems, video_tasks
-from zoofleet._serving.storage.storage import Storage
+from zoofleet._storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet.errors import UnavailableError
 from zoofleet.scheduler.config import SchedulerConfig

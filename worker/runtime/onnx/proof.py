@@ -1,6 +1,6 @@
 """Compares a new model with its proof: the inputs and answers of the library that exported it.
 
-The proof is untrusted. `zoofleet._export.proof` writes it and describes its tensors.
+The proof is untrusted. `zoofleet._model_files.export.proof` writes it and describes its tensors.
 """
 
 from __future__ import annotations

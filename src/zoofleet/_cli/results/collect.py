@@ -24,14 +24,14 @@ from zoofleet._cli.reports import (
 )
 from zoofleet._cli.results.output import located, name_in_record
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
-from zoofleet._formats.records import frame_record
+from zoofleet._outputs.records import frame_record
 from zoofleet._portable import WINDOWS
 from zoofleet._wire.sources import LocalSources, uri_name
 
 if TYPE_CHECKING:
     from zoofleet import Client, Job, Videos, VideoTask
-    from zoofleet._cli.results.merged_results import FolderResults
     from zoofleet._cli.results.output import ResultWriter
+    from zoofleet._outputs.updates.merged_results import FolderResults
 
 Failures = Sequence[tuple[str, str]]
 """The id and the error of each item that failed."""

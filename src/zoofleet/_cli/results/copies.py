@@ -11,12 +11,12 @@ from typing import Final
 from zoofleet import Client, Detect, OutputFormat, Task
 from zoofleet._catalog import ModelName
 from zoofleet._cli.console import counted, escape, stdout, warn
-from zoofleet._cli.results.result_file import ResultFile, naming
-from zoofleet._formats.base import Layout
-from zoofleet._formats.coco import Coco
-from zoofleet._formats.earlier_outputs import RESULTS_FILE
-from zoofleet._formats.json_lines import JsonLines
-from zoofleet._formats.records import RESERVED_KEYS
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.coco import Coco
+from zoofleet._outputs.json_lines import JsonLines
+from zoofleet._outputs.records import RESERVED_KEYS
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._outputs.updates.result_file import ResultFile, naming
 from zoofleet._values.columns import Column
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import vision_pb2
@@ -80,7 +80,7 @@ def _write_parquet(folder: Path) -> None:
     import pyarrow as pa
     from pyarrow import parquet
 
-    from zoofleet._formats.output_tables import OutputReader
+    from zoofleet._outputs.output_tables import OutputReader
 
     target, partial = folder / PARQUET_FILE, folder / f".{PARQUET_FILE}.part"
     with ResultFile(folder / RESULTS_FILE), naming(target):

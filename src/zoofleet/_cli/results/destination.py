@@ -13,7 +13,7 @@ from zoofleet import Client, Output, OutputFormat, Task
 from zoofleet._cli.console import warn
 from zoofleet._cli.options import is_uri, to_uri, warn_unused
 from zoofleet._cli.results import copies
-from zoofleet._formats.delta_copy import LOG
+from zoofleet._outputs.delta.log_copy import LOG
 from zoofleet._portable import path_of
 from zoofleet._wire.credentials import is_loopback
 from zoofleet.errors import FailedPreconditionError

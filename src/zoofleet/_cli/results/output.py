@@ -15,12 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from zoofleet._cli.console import stderr
-from zoofleet._cli.results.merged_results import FolderResults
-from zoofleet._cli.results.result_file import naming
-from zoofleet._formats.identity import needs_by_source
-from zoofleet._formats.records import attachment_of, record_of
+from zoofleet._cli.console import notice, stderr
 from zoofleet._media.image.images import decode_image
+from zoofleet._outputs.records import attachment_of, record_of
+from zoofleet._outputs.updates.identity import needs_by_source
+from zoofleet._outputs.updates.merged_results import FolderResults
+from zoofleet._outputs.updates.result_file import naming
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Outcome, Result
 from zoofleet._wire.sources import LocalSources
@@ -70,7 +70,7 @@ class ResultWriter:
         self._picture_of = picture_of
         self._files = files or {}
         self._sources = LocalSources()
-        self.file = FolderResults(folder, merges=merges)
+        self.file = FolderResults(folder, merges=merges, notify=notice)
         self.picture_count = 0
         self.undrawn_count = 0
         self._drawing = ThreadPoolExecutor(_DRAWING_THREADS, "draw", _lower_priority)

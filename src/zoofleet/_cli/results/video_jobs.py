@@ -19,7 +19,7 @@ from zoofleet._wire.units import parse_duration
 if TYPE_CHECKING:
     from zoofleet import FrameResults, Recording, VideoTask
     from zoofleet._cli.results.annotated_video import AnnotatedVideo
-    from zoofleet._cli.results.merged_results import FolderResults
+    from zoofleet._outputs.updates.merged_results import FolderResults
 
 
 def names_videos(manifest: str) -> bool:

@@ -12,7 +12,8 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from zoofleet._cli.results.result_file import ResultFile
+from zoofleet._cli.console import notice
+from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet._portable import legal_name
 from zoofleet.errors import FailedPreconditionError
 
@@ -62,7 +63,7 @@ def open_results(folder: Path, names: SourceNames, *, live: bool) -> ResultFile:
     # Check before locking too: holding the lock on another camera's file, however briefly, could fail its start.
     if not unique.exists() and _is_own(_last_record(short), names, live=live):
         try:
-            results = ResultFile(short, append=live)
+            results = ResultFile(short, append=live, notify=notice)
         except FailedPreconditionError:
             if names.source is None or _last_record(short).get("source") == names.source:
                 raise
@@ -70,7 +71,7 @@ def open_results(folder: Path, names: SourceNames, *, live: bool) -> ResultFile:
             if _is_own(_last_record(short), names, live=live):
                 return results
             results.close()
-    return ResultFile(unique, append=live)
+    return ResultFile(unique, append=live, notify=notice)
 
 
 def _is_own(record: dict[str, Any], names: SourceNames, *, live: bool) -> bool:

@@ -13,7 +13,7 @@ import grpc.aio
 
 from zoofleet._serving.auth.local_peer import note_listening
 from zoofleet._serving.auth.settings import SecuritySettings
-from zoofleet._serving.storage.schemes import TENANT
+from zoofleet._storage.schemes import TENANT
 from zoofleet._wire.credentials import Credentials, check_authorities, check_pair, is_loopback
 from zoofleet._wire.proxies import DIRECT
 from zoofleet._wire.watched import Watched

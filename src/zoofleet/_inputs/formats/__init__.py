@@ -1,0 +1,132 @@
+"""Manifest formats. Each parser yields numbered entries; an invalid entry becomes a row with an error."""
+
+from __future__ import annotations
+
+import gzip
+import posixpath
+import re
+import zlib
+from collections.abc import Iterator
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, BinaryIO, Final, cast
+
+from zoofleet._inputs.formats.choices import ChoiceError, Choices
+from zoofleet._inputs.formats.json_files import looks_like_json, read_json, settle_types
+from zoofleet._inputs.formats.parquet import read_parquet
+from zoofleet._inputs.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
+from zoofleet._inputs.formats.table_rows import TableRows, partitions_of, table_root
+from zoofleet._inputs.formats.tables import looks_like_table, read_table
+from zoofleet._inputs.formats.text import decode, parse_lines
+from zoofleet._media.discovery import SHARD_SUFFIXES, TAR_SUFFIXES
+from zoofleet._media.sources import VIDEO_SUFFIXES
+from zoofleet._storage.uris import redacted, shown
+from zoofleet.errors import InvalidArgumentError
+
+if TYPE_CHECKING:
+    from zoofleet._storage.storage import Storage
+
+__all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_rows", "shortened"]
+
+_JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
+_TABLE_SUFFIXES: Final = (".csv", ".tsv")
+
+
+def is_listing(uri: str) -> bool:
+    """Return whether a manifest is a folder or a pattern, whose files are the items, rather than a file."""
+    return _path(uri).endswith("/") or (not uri.startswith("http") and re.search(r"[*?[]", uri) is not None)
+
+
+def is_tar(uri: str) -> bool:
+    """Return whether a URI or pattern ends with the suffix of a tar shard."""
+    return location(uri).lower().endswith(TAR_SUFFIXES)
+
+
+def is_shard(uri: str) -> bool:
+    """Return whether a URI or pattern ends with the suffix of a tar or Parquet shard."""
+    return location(uri).lower().endswith(SHARD_SUFFIXES)
+
+
+def is_list(uri: str) -> bool:
+    """Return whether a URI or pattern ends with the suffix of a list in text."""
+    return location(uri).lower().removesuffix(".gz").endswith((*_JSON_SUFFIXES, *_TABLE_SUFFIXES, ".txt"))
+
+
+def location(uri: str) -> str:
+    """Return a URI without the query of a web server, which may hold a signature."""
+    return uri.partition("?")[0] if uri.startswith("http") else uri
+
+
+def _path(uri: str) -> str:
+    return uri if uri.startswith("file:") else uri.partition("?")[0]
+
+
+def read_rows(
+    storage: Storage, uri: str, start: int = 0, after: str = "", choices: Choices | None = None
+) -> Iterator[Row]:
+    """Read the rows of a manifest, or make them of the files in a folder or of a pattern, or of a single video.
+
+    Args:
+        storage: reads the manifest.
+        uri: the manifest.
+        start: of a folder or pattern, the number of rows before `after` and with it.
+        after: of a folder or pattern, the last file to leave out, which need not exist any more; empty for none.
+        choices: the job's options; None for none.
+
+    Raises:
+        ZoofleetError: as `read_manifest`.
+    """
+    if is_listing(uri):
+        yield from (to_row(line, file, "") for line, file in enumerate(storage.list(uri, after), start + 1))
+        return
+    folder, _, name = _path(uri).rpartition("/")
+    suffix = posixpath.splitext(name.lower().removesuffix(".gz"))[1]
+    choices = choices or Choices()
+    if suffix in VIDEO_SUFFIXES:
+        choices.require_none("a video", columns=True, image=True, suffix=True)
+        yield to_row(1, uri, "")
+        return
+    folder = table_root(uri).removesuffix("/") or folder
+    with storage.open(uri) as file:
+        try:
+            entries = _entries(storage, uri, file, suffix, choices)
+            choices.require_none("a list of items", suffix=True)
+            if choices.columns:
+                yield from (with_columns(to_row(line, value, f"{folder}/"), value, choices) for line, value in entries)
+            else:
+                yield from (to_row(line, value, f"{folder}/") for line, value in entries)
+        except (EOFError, OSError, zlib.error, FormatError, ChoiceError) as error:
+            kind = ChoiceError if isinstance(error, ChoiceError) else InvalidArgumentError
+            raise kind(f"manifest {shown(uri)}: {redacted(str(error))}") from None
+
+
+def _entries(storage: Storage, uri: str, file: BinaryIO, suffix: str, choices: Choices) -> Entries:
+    """Choose the parser by the file's suffix, or by its content if the suffix names no format."""
+    magic = file.read(5)
+    file.seek(0)
+    # Detected by content, since some web servers decompress what they send.
+    if magic.startswith(b"\x1f\x8b"):
+        file = cast(BinaryIO, gzip.GzipFile(fileobj=file))
+    if suffix == ".parquet" or magic == b"PAR1\x15":
+        return read_parquet(file, choices, partial(TableRows, storage, uri, choices.names))
+    partitions = partitions_of(uri, choices.names)
+    head, rest = decode(file, suffix)
+    blocks = chain([head], rest)
+    if suffix in _JSON_SUFFIXES or looks_like_json(head):
+        read = partial(
+            read_json, head, choices=choices, partitions=partitions, prefer_lines=suffix in _JSON_SUFFIXES[1:]
+        )
+        if not choices.is_typed:  # JSON has no schema, so this takes a pass of its own
+            settle_types(read(blocks), choices)
+            file.seek(0)
+            blocks = chain([head], decode(file, suffix)[1])
+        return read(blocks)
+    if suffix in _TABLE_SUFFIXES or looks_like_table(head):
+        return read_table(blocks, choices, partitions, prefer_tabs=suffix == ".tsv")
+    choices.require_none("a text file of URIs", columns=True, image=True)
+    return parse_lines(blocks, _unquoted)
+
+
+def _unquoted(line: str) -> str:
+    """Remove the quotes that spreadsheets and file managers put around a path."""
+    return line[1:-1] if line[0] == line[-1] == '"' and line.count('"') == 2 else line

@@ -1,0 +1,161 @@
+"""Turns the entries of a manifest into rows: validated ids, URIs and deadlines."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import posixpath
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from typing import Final, NamedTuple
+from urllib.parse import quote
+from uuid import UUID
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from zoofleet._inputs.formats.choices import NULLS, Choices
+from zoofleet._inputs.formats.times import parse_time
+from zoofleet._storage.schemes import BUCKETS
+from zoofleet._storage.uris import redacted
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
+
+_MAX_URI: Final = 16 * 1024
+"""Maximum characters in a URI. Web servers accept about 8 KiB."""
+
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+"""Marks bytes that are not valid UTF-8."""
+
+_NOT_WESTERN: Final = re.compile(r"[^\0-\x7f]{3}")
+"""Western European words rarely have three accented letters in a row; text in other code pages usually does."""
+
+_SAVE_AS_UTF8: Final = "which is not valid UTF-8; save the manifest as UTF-8"
+
+Entries = Iterator[tuple[int, object]]
+"""Line numbers, from 1, each with a URI, a list of two, a mapping by field name, or a ValueError."""
+
+
+class FormatError(Exception):
+    """The file as a whole cannot be read as a manifest."""
+
+
+class Row(NamedTuple):
+    """What a line says of an item; or its error, and `line N` as its id. `columns` is from `Choices.encode`."""
+
+    line: int
+    item_id: str
+    uris: Sequence[str] = ()
+    deadline: Timestamp | None = None
+    error: ZoofleetError | None = None
+    columns: bytes = b""
+
+
+def to_row(line: int, value: object, folder: str) -> Row:
+    """Return the row for an entry. Relative paths are resolved against `folder`, a URI that ends with `/`."""
+    try:
+        if isinstance(value, ValueError):
+            raise value
+        given = value if isinstance(value, dict) else {"uri": value}
+        text = given.get("uri")
+        # Fast path: nearly all lines have a single ASCII URI.
+        if isinstance(text, str) and 0 < len(text) <= _MAX_URI and text.isascii() and "uri2" not in given:
+            texts: Sequence[str] = (text,)
+        else:
+            texts = _texts(text, given.get("uri2"))
+        item_id = id_text(given.get("item_id")) or shortened(" ".join(texts), MAX_ITEM_ID_BYTES)
+        if item_id.startswith("line ") and item_id[5:].isdecimal():
+            raise ValueError(f"item_id is {item_id!r}, which is reserved for lines with errors")
+        uris = [text if "://" in text else _joined(folder, text) for text in texts]
+        return Row(line, item_id, uris, _deadline(given.get("deadline")))
+    except ValueError as error:
+        return Row(line, f"line {line}", error=InvalidArgumentError(f"line {line}: {redacted(str(error))}"))
+
+
+def with_columns(row: Row, value: object, choices: Choices) -> Row:
+    """Return a row with its entry's pass-through values, or as an error if they cannot be passed."""
+    values, is_json = (value.get("columns"), "present" in value) if isinstance(value, dict) else (None, False)
+    try:
+        return row._replace(columns=choices.encode(values or [None] * len(choices.columns), is_json=is_json))
+    except ValueError as error:
+        return Row(row.line, f"line {row.line}", error=row.error or InvalidArgumentError(f"line {row.line}: {error}"))
+
+
+def _is_missing(value: object) -> bool:
+    return not value or (isinstance(value, str | float) and str(value).lower() in NULLS)
+
+
+def _texts(uri: object, second: object) -> list[str]:
+    """Return the one or two URIs of an item, as written."""
+    texts = uri if isinstance(uri, list) else [uri]
+    if not _is_missing(second):
+        texts = [*texts, second]
+    if not 1 <= len(texts) <= 2:
+        raise ValueError(f"{len(texts)} URIs, {short(texts)}; accepted: one, or two for a pair")
+    return [_uri(text) for text in texts]
+
+
+def _uri(text: object) -> str:
+    if text is None or text == "":
+        raise ValueError("uri is missing")
+    if not isinstance(text, str) or len(text) > _MAX_URI:
+        raise ValueError(f"uri is {short(text)}; accepted: a string of at most {_MAX_URI} characters")
+    if not _SURROGATE.search(text):
+        return text
+    # Excel saves CSV as Windows-1252. Guessing is safe for a URI, unlike an id: a wrong guess finds no file.
+    with suppress(UnicodeError):
+        western = text.encode(errors="surrogateescape").decode("cp1252")
+        if not _NOT_WESTERN.search(western):
+            return western
+    raise ValueError(f"uri is {short(text)}, {_SAVE_AS_UTF8}")
+
+
+def id_text(value: object) -> str:
+    """Return an id as text; empty if there is none. Raises ValueError if it is invalid."""
+    if value is None or (isinstance(value, float) and math.isnan(value)):
+        return ""
+    # pandas stores an integer column that has gaps as floats.
+    if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+        value = int(value)
+    if isinstance(value, int | Decimal | UUID) and not isinstance(value, bool):
+        value = str(value)
+    if isinstance(value, str) and _SURROGATE.search(value):
+        raise ValueError(f"item_id is {short(value)}, {_SAVE_AS_UTF8}")
+    if not isinstance(value, str) or len(value.encode()) > MAX_ITEM_ID_BYTES:
+        accepted = f"an integer, or a string of at most {MAX_ITEM_ID_BYTES} bytes"
+        raise ValueError(f"item_id is {short(value)}; accepted: {accepted}")
+    return value
+
+
+def _deadline(value: object) -> Timestamp | None:
+    try:
+        return None if _is_missing(value) else parse_time(value)
+    except ValueError:
+        accepted = "a time that starts with the year, such as 2026-01-31T12:00:00Z, or a Unix time"
+        raise ValueError(f"deadline is {short(value)}; accepted: {accepted}") from None
+
+
+def short(value: object) -> str:
+    """Return a value as a message shows it."""
+    return repr(value[:80] if isinstance(value, str) else value)[:200]
+
+
+def shortened(text: str, most: int) -> str:
+    """Return a URI as an id of `most` bytes: one that is too long is cut before its query, and ends with a hash."""
+    if len(text.encode()) <= most:
+        return text
+    digest = hashlib.sha256(text.encode()).hexdigest()[:16]
+    return text.partition("?")[0].encode()[: most - 17].decode(errors="ignore") + "~" + digest
+
+
+def _joined(folder: str, path: str) -> str:
+    """Return the URI of a path in the manifest's folder, or of an absolute path, which is a file's."""
+    if path.startswith("/"):
+        return "file://" + quote(path)
+    scheme, _, place = folder.partition("://")
+    path = path if scheme in BUCKETS else quote(path)
+    if "./" in path:  # also `../`, which buckets do not know
+        host, _, top = place.partition("/")
+        return f"{scheme}://{host}{posixpath.normpath(f'/{top}{path}')}"
+    return folder + path

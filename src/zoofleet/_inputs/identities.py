@@ -1,0 +1,61 @@
+"""Finds the name and version of the files that a manifest lists."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from functools import lru_cache
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import Listed
+from zoofleet._wire.sources import Identity, file_version, folder_uri, uri_name
+from zoofleet.errors import ZoofleetError
+
+_NEEDS_QUOTING: Final = re.compile(r"[^\w.-]", re.ASCII)
+
+
+class Identities:
+    """Identifies the files of one job. It asks no server: a bucket's objects have a version only if they were listed.
+
+    Args:
+        storage: decides which local files may be examined.
+    """
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._folder = lru_cache(1024)(self._find_folder)
+
+    def of(self, uri: str, item_id: str = "") -> Identity:
+        """Return the identity of a file. Its version is empty if the scheduler cannot examine the file."""
+        if not uri.startswith("file:"):
+            return uri_name(uri, item_id), uri.version if isinstance(uri, Listed) else ""
+        parent, _, quoted = uri.rpartition("/")
+        is_plain = not _NEEDS_QUOTING.search(quoted)
+        folder, name = self._folder(parent), quoted if is_plain else os.fsdecode(unquote_to_bytes(quoted))
+        if folder is None or "/" in name or name in ("", ".", ".."):
+            return uri, ""
+        path, prefix = folder
+        source = prefix + (quoted if is_plain else quote(os.fsencode(name)))
+        try:
+            status = os.lstat(path + name)
+            if stat.S_ISLNK(status.st_mode):
+                status = os.lstat(self._storage.real_path(uri))
+        except (OSError, ValueError, ZoofleetError):
+            return source, ""
+        return source, file_version(status)
+
+    def name_of(self, uri: str) -> str:
+        """Return only the name of a file's identity, which usually takes no system call."""
+        parent, _, name = uri.rpartition("/")
+        is_plain = uri.startswith("file:") and name.strip(".") and not _NEEDS_QUOTING.search(name)
+        return folder[1] + name if is_plain and (folder := self._folder(parent)) else self.of(uri)[0]
+
+    def _find_folder(self, uri: str) -> tuple[str, str] | None:
+        try:
+            path = self._storage.real_path(f"{uri}/")
+        except ZoofleetError:
+            return None
+        return f"{path}/", folder_uri(path)

@@ -1,0 +1,356 @@
+"""Reads, packs and splits ranges. A worker runs what it reads; a scheduler that stands in for one queues it."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+import struct
+import zlib
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from itertools import groupby, islice
+from typing import BinaryIO, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from zoofleet._inputs.formats import is_tar, location
+from zoofleet._inputs.formats.choices import Choices
+from zoofleet._inputs.formats.table_rows import TableFile
+from zoofleet._inputs.identities import Identities
+from zoofleet._inputs.selection import Selection
+from zoofleet._inputs.shards import Shards, shard_cursor
+from zoofleet._inputs.source import ManifestItem
+from zoofleet._inputs.staged import StagedItem
+from zoofleet._outputs.updates.done_items import DoneItems
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._storage.calls import progress
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
+from zoofleet._wire.sources import content_version
+from zoofleet._wire.splice import bytes_field
+from zoofleet.errors import (
+    DataLossError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    ResourceExhaustedError,
+)
+from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
+
+MAX_RANGE_BYTES: Final = 2 * 1024 * 1024
+"""Bytes of items at which a range is full, so that it fits into one gRPC message."""
+
+_SOURCE_TAG: Final = bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, b"")[:1]
+_SIZE: Final = struct.Struct(">I")
+
+
+class RangeItem(NamedTuple):
+    """An item of a range.
+
+    Attributes:
+        item_id: its id.
+        stored: `StagedItem.data` without the bytes of a shard's member.
+        status: `StagedItem.status`.
+        shard: the URI of its shard; empty if it has none.
+        position: its position there.
+        offset: `Member.offset`.
+        content: the member's bytes, if they have been read.
+    """
+
+    item_id: str
+    stored: bytes
+    status: bytes = b""
+    shard: str = ""
+    position: int = 0
+    offset: int = 0
+    content: bytes = b""
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether its media are in its shard."""
+        return self.stored[:1] == _SOURCE_TAG
+
+    def message(self) -> vision_pb2.Item:
+        """Return the item with its media, and without its id."""
+        item = vision_pb2.Item.FromString(self.stored)
+        if self.is_embedded:
+            item.media.add(data=self.content)
+        return item
+
+    def data(self) -> bytes:
+        """Return its `StagedItem.data`."""
+        return self.message().SerializeToString() if self.is_embedded else self.stored
+
+
+def shard_of(uri: str, *, is_named: bool = False) -> ranges_pb2.Shard:
+    """Return the message for a shard's URI, which may be a `TableFile`."""
+    return ranges_pb2.Shard(uri=uri, is_named=is_named, table_file=getattr(uri, "description", b""))
+
+
+def _uri_of(shard: ranges_pb2.Shard) -> str:
+    return TableFile(shard.uri, shard.table_file) if shard.table_file else shard.uri
+
+
+def pack(items: Sequence[RangeItem | StagedItem], shard: str = "") -> ranges_pb2.Range:
+    """Return a range of items. They must be `RangeItem`s of `shard` if that is given."""
+    packed = ranges_pb2.RangeItems(
+        item_ids=[item.item_id for item in items],
+        items=[item.stored if isinstance(item, RangeItem) else item.data for item in items],
+        statuses={place: item.status for place, item in enumerate(items) if item.status},
+    )
+    if members := [item for item in items if isinstance(item, RangeItem)] if shard else []:
+        packed.positions.extend(item.position for item in members)
+        packed.offsets.extend(item.offset for item in members)
+    shards = [shard_of(shard)] if shard else []
+    return ranges_pb2.Range(shards=shards, items=zlib.compress(packed.SerializeToString(), 1), item_count=len(items))
+
+
+def pack_by_shard(items: Iterable[RangeItem]) -> list[ranges_pb2.Range]:
+    """Return a range for each run of items that have the same shard."""
+    return [pack(list(run), shard) for shard, run in groupby(items, lambda item: item.shard)]
+
+
+def pack_results(results: Iterable[bytes]) -> bytes:
+    """Return serialized results as `RangeStep.results`."""
+    return zlib.compress(b"".join(part for result in results for part in (_SIZE.pack(len(result)), result)), 1)
+
+
+def unpack_results(packed: bytes) -> list[bytes]:
+    """Return the serialized results in `RangeStep.results`. Raises DataLossError if it is damaged."""
+    results, start = [], 0
+    try:
+        data = zlib.decompress(packed) if packed else b""
+        while start < len(data):
+            (size,) = _SIZE.unpack_from(data, start)
+            start += _SIZE.size + size
+            results.append(data[start - size : start])
+    except (zlib.error, struct.error) as error:
+        raise DataLossError(f"the stored results of a range are damaged: {error}") from None
+    return results
+
+
+def witness_of(storage: Storage, uri: str) -> ranges_pb2.Witness:
+    """Return the identity of a file as this machine sees it."""
+    name, version = Identities(storage).of(str(location(uri)))  # `str` drops the version that only a listing knows
+    return ranges_pb2.Witness(uri=uri, name=name, version=version)
+
+
+class RangeReader:
+    """Reads one range from a cursor on. Its methods block.
+
+    They raise what `Shards.items` raises, and DataLossError if a shard has changed since the range was made or begun.
+
+    Args:
+        storage: what the job's tenant may read.
+        job: the job's spec, whose columns have their types.
+        source: the range.
+        cursor: a `RangeStep.cursor`, or empty.
+        max_item_bytes: the size above which an item is an error.
+        is_strict: whether errors that may be this machine's are raised, instead of becoming the results of items.
+
+    Attributes:
+        is_complete: whether the range has no further items.
+        is_sequential: whether the last item is from a shard in which later ones are found only by reading from its
+            start: a compressed one, or one on a web server.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        job: jobs_pb2.Job,
+        source: ranges_pb2.Range,
+        cursor: str,
+        max_item_bytes: int,
+        *,
+        is_strict: bool = False,
+    ) -> None:
+        self._storage = storage
+        self._job = job
+        self._range = source
+        self._max_item_bytes = max_item_bytes
+        self._is_strict = is_strict
+        self._choices = Choices(job)
+        self._skipped: Counter[str] = Counter()
+        self._damaged: list[str] = []
+        if cursor and not re.fullmatch(r"\[(\d+(, \d+, \d+)?)?\]", cursor, re.ASCII):
+            raise InvalidArgumentError("the cursor is not one that a step of a range has returned", "cursor")
+        self._place: list[int] = json.loads(cursor) if cursor else []
+        """Of the last item: its number in `Range.items`, or its shard's number, its position and a checksum."""
+        self._is_splitting = False
+        self._split_count = 0
+        self._unopened: Sequence[ranges_pb2.Shard] = ()
+        self._items = self._packed() if source.items else self._whole_shards()
+        self.is_complete = self.is_sequential = False
+
+    def check(self) -> None:
+        """Raise what reading the first item does. A shard on a web server is not downloaded for that."""
+        if self._range.shards and self._storage.is_web(uri := self._range.shards[0].uri):
+            self._storage.check(uri)
+        else:
+            self.take(1, 1)
+
+    def take(self, count: int, max_bytes: int) -> list[RangeItem]:
+        """Return the next `count` items with their media, or fewer at `max_bytes` or at the end of the range."""
+        taken: list[RangeItem] = []
+        while len(taken) < count and max_bytes > 0:
+            if (item := next(self._items, None)) is None:
+                self.is_complete = True
+                break
+            taken.append(item._replace(content=b"") if self._is_splitting else item)
+            max_bytes -= len(item.item_id) + len(item.stored) + len(item.status) + len(taken[-1].content)
+        if taken and (last := taken[-1]).is_embedded:
+            self.is_sequential = self._storage.is_web(last.shard) or (is_tar(last.shard) and not last.offset)
+        return taken
+
+    def split(self, size: int) -> list[ranges_pb2.Range]:
+        """Return new ranges of about `size` items for the next items. `take` must not be called afterwards."""
+        self._is_splitting = True
+        # Each range of a sequential shard reads all that precedes it, so they grow to keep the total linear.
+        items = self.take(max(size, self._split_count // 4 * self.is_sequential), MAX_RANGE_BYTES)
+        self._split_count += len(items)
+        ranges, shards, whole = pack_by_shard(items), self._unopened, self._range
+        each = max(whole.item_count // max(len(whole.shards), 1), 1)
+        for start in range(0, len(shards), step := max(size // each, 1)):
+            group = shards[start : start + step]
+            ranges.append(ranges_pb2.Range(shards=group, item_count=each * len(group), done_options=whole.done_options))
+        for made in ranges:
+            made.is_retry = whole.is_retry
+            if whole.HasField("witness") and not (made.items and made.shards):  # checksums verify members
+                made.witness.CopyFrom(whole.witness)
+        return ranges
+
+    @property
+    def left(self) -> int | None:
+        """The items that have not been read; None for whole shards."""
+        return self._range.item_count - (self._place[0] + 1 if self._place else 0) if self._range.items else None
+
+    def step(self) -> ranges_pb2.RangeStep:
+        """Return a step that ends after the last item, with all that reading has found since the previous one."""
+        step = ranges_pb2.RangeStep(
+            cursor="" if self.is_complete else json.dumps(self._place),
+            skipped=self._skipped,
+            warnings=self._choices.warnings,
+            damaged_shards=self._damaged,
+        )
+        self._skipped.clear()
+        return step
+
+    def close(self) -> None:
+        """Close the open shard, unless another thread is reading it. That one closes it once it is stopped."""
+        if not self._items.gi_running:  # type: ignore[attr-defined]
+            self._items.close()
+
+    def _check_witness(self) -> None:
+        witness = self._range.witness
+        if self._is_strict and witness.uri and witness_of(self._storage, witness.uri) != witness:
+            raise FailedPreconditionError(f"{shown(witness.uri)} is not allowed, is missing, or is another file here")
+
+    def _shards(self, uri: str, position: int, counts: Counter[str]) -> Shards:
+        cursor = shard_cursor(uri, position)
+        return Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor, is_strict=self._is_strict)
+
+    def _whole_shards(self) -> Generator[RangeItem]:
+        self._check_witness()
+        resumed, shards = self._place, self._range.shards
+        first = resumed[0] if resumed else 0
+        for number, shard in enumerate(islice(shards, first, None), first):
+            if self._is_splitting and number > first:
+                self._unopened = shards[number:]
+                return
+            reader = self._shards(shard.uri, resumed[1] if resumed else 0, self._skipped)
+            reader.damaged = self._damaged
+            selection = Selection(self._storage, partial(self._done_in, shard))
+            selection.counts = self._skipped
+            entries = reader.items(uri := _uri_of(shard), is_named=shard.is_named)
+            if resumed:
+                if (last := next(entries, None)) is None or _place_of(number, last) != resumed:
+                    raise _changed(shard.uri)
+                self._skipped.clear()
+                resumed = []
+            for entry in entries:
+                if self._is_strict and type(entry.item) is ResourceExhaustedError:  # the memory of this machine
+                    raise entry.item
+                place = _place_of(number, entry)
+                if selection.keeps(entry) and (member := entry.member) is not None:
+                    staged = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
+                    item = RangeItem(entry.item_id, staged.data, staged.status, uri, member.position)
+                    if staged.data and not member.link and isinstance(member.content, bytes):
+                        source = staged.data[-staged.source_bytes :]
+                        item = item._replace(stored=source, offset=member.offset, content=member.content)
+                    self._place = place
+                    yield item
+
+    def _done_in(self, shard: ranges_pb2.Shard) -> DoneItems | None:
+        outputs = ([Entry(*json.loads(line)) for line in gzip.decompress(each).splitlines()] for each in shard.done)
+        return DoneItems(self._job.tasks, outputs, **json.loads(self._range.done_options)) if shard.done else None
+
+    def _packed(self) -> Generator[RangeItem]:
+        self._check_witness()
+        try:
+            packed = ranges_pb2.RangeItems.FromString(zlib.decompress(self._range.items))
+        except (zlib.error, DecodeError):
+            raise InvalidArgumentError("the range's items are not compressed RangeItems", "range.items") from None
+        shard = _uri_of(self._range.shards[0]) if self._range.shards else ""
+        selection, statuses = Selection(self._storage), dict(packed.statuses)
+        with ExitStack() as stack:
+            members = _Members(stack, self._storage, shard, lambda at: self._shards(shard, at, Counter()))
+            for number in range(self._place[0] + 1 if self._place else 0, len(packed.item_ids)):
+                progress()
+                item = RangeItem(packed.item_ids[number], packed.items[number], statuses.get(number, b""), shard)
+                if shard:
+                    item = item._replace(position=packed.positions[number], offset=packed.offsets[number])
+                if not self._is_splitting and not item.status:
+                    item = members.read(item) if item.is_embedded else self._with_source(item, selection)
+                self._place = [number]
+                yield item
+
+    def _with_source(self, item: RangeItem, selection: Selection) -> RangeItem:
+        message = item.message()
+        if message.HasField("source"):
+            return item
+        selection.keeps(ManifestItem(item.item_id, message, uris=[media.uri for media in message.media]))
+        staged = StagedItem.of(item.item_id, message, self._max_item_bytes)
+        return item._replace(stored=staged.data, status=staged.status)
+
+
+class _Members:
+    """Reads the bytes of some of a shard's members, in their order, and verifies them."""
+
+    def __init__(self, stack: ExitStack, storage: Storage, uri: str, reader_at: Callable[[int], Shards]) -> None:
+        self._stack = stack
+        self._storage = storage
+        self._uri = uri
+        self._reader_at = reader_at
+        self._file: BinaryIO | None = None
+        self._entries: Iterator[ManifestItem] | None = None
+
+    def read(self, item: RangeItem) -> RangeItem:
+        version = vision_pb2.Item.FromString(item.stored).source.version
+        content: object
+        if item.offset:
+            try:
+                self._file = self._file or self._stack.enter_context(self._storage.open(self._uri))
+            except NotFoundError:
+                raise _changed(self._uri) from None
+            self._file.seek(item.offset)
+            content = self._file.read(int(version.partition("-")[0]))
+        else:
+            self._entries = self._entries or self._reader_at(item.position).items(self._uri, is_named=True)
+            members = (entry.member for entry in self._entries if entry.member is not None)
+            content = next((each.content for each in members if each.position >= item.position), None)
+        if not isinstance(content, bytes) or not version.startswith(content_version(content)):
+            raise _changed(self._uri)
+        return item._replace(content=content)
+
+
+def _place_of(shard: int, entry: ManifestItem) -> list[int]:
+    """Return the cursor of a member. Call it before the entry is selected, which changes its version."""
+    version = entry.item.source.version if isinstance(entry.item, vision_pb2.Item) else ""
+    return [shard, entry.member.position if entry.member else 0, zlib.crc32(f"{entry.item_id} {version}".encode())]
+
+
+def _changed(uri: str) -> DataLossError:
+    return DataLossError(f"{shown(uri)} has changed since the job started: a member is different")

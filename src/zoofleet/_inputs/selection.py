@@ -1,0 +1,100 @@
+"""Gives a manifest's items their sources, and leaves out those that earlier outputs have finished."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import cached_property
+from urllib.parse import unquote
+
+from zoofleet._inputs.identities import Identities
+from zoofleet._inputs.source import ManifestItem
+from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
+from zoofleet._outputs.updates.identity import needs_by_source, version_with_columns
+from zoofleet._storage.calls import progress
+from zoofleet._storage.storage import Storage
+from zoofleet._wire.sources import joined
+from zoofleet.errors import ZoofleetError
+
+
+class Selection:
+    """Selects the items of one job.
+
+    Args:
+        storage: examines the items' files.
+        read_done: returns what earlier outputs have finished, or None. It is called at the first item.
+
+    Attributes:
+        counts: the items that were left out so far, by reason.
+    """
+
+    def __init__(self, storage: Storage, read_done: Callable[[], DoneItems | None] = lambda: None) -> None:
+        self._identities = Identities(storage)
+        self._read_done = read_done
+        self.counts: Counter[str] = Counter()
+
+    @cached_property
+    def done(self) -> DoneItems | None:
+        """What earlier outputs have finished."""
+        return self._read_done()
+
+    def select(
+        self, entries: Iterator[ManifestItem], skipped: str, *, keep_first: bool = False
+    ) -> Iterator[ManifestItem]:
+        """Yield the entries that must run. This blocks.
+
+        Args:
+            entries: the manifest from some item on.
+            skipped: `Job.skipped` up to that item, as JSON.
+            keep_first: whether the job has begun with the first entry, so that it is never left out.
+
+        Raises:
+            ZoofleetError: an earlier output cannot be read.
+        """
+        before = json.loads(skipped or "{}")
+        self.counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
+        for place, entry in enumerate(entries):
+            if self.keeps(entry, may_skip=bool(place) or not keep_first):
+                yield replace(entry, skipped=self.with_done(entry.skipped)) if counts else entry
+
+    def keeps(self, entry: ManifestItem, *, may_skip: bool = True) -> bool:
+        """Give an entry its source and return True, or count it as done and return False."""
+        if isinstance(item := entry.item, ZoofleetError):
+            return True
+        if item.source.name:
+            name, version = item.source.name, item.source.version
+        else:
+            name, version = joined([self._identities.of(uri, entry.item_id) for uri in entry.uris])
+        version = version_with_columns(version, item.source)
+        by_source = _is_listed_path(entry) and needs_by_source(entry.item_id, name)
+        done = self.done if may_skip else None
+        if done is not None and (reason := done.reason(entry.item_id, name, version, by_source=by_source)):
+            self.counts[reason] += 1
+            progress()
+            return False
+        item.source.name, item.source.version = name, version
+        if by_source:
+            item.source.by_source = True
+        return True
+
+    def skips_file(self, uri: str) -> bool:
+        """Return whether a listed file is done, and count it if so. The entries given to `select` may call this."""
+        if self.done is None or (reason := self.done.reason(uri, *self._identities.of(uri))) is None:
+            return False
+        self.counts[reason] += 1
+        progress()
+        return True
+
+    def with_done(self, skipped: str) -> str:
+        """Add the items that were left out so far to a `Job.skipped` in JSON."""
+        return json.dumps(json.loads(skipped or "{}") | self.counts) if self.counts else skipped
+
+
+def _is_listed_path(entry: ManifestItem) -> bool:
+    """Return whether an item's id is the path that its manifest lists it by, which may pass a link."""
+    if "/" not in entry.item_id or not entry.uris:
+        return False
+    return unquote(entry.uris[0]).endswith(posixpath.normpath(f"/{entry.item_id.lstrip('/')}"))

@@ -1,0 +1,144 @@
+"""Dataset shards as manifests: their members become items with inline bytes."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from zoofleet._inputs.formats import is_tar, location, shortened
+from zoofleet._inputs.formats.choices import ChoiceError, Choices
+from zoofleet._inputs.formats.embedded import NoImagesError, read_embedded
+from zoofleet._inputs.formats.members import Member
+from zoofleet._inputs.formats.rows import to_row
+from zoofleet._inputs.formats.table_rows import TableFile, TableRows, table_root
+from zoofleet._inputs.formats.tar import read_tar
+from zoofleet._inputs.identities import Identities
+from zoofleet._inputs.source import ManifestItem, to_item
+from zoofleet._media.discovery import FileKind
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet._wire.sources import content_version
+from zoofleet.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError, ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+_NAMED_DAMAGES: Final = 10
+"""Maximum entries of `Job.damaged_shards`. Every damage is also an error result."""
+
+
+def shard_cursor(uri: str, position: int = 0, damaged: Sequence[str] = ()) -> str:
+    """Return the cursor of a shard's member."""
+    return json.dumps({"shard": uri, "position": position, "damaged": damaged})
+
+
+class Shards:
+    """Turns shards into items, each with a cursor from which another scheduler can continue.
+
+    Args:
+        storage: reads the shards.
+        choices: the job's options.
+        max_item_bytes: the size above which a member is an error.
+        counts: the skipped files by reason, which this adds to.
+        cursor: the cursor of the item to start with; empty for the first.
+        is_strict: whether a shard that cannot be opened raises its error, instead of becoming an item with it.
+
+    Attributes:
+        first: the URI of the shard that has that item; empty for the first.
+        damaged: `Job.damaged_shards` so far.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        choices: Choices,
+        max_item_bytes: int,
+        counts: Counter[str],
+        cursor: str,
+        *,
+        is_strict: bool = False,
+    ) -> None:
+        self._storage = storage
+        self._identities = Identities(storage)
+        self._choices = choices
+        self._max_item_bytes = max_item_bytes
+        self._counts = counts
+        self._is_strict = is_strict
+        state: Any = json.loads(cursor) if cursor else {"shard": "", "position": 0, "damaged": []}
+        self.first: str = state["shard"]
+        self._start: int = state["position"]
+        self.damaged: list[str] = state["damaged"]
+
+    def items(self, uri: str, *, is_named: bool) -> Iterator[ManifestItem]:
+        """Yield the items of a shard.
+
+        Args:
+            uri: the shard.
+            is_named: whether the manifest asks for this type of file. Otherwise, Parquet without images is a sidecar.
+
+        Raises:
+            UnavailableError: the storage has failed.
+            FailedPreconditionError: pyarrow is not installed.
+        """
+        source, _ = self._identities.of(location(uri))
+        folder = table_root(uri) or uri[: location(uri).rfind("/") + 1]
+        for member in self._members(uri, is_named=is_named or isinstance(uri, TableFile)):
+            content = member.content
+            if isinstance(content, FileKind):
+                self._counts[content] += 1
+                continue
+            item: vision_pb2.Item | ZoofleetError
+            uris: Sequence[str] = ()
+            columns, refusal = self._encoded(member, is_json=is_tar(uri))
+            if refusal is not None and not isinstance(content, ZoofleetError):
+                item = refusal
+            elif member.link:
+                row = to_row(member.position, member.link, folder)
+                linked = to_item(row._replace(columns=columns))
+                item, uris = linked.item, linked.uris
+            elif isinstance(content, bytes):
+                item = vision_pb2.Item(media=[vision_pb2.Media(data=content)])
+                item.source.MergeFromString(columns)
+                item.source.name = shortened(source + (member.name or member.item_id), 16 * MAX_ITEM_ID_BYTES)
+                item.source.version = content_version(content)
+            else:
+                item = self._noted(uri, content) if isinstance(content, DataLossError) else content
+            cursor = shard_cursor(uri, member.position, self.damaged)
+            item_id = shortened(member.given_id or location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
+            yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns, member)
+
+    def _encoded(self, member: Member, *, is_json: bool) -> tuple[bytes, InvalidArgumentError | None]:
+        """Return a member's pass-through values, or why they cannot be passed."""
+        try:
+            return self._choices.encode(member.values, is_json=is_json) if member.values else b"", None
+        except ValueError as error:
+            return b"", InvalidArgumentError(str(error))
+
+    def _members(self, uri: str, *, is_named: bool) -> Iterator[Member]:
+        start = self._start if uri == self.first else 0
+        try:
+            file = self._storage.open(uri)
+        except (InvalidArgumentError, NotFoundError, PermissionDeniedError) as error:
+            if self._is_strict:
+                raise
+            yield Member(0, "", DataLossError(f"all members are unreadable: {error}"))
+            return
+        with file:
+            try:
+                if is_tar(uri):
+                    yield from read_tar(file, start, self._max_item_bytes, self._choices)
+                else:
+                    opened = partial(TableRows, self._storage, uri, self._choices.names)
+                    yield from read_embedded(file, start, self._max_item_bytes, self._choices, opened)
+            except NoImagesError as error:
+                yield Member(0, "", InvalidArgumentError(f"{shown(uri)}: {error}") if is_named else FileKind.SIDECAR)
+            except ChoiceError as error:
+                raise InvalidArgumentError(f"shard {shown(uri)}: {error}") from None
+
+    def _noted(self, uri: str, damage: DataLossError) -> DataLossError:
+        message = f"{location(uri)}: {damage}"[:1000]
+        if len(self.damaged) < _NAMED_DAMAGES and message not in self.damaged:
+            self.damaged.append(message)
+        return DataLossError(f"damaged shard {message}")

@@ -1,0 +1,249 @@
+"""Manifests: a file that lists a job's items, or a folder or pattern of them, read item by item."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import Final
+from urllib.parse import unquote
+
+import numpy as np
+from numpy.typing import NDArray
+
+from zoofleet._inputs.formats import Row, is_listing, is_shard, location, read_rows, shortened
+from zoofleet._inputs.formats.choices import Choices
+from zoofleet._inputs.formats.members import Member
+from zoofleet._inputs.formats.rows import id_text, to_row
+from zoofleet._inputs.formats.table_rows import TableFile, TableRows
+from zoofleet._inputs.reading.budget import keep
+from zoofleet._inputs.reading.parquet_file import UnreadableError
+from zoofleet._media.discovery import SHARD_SUFFIXES
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import redacted, shown
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+from zoofleet.errors import InvalidArgumentError, ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+__all__ = ["ManifestItem", "ShardListError", "read_manifest", "read_parts", "require_unique_ids", "to_item"]
+
+_BLOCK_ITEMS: Final = 8192
+_BLOCK_BYTES: Final = 4 * 1024 * 1024
+"""Items, and their bytes, whose ids are compared at once with those of all items before."""
+
+
+@dataclass(slots=True)
+class ManifestItem:
+    """An item of a manifest.
+
+    Attributes:
+        item_id: its id, unique in the manifest; `line N` where the line has an error.
+        content: `item`, or its row until `item` is first used. Ranges take most rows without making a message.
+        skipped: `Job.skipped` up to this item, as JSON. It may be empty if the manifest is a list.
+        cursor: for a member of a shard, where `Shards` finds it again; otherwise empty.
+        uris: the item's URIs as they were listed.
+        columns: if `item` is an error, the pass-through values of its result, from `Choices.encode`.
+        member: the member of a shard that it is, if any.
+    """
+
+    item_id: str
+    content: vision_pb2.Item | ZoofleetError | Row
+    skipped: str = ""
+    cursor: str = ""
+    uris: Sequence[str] = ()
+    columns: bytes = b""
+    member: Member | None = None
+
+    @property
+    def item(self) -> vision_pb2.Item | ZoofleetError:
+        """The item without its id, or the error that names its line and becomes its result."""
+        if isinstance(row := self.content, Row):
+            self.content = item = vision_pb2.Item()
+            for uri in row.uris:
+                item.media.add().uri = uri
+            if row.deadline is not None:
+                item.deadline.CopyFrom(row.deadline)
+            if row.columns:
+                item.source.MergeFromString(row.columns)
+            return item
+        return row
+
+
+class ShardListError(InvalidArgumentError):
+    """The file lists shards, not items."""
+
+
+def read_manifest(
+    storage: Storage, uri: str, start: int, after: str = "", choices: Choices | None = None
+) -> Iterator[ManifestItem]:
+    """Read the items of a manifest while they are asked for. docs/manifests.md describes the formats.
+
+    Each call gives the same items in the same order while the files stay as they are. A file is always read from its
+    beginning, since ids may have been used there; that blocks, and holds about 12 bytes for each item.
+
+    Args:
+        storage: reads the manifest. Whether the items' own URIs are allowed is the workers' matter.
+        uri: a file, or a folder (it ends with `/`) or a pattern, whose files are all items; `Listing` filters them.
+        start: number of items to leave out.
+        after: the last one of these, where it is a file of a folder or pattern. These have no two files of one name, so
+            that they are listed from there on.
+        choices: the job's options; None for none.
+
+    Raises:
+        EmbeddedImagesError, ShardListError: the file is a shard, or a list of shards.
+        InvalidArgumentError: the file as a whole is not in its format.
+        ZoofleetError: what `Storage.open` and `Storage.list` raise, also after some items.
+    """
+    if is_listing(uri):  # paths are unique, so items need not wait for a block of ids to be compared
+        rows = read_rows(storage, uri, start if after else 0, after)
+        yield from (to_item(row) for row in islice(rows, 0 if after else start, None))
+        return
+    if choices is not None and choices.is_set and not start:  # the options may be meant for the listed shards
+        plain = None
+        with suppress(InvalidArgumentError):
+            plain = next(read_rows(storage, uri), None)
+        _refuse_shards(plain)
+    rows = read_rows(storage, uri, choices=choices)
+    if (first := next(rows, None)) is not None:
+        _refuse_shards(None if start else first)
+        yield from _unique_items(chain([first], rows), start, "line {}".format)
+
+
+def read_parts(
+    storage: Storage, uris: Iterable[str], root: str, start: int, choices: Choices
+) -> Iterator[ManifestItem]:
+    """Read lists as one manifest, as `read_manifest` does. Ids that are relative paths start at the folder `root`."""
+    firsts: list[int] = []
+    names: list[str] = []
+
+    def place(line: int) -> str:
+        part = bisect_left(firsts, line) - 1
+        return shortened(f"line {line - firsts[part]} of {names[part]}", MAX_ITEM_ID_BYTES)
+
+    def rows() -> Iterator[Row]:
+        line = 0
+        for uri in uris:
+            name = location(uri).removeprefix(root)
+            name = unquote(name) if uri.startswith("file:") else name
+            firsts.append(before := line)
+            names.append(name)
+            folder = "" if isinstance(uri, TableFile) else name[: name.rfind("/") + 1]
+            for row in read_rows(storage, uri, choices=choices):
+                line = before + row.line
+                if row.error is not None:
+                    yield row._replace(
+                        line=line, item_id=place(line), error=InvalidArgumentError(f"{name}: {row.error}")
+                    )
+                elif folder and _is_relative_path(row, uri):
+                    yield row._replace(line=line, item_id=shortened(folder + row.item_id, MAX_ITEM_ID_BYTES))
+                else:
+                    yield row._replace(line=line)
+
+    return _unique_items(rows(), start, place)
+
+
+def require_unique_ids(storage: Storage, files: Iterable[TableFile]) -> None:
+    """Raise InvalidArgumentError unless a table's ids are valid and unique. Workers each see only some of them."""
+    ids = _Ids()
+    for uri in files:
+        with storage.open(uri) as file, suppress(UnreadableError):  # damage becomes the error of its rows
+            table = TableRows(storage, uri, (), file)
+            for _, _, columns in table.read([table.id_column]):
+                try:
+                    texts = [] if isinstance(columns, ZoofleetError) else list(filter(None, map(id_text, columns[0])))
+                    for position in ids.add(texts, [1] * len(texts)):
+                        raise ValueError(f"item_id {redacted(texts[position])!r} is used twice; accepted: unique ids")
+                except ValueError as error:
+                    raise InvalidArgumentError(f"{shown(uri)}: {error}") from None
+
+
+def _is_relative_path(row: Row, manifest: str) -> bool:
+    """Return whether a row's id is its path as written, relative to its list."""
+    folder = location(manifest).rpartition("/")[0] + "/"
+    return "://" not in row.item_id and row.item_id[0] != "/" and to_row(0, row.item_id, folder).uris == row.uris
+
+
+def _refuse_shards(first: Row | None) -> None:
+    if first is not None and len(first.uris) == 1 and is_shard(first.uris[0]):
+        raise ShardListError("the file lists shards")
+
+
+def _unique_items(rows: Iterator[Row], start: int, place: Callable[[int], str]) -> Iterator[ManifestItem]:
+    """Yield the items after the first `start`. `place` names a line."""
+    ids = _Ids()
+    while True:
+        block: list[Row] = []
+        failure: ZoofleetError | None = None
+        room = _BLOCK_BYTES
+        try:
+            for row in islice(rows, _BLOCK_ITEMS):
+                block.append(row)
+                if (room := room - len(row.columns) - sum(map(len, row.uris))) < 0:
+                    break
+        except ZoofleetError as error:
+            failure = error
+        earlier = ids.add([row.item_id for row in block], [row.line for row in block])
+        for position in range(min(start, len(block)), len(block)):
+            row = block[position]
+            if position in earlier and row.error is None:
+                problem = f"item_id {redacted(row.item_id)!r} is already used on {place(earlier[position])}"
+                row = row._replace(item_id=place(row.line), error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
+            elif row.uris and row.uris[0].endswith(SHARD_SUFFIXES):
+                problem = f"{redacted(row.uris[0])[:200]!r} is a shard; a list has either shards or items, not both"
+                row = row._replace(error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
+            yield to_item(row)
+        start -= min(start, len(block))
+        if failure is not None:
+            raise failure
+        if not block:
+            return
+
+
+def to_item(row: Row, skipped: str = "") -> ManifestItem:
+    """Return the item of a row. It is an error if the row is one."""
+    if row.error is not None:
+        return ManifestItem(row.item_id, row.error, skipped, columns=row.columns)
+    return ManifestItem(row.item_id, row, skipped, "", row.uris)
+
+
+class _Ids:
+    """The ids so far with their lines, in 12 bytes each: a 64-bit hash, by which two of ten million differ, and a line.
+
+    They stand in sorted runs. Runs of like size are merged, up to a size at which merging takes little memory.
+    """
+
+    _RUN = 2**20
+
+    def __init__(self) -> None:
+        self._runs: list[tuple[NDArray[np.int64], NDArray[np.uint32]]] = []
+
+    def add(self, ids: Sequence[str], lines: Sequence[int]) -> dict[int, int]:
+        """Add ids; return the line that had the id before, by the position of each that there was one for."""
+        hashes = np.fromiter(map(hash, ids), np.int64, len(ids))
+        order = np.argsort(hashes, kind="stable")
+        hashes, at = hashes[order], np.array(lines, np.uint32)[order]
+        earlier = np.zeros_like(at)
+        # Among equal ones here, which stand side by side, each has the first one's line.
+        repeats = np.flatnonzero(hashes[1:] == hashes[:-1]) + 1
+        for position in repeats:
+            earlier[position] = earlier[position - 1] or at[position - 1]
+        for run_hashes, run_lines in self._runs:
+            found = np.searchsorted(run_hashes, hashes)
+            found[found == len(run_hashes)] = 0
+            is_known = run_hashes[found] == hashes
+            earlier[is_known] = run_lines[found[is_known]]
+        is_new = earlier == 0
+        keep(self, 12 * int(is_new.sum()))
+        self._insert(hashes[is_new], at[is_new])
+        return dict(zip(order[~is_new].tolist(), earlier[~is_new].tolist(), strict=True))
+
+    def _insert(self, hashes: NDArray[np.int64], lines: NDArray[np.uint32]) -> None:
+        while self._runs and len(self._runs[-1][0]) <= min(2 * len(hashes), self._RUN):
+            run_hashes, run_lines = self._runs.pop()
+            hashes, lines = np.concatenate((run_hashes, hashes)), np.concatenate((run_lines, lines))
+            order = np.argsort(hashes, kind="stable")
+            hashes, lines = hashes[order], lines[order]
+        if len(hashes):
+            self._runs.append((hashes, lines))

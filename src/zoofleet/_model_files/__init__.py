@@ -1,0 +1,1 @@
+"""Reads users' model files: checkpoints, ONNX graphs, configurations and class names."""

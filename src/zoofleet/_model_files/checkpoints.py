@@ -1,0 +1,307 @@
+"""Makes a checkpoint available as a local file: from a path, a URL, a bucket, or the Hugging Face Hub.
+
+The client downloads with its user's own credentials, so the cluster needs no access to the source.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import posixpath
+import re
+import tarfile
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final, TypeAlias
+from urllib.parse import quote, unquote, urlsplit
+
+from zoofleet._catalog import download
+from zoofleet._model_files.timm_config import Checkpoint, described
+from zoofleet._portable import path_of
+from zoofleet._storage.schemes import bucket_options
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    WeightsUnavailableError,
+    ZoofleetError,
+)
+
+__all__ = ["Source", "check_exported", "fetch_checkpoint", "library_of", "open_source"]
+
+_HUB: Final = re.compile(
+    r"hf://(?P<repo>[\w.-]+/[\w.-]+)(?:@(?P<revision>(?:refs/(?:pr|convert)/)?[^/]+))?(?:/(?P<file>.*))?"
+)
+_USUAL_FILES: Final = ("model.safetensors", "pytorch_model.bin")
+_INDEX: Final = ".index.json"
+_SHARD: Final = re.compile(r"-(\d{5})-of-(\d{5})(\.\w+)$")
+_SUFFIXES: Final = (".safetensors", ".pth", ".pt", ".ckpt", ".bin")
+_BUCKET_EXTRAS: Final = {"s3": "s3", "gs": "gcs", "az": "azure"}
+
+_Fetch: TypeAlias = Callable[[str], Path | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A folder or repository.
+
+    Attributes:
+        origin: its path, URI or name on the Hub.
+        name: the path within it that the user named. Empty if they named the whole.
+        fetch: returns a local copy of a file by its path within it, or None if there is none.
+        files: lists those paths. Empty for a URL or a bucket.
+    """
+
+    origin: str
+    name: str
+    fetch: _Fetch
+    files: Callable[[], list[str]]
+
+
+def fetch_checkpoint(source: str | os.PathLike[str], folder: Path, report: download.Report) -> Checkpoint:
+    """Return a checkpoint, after downloading it if necessary. Blocks.
+
+    Args:
+        source: a file, a folder, or a `file`, `http`, `https`, `s3`, `gs`, `az` or `hf` URI.
+        folder: a temporary folder for the download.
+        report: called with the progress of an HTTP download.
+
+    Raises:
+        NotFoundError: there is no such file.
+        WeightsUnavailableError: the download failed.
+        InvalidArgumentError: the URI is not accepted.
+        FailedPreconditionError: the package for its scheme is not installed.
+    """
+    text = os.fspath(source)
+    scheme = _scheme(text)
+    if scheme == "hf":
+        with _hub(text) as repo:
+            check_exported(repo)
+            path, config = _locate(repo.name, repo.fetch, repo.files, folder)
+        return described(path, repo.origin, config)
+    if scheme in ("", "file"):
+        return _from_disk(_local_path(text), folder)
+    if _SHARD.search(name := urlsplit(text).path) or name.endswith(_INDEX):
+        raise InvalidArgumentError(
+            f"{name[-200:]!r} is one of several parts of a checkpoint; download them all into a folder", "source"
+        )
+    return Checkpoint(_download(text, folder, report))
+
+
+@contextmanager
+def open_source(source: str | os.PathLike[str], folder: Path, report: download.Report) -> Iterator[Source]:
+    """Give access to a file and its neighbors, or to a folder. Takes the arguments of `fetch_checkpoint`.
+
+    A LookupError in the block becomes one of that function's errors.
+    """
+    text = os.fspath(source)
+    scheme = _scheme(text)
+    if scheme == "hf":
+        with _hub(text) as repo:
+            yield repo
+        return
+    try:
+        yield _folder_of(_local_path(text)) if scheme in ("", "file") else _remote_folder(text, folder, report)
+    except LookupError as error:
+        raise NotFoundError(f"cannot read {text.partition('?')[0][:200]}: {error}") from None
+
+
+def library_of(source: Source) -> str:
+    """Return whose `config.json` a whole folder or repository has: `transformers`, `timm`, or else nothing."""
+    try:
+        config = json.loads(path.read_bytes()) if not source.name and (path := source.fetch("config.json")) else {}
+        return "transformers" if config.get("model_type") else "timm" if config.get("architecture") else ""
+    except (AttributeError, RecursionError, ValueError):
+        return ""
+
+
+def check_exported(source: Source, *, as_onnx: bool = False) -> None:
+    """Raise InvalidArgumentError for a model that needs `models export`. With `as_onnx`, one of timm does too."""
+    if not (library := library_of(source)):
+        return
+    config = json.loads(Path(source.fetch("config.json") or "").read_bytes())
+    # The checkpoints of timm, and of classes that their authors wrapped for transformers, may fit the zoo's builders.
+    if as_onnx or not config.keys() & {"architecture", "auto_map"}:
+        location = source.origin if Path(source.origin).is_dir() else f"hf://{source.origin}"
+        raise InvalidArgumentError(
+            f"{location} is a model of {library}; run 'zoofleet models export {location} FOLDER', and add that folder",
+            "source",
+        )
+
+
+def _scheme(text: str) -> str:
+    scheme = text.partition("://")[0] if "://" in text else ""
+    if scheme not in ("", "file", "hf", "http", "https", *_BUCKET_EXTRAS):
+        raise InvalidArgumentError(
+            f"source has the scheme {scheme[:20]!r}; accepted: a path, file, http, https, s3, gs, az or hf", "source"
+        )
+    return scheme
+
+
+def _local_path(text: str) -> Path:
+    return Path(path_of(f"file://{urlsplit(text).path}") if "://" in text else text).expanduser()
+
+
+def _download(uri: str, folder: Path, report: download.Report) -> Path:
+    if (scheme := _scheme(uri)) in _BUCKET_EXTRAS:
+        return _from_bucket(uri, scheme, folder / "checkpoint")
+    if download.file_name(uri) in ("", ".", ".."):
+        raise InvalidArgumentError(f"{uri[:200]!r} is not a file path", "source")
+    return download.fetch(uri, folder, check_hash=False, report=report, use_mirror=False)
+
+
+def _remote_folder(uri: str, folder: Path, report: download.Report) -> Source:
+    is_bucket = _scheme(uri) in _BUCKET_EXTRAS
+    parent, _, name = (uri if is_bucket else uri.partition("?")[0]).rpartition("/")
+    name = name if is_bucket else unquote(name)
+
+    @functools.cache
+    def fetch(each: str) -> Path | None:
+        address = uri if each == name else f"{parent}/{each if is_bucket else quote(each)}"
+        try:
+            return _download(address, Path(tempfile.mkdtemp(dir=folder)), report)
+        except (NotFoundError, WeightsUnavailableError):  # servers also answer 403 for a file that does not exist
+            if each == name:
+                raise
+            return None
+
+    return Source(parent, name, fetch, list)
+
+
+def _folder_of(path: Path) -> Source:
+    if not path.is_file() and not path.is_dir():
+        raise NotFoundError(f"there is no checkpoint file at {path}")
+    root, name = (path, "") if path.is_dir() else (path.parent, path.name)
+    return Source(
+        str(root),
+        name,
+        lambda each: root / each if (root / each).is_file() else None,
+        lambda: sorted(each.name for each in root.iterdir()),
+    )
+
+
+def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
+    try:
+        import fsspec
+
+        fsspec.filesystem(scheme, **bucket_options(scheme)).get_file(uri, str(path))
+    except ImportError:
+        raise FailedPreconditionError(f"{scheme}:// needs pip install '.[{_BUCKET_EXTRAS[scheme]}]'") from None
+    except FileNotFoundError:
+        raise NotFoundError(f"there is no checkpoint file at {uri[:200]}") from None
+    except Exception as error:  # noqa: BLE001 - these libraries share no error class
+        raise WeightsUnavailableError(f"cannot download {uri[:200]}: {error!s:.300}") from None
+    return path
+
+
+@contextmanager
+def _hub(uri: str) -> Iterator[Source]:
+    match = _HUB.fullmatch(uri)
+    if match is None:
+        raise InvalidArgumentError(f"source is {uri[:200]!r}; accepted: hf://OWNER/REPO[@REVISION][/FILE]", "source")
+    os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
+    try:
+        import huggingface_hub
+        from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
+    except ImportError:
+        raise FailedPreconditionError("hf:// needs huggingface_hub: pip install '.[huggingface]'") from None
+    repo, revision = match["repo"], match["revision"] and unquote(match["revision"])
+
+    def fetch(name: str) -> Path | None:
+        try:
+            return Path(huggingface_hub.hf_hub_download(repo, name, revision=revision))
+        except LocalEntryNotFoundError as error:  # the hub did not answer, and nothing is cached
+            if getattr(getattr(error.__cause__, "response", None), "status_code", None) == HTTPStatus.NOT_FOUND:
+                return None  # mirrors omit the header by which the library recognizes a missing file
+            if huggingface_hub.try_to_load_from_cache(repo, name, revision=revision) is None:
+                raise
+            return None  # the hub has said before that there is no such file
+        except EntryNotFoundError:
+            return None
+
+    def files() -> list[str]:
+        return huggingface_hub.list_repo_files(repo, revision=revision)
+
+    try:
+        yield Source(repo, match["file"] or "", fetch, files)
+    except ZoofleetError:
+        raise
+    except Exception as error:  # noqa: BLE001 - the errors of the hub and of its HTTP client share no class
+        raise WeightsUnavailableError(f"cannot download {uri[:200]}: {' '.join(str(error).split()):.400}") from None
+
+
+def _from_disk(path: Path, folder: Path) -> Checkpoint:
+    source = _folder_of(path)
+    name = source.name
+    try:
+        check_exported(source)
+        found, config = _locate(name, source.fetch, source.files, folder)
+    except LookupError as error:
+        raise NotFoundError(f"cannot read {path}: {error}") from None
+    except ZoofleetError:
+        raise
+    except (OSError, ValueError) as error:
+        raise InvalidArgumentError(f"cannot read {path}: {error!s:.300}", "source") from None
+    if config and name and not name.startswith(("model.safetensors", "model-", "pytorch_model")):
+        note = f"{config} was not read, because it may describe another file than {name}"
+        return Checkpoint(found, notes=(note,))
+    return described(found, source.origin, config)
+
+
+def locate(source: Source, folder: Path) -> Path:
+    """Return the checkpoint of a source as one file. Raises LookupError, as `open_source` expects."""
+    return _locate(source.name, source.fetch, source.files, folder)[0]
+
+
+def _locate(name: str, fetch: _Fetch, files: Callable[[], list[str]], folder: Path) -> tuple[Path, Path | None]:
+    """Return the checkpoint of a folder or repository as one file, and the `config.json` that goes with it.
+
+    Args:
+        name: the checkpoint's path within it, or empty to find the only one.
+        fetch: returns a file by its path within it, or None if there is none.
+        files: lists those paths.
+        folder: a temporary folder, in which shards are packed into a tar archive.
+
+    Raises:
+        LookupError: a file is missing, or there are several checkpoints.
+        ValueError: the index of the shards is not valid.
+    """
+
+    def required(each: str) -> Path:
+        if (path := fetch(each)) is None:
+            raise LookupError(f"it has no file {each!r:.200}")
+        return path
+
+    name = name or next((each for each in _USUAL_FILES if fetch(each)), "")
+    if not name:
+        found = sorted({_SHARD.sub(r"-00001-of-\2\3", each) for each in files() if each.endswith(_SUFFIXES)})
+        if len(found) != 1:
+            raise LookupError(f"it has the checkpoints {found[:10]}; accepted: exactly one, or the name of a file")
+        name = found[0]
+    path, parent = required(name), posixpath.dirname(name)
+    shards = []
+    if name.endswith(_INDEX):
+        shards = [posixpath.join(parent, each) for each in _shards_of(path)]
+    elif match := _SHARD.search(name):
+        stem, count = name[: match.start()], match[2]
+        shards = [f"{stem}-{number:05}-of-{count}{match[3]}" for number in range(1, int(count) + 1)]
+    if shards:
+        with tarfile.open(path := folder / "shards.tar", "w", dereference=True) as archive:
+            for number, shard in enumerate(shards):
+                archive.add(required(shard), str(number))
+    return path, fetch(posixpath.join(parent, "config.json")) or (fetch("config.json") if parent else None)
+
+
+def _shards_of(index: Path) -> list[str]:
+    try:
+        names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+    except (AttributeError, LookupError, TypeError):
+        names = []
+    if not names or not all(isinstance(name, str) and name == Path(name).name for name in names):
+        raise ValueError("the index has no weight_map that names files in its folder")
+    return names

@@ -1,0 +1,152 @@
+"""Loads a model with transformers or timm, and writes the JSON files that describe it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from PIL import Image
+from torch import Tensor
+from torch.nn import functional
+
+from zoofleet._model_files.checkpoints import Source
+from zoofleet._model_files.export.proof import Model
+from zoofleet._model_files.onnx_models.transformers import CLASS_TOKENS, head_of
+from zoofleet._model_files.timm_config import described
+from zoofleet.errors import InvalidWeightsError
+
+__all__ = ["from_timm", "from_transformers"]
+
+_UNUSED: Final = ("num_batches_tracked", "mask_token")
+"""The tensors that only training reads."""
+
+_NO_QUERY: Final = (("logits", -1e4), ("pred_boxes", 0.0))
+
+
+def from_timm(files: Source, revision: str | None, config: dict[str, Any], folder: Path) -> Model:
+    """Load a classifier or an image encoder."""
+    import timm
+
+    hub = f"hf-hub:{files.origin}" + (f"@{revision}" if revision else "")
+    module = timm.create_model(f"local-dir:{files.origin}" if Path(files.origin).is_dir() else hub, pretrained=True)
+    transform = timm.data.create_transform(**timm.data.resolve_model_data_config(module))
+    mode = "L" if module.pretrained_cfg["input_size"][0] == 1 else "RGB"
+    config = config | {"num_classes": module.num_classes}
+    if names := described(folder, files.origin, files.fetch("config.json")).labels.names:
+        config["label_names"] = names  # those of timm's own repositories follow from their names
+    (folder / "config.json").write_text(json.dumps(config, indent=2))
+    name = "logits" if module.num_classes else "embedding"
+
+    def answer(pixels: Tensor, _image: Image.Image) -> dict[str, Tensor]:
+        output = module(pixels)[0]
+        return {"scores": _scores(output, is_multi_label=False)} if module.num_classes else {"embedding": output}
+
+    return Model(
+        f"timm {timm.__version__}",
+        "onnx_classifier",
+        module.eval(),
+        lambda image: transform(image.convert(mode))[None],
+        lambda pixels: {name: module(pixels)},
+        answer,
+    )
+
+
+@torch.no_grad()
+def from_transformers(files: Source, revision: str | None, config: dict[str, Any], folder: Path) -> Model:
+    """Load a model that takes one image. Of a model of images and text, only the image encoder is used."""
+    import transformers
+
+    architecture = str((config.get("architectures") or [""])[0])
+    kind: Any = getattr(transformers, architecture, None)
+    is_own = transformers.PreTrainedModel in getattr(kind, "__mro__", ())
+    if not is_own or "AutoModel" in str(config.get("auto_map", "")):
+        raise InvalidWeightsError(
+            f"the architecture {architecture!r:.80} is not part of transformers {transformers.__version__}, and a "
+            "repository's own code is never run"
+        )
+    options: dict[str, Any] = {"revision": revision, "trust_remote_code": False}
+    # Only eager attention can be exported for every model, and the config could name a kernel to download.
+    module, loading = kind.from_pretrained(
+        files.origin, attn_implementation="eager", output_loading_info=True, **options
+    )
+    module = module.float().eval()
+    processor = transformers.AutoImageProcessor.from_pretrained(files.origin, **options)
+    module.config.save_pretrained(folder)
+    processor.save_pretrained(folder)
+    head = head_of(architecture)
+    is_encoder = not head and hasattr(module, "get_image_features")
+    missing = sorted(key for key in loading["missing_keys"] if not key.endswith(_UNUSED))
+    if missing and not head and all(key.startswith("pooler.") for key in missing):  # as in DINO's checkpoints
+        module.pooler, missing = None, []
+    if missing:
+        raise InvalidWeightsError(
+            f"the checkpoint lacks {len(missing)} tensors of {architecture}, such as {missing[0]}"
+        )
+
+    def run(pixels: Tensor) -> Any:
+        if not is_encoder:
+            return module(pixel_values=pixels)
+        features = module.get_image_features(pixel_values=pixels)
+        return {"image_embeds": features if isinstance(features, Tensor) else features.pooler_output}
+
+    def preprocess(image: Image.Image) -> Tensor:
+        pixels: Tensor = processor(image, return_tensors="pt")["pixel_values"]
+        return pixels
+
+    first = run(preprocess(blank := Image.new("RGB", (320, 240))))
+    builder, names = _outputs(head, module.config.model_type, first)
+
+    def answer(pixels: Tensor, image: Image.Image) -> Mapping[str, Tensor]:
+        outputs, sizes = run(pixels), [(image.height, image.width)]
+        if builder == "onnx_detector":
+            found = processor.post_process_object_detection(outputs, threshold=0, target_sizes=sizes)[0]
+            return {name: found[name] for name in ("boxes", "scores", "labels")}
+        if builder == "onnx_segmenter":
+            return {"label_map": processor.post_process_semantic_segmentation(outputs, target_sizes=sizes)[0]}
+        if builder == "onnx_tensors":
+            return {f"tensors/{name}": outputs[name][0] for name in names}
+        if names == ["last_hidden_state"]:
+            return {"embedding": outputs[names[0]][0, 0]}
+        if names != ["logits"]:
+            return {"embedding": outputs[names[0]][0].flatten()}
+        is_multi_label = module.config.problem_type == "multi_label_classification"
+        return {"scores": _scores(outputs["logits"][0], is_multi_label=is_multi_label)}
+
+    padding = 0
+    if builder == "onnx_detector":
+        padding = len(answer(preprocess(blank), blank)["scores"]) - first["logits"].shape[1]
+
+    def forward(pixels: Tensor) -> dict[str, Tensor]:
+        outputs = run(pixels)
+        if padding > 0:  # workers keep as many detections as queries, but Conditional DETR keeps 100 of any number
+            return {name: functional.pad(outputs[name], (0, 0, 0, padding), value=fill) for name, fill in _NO_QUERY}
+        return {name: outputs[name] for name in names}
+
+    is_regression = module.config.problem_type == "regression"
+    builder = "onnx_tensors" if is_regression else builder
+    return Model(f"transformers {transformers.__version__}", builder, module, preprocess, forward, answer)
+
+
+def _outputs(head: str, model_type: str, outputs: Mapping[str, Any]) -> tuple[str, list[str]]:
+    """Return the builder for a model, and the outputs that it needs."""
+    names = [name for name, value in outputs.items() if isinstance(value, Tensor)]
+    if head == "ObjectDetection" and {"logits", "pred_boxes"} <= set(names):
+        return "onnx_detector", ["logits", "pred_boxes"]
+    if head == "SemanticSegmentation" and "logits" in names:
+        return "onnx_segmenter", ["logits"]
+    if head.startswith("ImageClassification"):
+        return "onnx_classifier", ["logits"]
+    if embeddings := [name for name in ("image_embeds", "pooler_output") if name in names and not head]:
+        return "onnx_classifier", [embeddings[0]]
+    if not head and model_type in CLASS_TOKENS:
+        return "onnx_classifier", ["last_hidden_state"]
+    if not names:
+        raise InvalidWeightsError("the model returns no tensor")
+    return "onnx_tensors", [name for name in names if "hidden_state" not in name] or names
+
+
+def _scores(logits: Tensor, *, is_multi_label: bool) -> Tensor:
+    return logits.sigmoid() if is_multi_label or len(logits) == 1 else logits.softmax(dim=0)

@@ -1,0 +1,94 @@
+"""Combines the class names in a model's files with the user's."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from zoofleet._catalog import category_lists
+from zoofleet._catalog.onnx_recipe import YOLO_CONVENTIONS
+from zoofleet._model_files.label_files import Labels
+from zoofleet.errors import InvalidArgumentError
+
+__all__ = ["class_names"]
+
+_BACKGROUND: Final = "__background__"
+_UNUSED: Final = "N/A"
+
+
+def class_names(own: Labels, given: Labels, outputs: str) -> Labels:
+    """Return the names and ids in label order.
+
+    Args:
+        own: what the model's files say. May be empty.
+        given: the user's categories. May be empty.
+        outputs: the model's output convention.
+
+    Raises:
+        InvalidArgumentError: the number of names is wrong, and the model's outputs cannot show that.
+    """
+    if not given.names:
+        return _with_coco_ids(_by_id(own))
+    names = _by_id(own).names
+    if given.names[0] == _BACKGROUND and len(given.names) != len(names):
+        classes = _without_placeholders(given)
+        if outputs in YOLO_CONVENTIONS or len(classes.names) == len(names):
+            given = replace(classes, notes=(*given.notes, f"left out {_BACKGROUND}, because label 0 is a class"))
+    given = _by_id(given)
+    states_labels = len(given.names) == len(names) and given.ids in ((), tuple(range(len(names))))
+    if (given.is_dataset or not states_labels) and (matched := _by_name(names, given)):
+        return matched
+    if outputs == "yolo-final" and names and len(given.names) != len(names):
+        raise InvalidArgumentError(
+            f"{len(given.names)} categories were given, but the model has {len(names)}: {', '.join(names):.200}",
+            "categories",
+        )
+    shared = set(map(_folded, names)).intersection(map(_folded, given.names))
+    for label, (old, new) in enumerate(zip(names, given.names, strict=False)):
+        if len(given.names) == len(names) and len({_folded(old), _folded(new)} & shared) == 2:
+            note = f"label {label} is now {new!r:.80}, but the model's files call it {old!r:.80}; check the order"
+            return replace(given, notes=(*given.notes, note))
+    return given
+
+
+def _folded(name: str) -> str:
+    return " ".join(name.replace("_", " ").casefold().split())
+
+
+def _by_id(labels: Labels) -> Labels:
+    if not labels.ids:
+        return labels
+    ids, names = zip(*sorted(zip(labels.ids, labels.names, strict=True)), strict=True)
+    return replace(labels, names=names, ids=ids)
+
+
+def _without_placeholders(labels: Labels) -> Labels:
+    """Drop the background and the gaps of a list such as `coco`. Positions in the list become ids."""
+    rows = zip(labels.ids or range(len(labels.names)), labels.names, strict=True)
+    classes = {each: name for each, name in rows if name not in (_BACKGROUND, _UNUSED)}
+    return replace(labels, names=tuple(classes.values()), ids=tuple(classes)) if classes else labels
+
+
+def _with_coco_ids(own: Labels) -> Labels:
+    """Give COCO's ids, which have gaps, to a model that numbers COCO's 80 classes from 0."""
+    coco = _without_placeholders(Labels(category_lists()["coco"]))
+    return replace(own, ids=coco.ids) if own.names == coco.names else own
+
+
+def _by_name(names: tuple[str, ...], given: Labels) -> Labels | None:
+    """Return the user's entry for each of the model's names, or None unless each has exactly one."""
+    keys, wanted = list(map(_folded, given.names)), list(map(_folded, names))
+    places = {key: place for place, key in enumerate(keys)}
+    is_unique = len(places) == len(keys) and len(set(wanted)) == len(wanted)
+    if not names or not is_unique or not places.keys() >= set(wanted):
+        return None
+    if all(name.isdecimal() for name in names):  # unnamed classes
+        return None
+    order = [places[key] for key in wanted]
+    is_changed = order != list(range(len(keys)))
+    return replace(
+        given,
+        names=tuple(given.names[place] for place in order),
+        ids=tuple(given.ids[place] for place in order) if given.ids else (),
+        notes=(*given.notes, *["matched the categories to the model's own classes by name"] * is_changed),
+    )

@@ -1,0 +1,232 @@
+"""Finds an ONNX model's files, and combines what they say with the user's options."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import posixpath
+import re
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from zoofleet._catalog import ONNX_BUILDERS, ModelName, download
+from zoofleet._catalog.custom import Preprocessing
+from zoofleet._catalog.onnx_recipe import CONVENTIONS, PROOF_FILE, WITHOUT_CLASSES, YOLO_CONVENTIONS, OnnxRecipe
+from zoofleet._model_files.checkpoints import Source, check_exported, open_source
+from zoofleet._model_files.label_files import Labels
+from zoofleet._model_files.onnx_models.class_names import class_names
+from zoofleet._model_files.onnx_models.description import Description
+from zoofleet._model_files.onnx_models.detectors import from_outputs
+from zoofleet._model_files.onnx_models.graph import Graph, read_graph, shown
+from zoofleet._model_files.onnx_models.timm import from_timm
+from zoofleet._model_files.onnx_models.transformers import from_transformers
+from zoofleet._model_files.onnx_models.ultralytics import from_ultralytics, is_ultralytics
+from zoofleet._model_files.timm_config import described
+from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ZoofleetError
+
+__all__ = ["fetch_onnx", "has_onnx", "identify_onnx"]
+
+_USUAL_FILES: Final = ("model.onnx", "onnx/model.onnx")
+_MAIN_FILE: Final = re.compile(r"(vision_)?model([_.-].*)?\.onnx")
+"""The files that a folder's JSON files describe, also if it has other ONNX files."""
+
+_CARD_LICENSE: Final = re.compile(r"""\A---\s*\n(?:(?!---).*\n)*?license: *["']?([\w.+ -]+)""")
+_MAX_LICENSE_CHARACTERS: Final = 256
+
+
+def fetch_onnx(
+    model: ModelName, location: str | os.PathLike[str], given: Description, folder: Path, report: download.Report
+) -> tuple[Path, Description]:
+    """Return a self-contained ONNX file and its complete description, after downloading it if necessary. Blocks.
+
+    Args:
+        model: the name that it is added under.
+        location: a file, a folder or a URI, as in `fetch_checkpoint`.
+        given: the user's options, which override what the files say.
+        folder: a temporary folder.
+        report: called with the progress of an HTTP download.
+
+    Raises:
+        InvalidWeightsError: the file is damaged, or its layout is not supported.
+        InvalidArgumentError: an option is needed, a JSON file is not valid, or the model is of another kind.
+        NotFoundError, WeightsUnavailableError, FailedPreconditionError: as in `fetch_checkpoint`.
+    """
+    with open_source(location, folder, report) as source:
+        graph, found = _read(source, folder, given.recipe.outputs)
+    return graph.path, _completed(model, graph, found, given)
+
+
+def has_onnx(source: Source) -> bool:
+    """Return whether a source names an ONNX file, or is a folder or repository whose model is one."""
+    if source.name:
+        return source.name.lower().endswith(".onnx")
+    if any(map(source.fetch, _USUAL_FILES)):
+        return True
+    return not source.fetch("model.safetensors") and any(each.lower().endswith(".onnx") for each in source.files())
+
+
+def identify_onnx(source: Source, folder: Path) -> tuple[Path, str, Description]:
+    """Return a self-contained ONNX file, its builder or `""` if its files do not tell, and what they say."""
+    graph, found = _read(source, folder, "")
+    builders = (name for name, each in ONNX_BUILDERS.items() if found.recipe.outputs in CONVENTIONS[each.task])
+    return graph.path, next(builders, ""), found
+
+
+def _read(source: Source, folder: Path, convention: str) -> tuple[Graph, Description]:
+    try:
+        name = source.name or _only_file(source)
+        if (path := source.fetch(name)) is None:
+            raise LookupError(f"it has no file {name!r:.200}")
+        parent = posixpath.dirname(name)
+        graph = read_graph(path, name, lambda each: source.fetch(posixpath.join(parent, each)), folder)
+        return graph, _found(graph, source, name, convention)
+    except ZoofleetError:
+        raise
+    except (PermissionError, IsADirectoryError) as error:
+        raise InvalidArgumentError(f"cannot read {error.filename}: {error.strerror}", "source") from None
+
+
+def _only_file(source: Source) -> str:
+    if name := next((each for each in _USUAL_FILES if source.fetch(each)), ""):
+        return name
+    found = [each for each in source.files() if each.lower().endswith(".onnx") and not each.startswith("._")]
+    if not found:
+        check_exported(source, as_onnx=True)
+    if len(found) != 1:
+        advice = "name one of them" if found else "export the model to ONNX first"
+        raise LookupError(f"it has the ONNX files {found[:10]}; {advice}")
+    return found[0]
+
+
+def _found(graph: Graph, source: Source, name: str, convention: str) -> Description:
+    """Return what the metadata, the JSON files or the names of the outputs say."""
+    has_metadata = is_ultralytics(graph)
+    try:
+        found = from_ultralytics(graph) if has_metadata else _from_json_files(graph, source, name)
+        if not found.recipe.outputs and not found.preprocessing.given():
+            found = from_outputs(graph, convention) or found
+        licence = graph.metadata.get("license") or graph.metadata.get("licence") or found.recipe.license
+        licence = " ".join("".join(c if c.isprintable() else " " for c in licence).split())
+    except ZoofleetError:
+        raise
+    except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+        what = "the metadata of" if has_metadata else "the JSON files beside"
+        raise InvalidArgumentError(f"cannot read {what} {name}: {error!s:.200}", "source") from None
+    return replace(found, recipe=replace(found.recipe, license=licence[:_MAX_LICENSE_CHARACTERS]))
+
+
+def _from_json_files(graph: Graph, source: Source, name: str) -> Description:
+    parent = posixpath.dirname(name)
+    parents = [parent, ""] if parent else ["", ".."] if posixpath.basename(source.origin) == "onnx" else [""]
+
+    def fetch(file: str) -> Path | None:
+        return next(filter(None, (source.fetch(posixpath.join(each, file)) for each in parents)), None)
+
+    if source.name and not _MAIN_FILE.fullmatch(posixpath.basename(name)):
+        note = f"config.json was not read, because it may describe another file than {name}; add the folder to use it"
+        return Description(notes=(note,) if source.files() and fetch("config.json") else ())
+    paths = {file: fetch(file) for file in ("config.json", "preprocessor_config.json")}
+    proof = None
+    if posixpath.basename(name) == _USUAL_FILES[0]:  # a proof says nothing about variants of the graph
+        with suppress(FileNotFoundError):  # offline, the Hub's cache cannot tell that there is none
+            proof = source.fetch(posixpath.join(parent, PROOF_FILE))
+    config, processor = (_json(file, path) for file, path in paths.items())
+    if "pretrained_cfg" in config or "architecture" in config:
+        found, read = (
+            from_timm(graph, config, described(graph.path, source.origin, paths["config.json"])),
+            "config.json",
+        )
+    elif config or processor:
+        if not processor and (combined := fetch("processor_config.json")):
+            paths["processor_config.json"] = combined
+            processor = _json("processor_config.json", combined).get("image_processor", {})
+        found, read = (
+            from_transformers(graph, config, processor, has_proof=proof is not None),
+            " and ".join(filter(paths.get, paths)),
+        )
+    else:
+        return Description(proof=proof)
+    card = None if found.recipe.license else fetch("README.md")
+    if card and (match := _CARD_LICENSE.match(card.read_text("utf-8-sig", "replace"))):
+        found = replace(found, recipe=replace(found.recipe, license=match[1]))
+    return replace(found, notes=(f"read {read}", *found.notes), proof=proof)
+
+
+def _json(name: str, path: Path | None) -> dict[str, Any]:
+    try:
+        content = json.loads(path.read_bytes()) if path else {}
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgumentError(f"{name} is not valid JSON: {error!s:.200}", "source") from None
+    if not isinstance(content, dict):
+        raise InvalidArgumentError(f"{name} holds a {type(content).__name__}; accepted: a JSON object", "source")
+    return content
+
+
+def _completed(model: ModelName, graph: Graph, found: Description, given: Description) -> Description:
+    """Apply the user's options, and ask for everything that is still unknown."""
+    if model.info.task == "tensors":  # it takes any model, and decodes nothing
+        recipe = OnnxRecipe("tensors", license=found.recipe.license)
+        doubts = {name: why for name, why in found.doubts.items() if name != "categories"}
+        found = replace(found, recipe=recipe, labels=Labels(), doubts=doubts)
+    elif found.recipe.outputs == "tensors":
+        raise InvalidWeightsError(f"{found.doubts['outputs']}; add it as onnx_tensors@{model.weights}")
+    options = {name: value for name, value in dataclasses.asdict(given.recipe).items() if value}
+    is_reread = given.recipe.outputs not in ("", found.recipe.outputs)
+    recipe = replace(replace(found.recipe, output_names=()) if is_reread else found.recipe, **options)
+    _check_builder(model, recipe.outputs)
+    preprocessing = _overridden(found.preprocessing, given.preprocessing)
+    preprocessing = replace(preprocessing, mean=(0.0,), std=(1.0,)) if graph.takes_bytes else preprocessing
+    labels = (
+        given.labels if recipe.outputs in WITHOUT_CLASSES else class_names(found.labels, given.labels, recipe.outputs)
+    )
+    keypoint_names = given.labels.keypoint_names or found.labels.keypoint_names
+    labels = replace(labels, keypoint_names=keypoint_names if recipe.keypoint_shape else ())
+    activation = given.activation or (found.activation if recipe.outputs == "logits" else "")
+    complete = Description(recipe, preprocessing, labels, activation, found.doubts, found.notes, found.proof)
+    _check_complete(model, graph, complete)
+    return complete
+
+
+def _overridden(found: Preprocessing, given: Preprocessing) -> Preprocessing:
+    if given.resize_mode not in ("", found.resize_mode):
+        width = None if given.resize_mode == "shorter-side" else found.input_width
+        found = replace(found, input_width=width, resize_size=None, max_size=None, stride=None, floor_crop=False)
+    if given.input_size and found.input_size and found.resize_size:  # keep the source's crop ratio
+        found = replace(found, resize_size=round(given.input_size * found.resize_size / found.input_size))
+    return replace(found, **given.given())
+
+
+def _check_builder(model: ModelName, outputs: str) -> None:
+    task = next((task for task, conventions in CONVENTIONS.items() if outputs in conventions), model.info.task)
+    if task != model.info.task:
+        builder = next(name for name, each in ONNX_BUILDERS.items() if each.task == task)
+        raise InvalidArgumentError(
+            f"the outputs {outputs} belong to a {task} model; add it as {builder}@{model.weights}", "model"
+        )
+
+
+def _check_complete(model: ModelName, graph: Graph, found: Description) -> None:
+    known = {*found.preprocessing.given(), *["outputs"] * bool(found.recipe.outputs)}
+    known |= {"categories"} if found.labels.names or found.recipe.outputs in WITHOUT_CLASSES else set()
+    is_yolo = found.recipe.outputs in YOLO_CONVENTIONS
+    needed = ["outputs", "resize_mode", *(["categories"] if is_yolo else ["mean", "std"]), *found.doubts]
+    needed += ["input_size"] if None in graph.input_shape[2:] else []
+    if not (missing := [name for name in dict.fromkeys(needed) if name not in known]):
+        return
+    choices = {
+        "outputs": f" ({', '.join(CONVENTIONS[model.info.task])})",
+        "resize_mode": " (squash, center-crop, shorter-side, letterbox, top-left, nearest-scale)",
+    }
+    options = ", ".join(f"--{name.replace('_', '-')}{choices.get(name, '')}" for name in missing)
+    reasons = [*dict.fromkeys(found.doubts[name] for name in missing if name in found.doubts)] or found.notes
+    reason = "; ".join(reasons) or "the file has no metadata from Ultralytics, and no JSON files describe it"
+    if found.proof and "resize_mode" in missing:
+        options += ", and --no-verify, because the inputs will differ from the library's"
+    raise InvalidArgumentError(
+        f"cannot infer how to run this model ({reason}); give {options}. Its input is {shown(graph.input_shape)}, and "
+        f"its outputs are {graph.listing}",
+        missing[0],
+    )

@@ -1,0 +1,1 @@
+"""Results as records, and the files and tables that store them."""

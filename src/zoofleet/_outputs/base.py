@@ -1,0 +1,72 @@
+"""What every file format of results provides."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, BinaryIO, ClassVar
+
+from zoofleet._outputs.delta.log_copy import Opener
+from zoofleet._outputs.image_ids import ImageIds
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._values.columns import Column
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+Record = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """What the records of a file are about.
+
+    Attributes:
+        tasks: the resolved tasks.
+        columns: the pass-through columns.
+        of_frames: whether the records are those of a video job.
+        of_camera: whether they are those of a camera stream.
+        image_ids: assigns the image IDs of a COCO part that follows others.
+    """
+
+    tasks: Sequence[vision_pb2.Task] = ()
+    columns: Sequence[Column] = ()
+    of_frames: bool = False
+    of_camera: bool = False
+    image_ids: ImageIds | None = None
+
+    @classmethod
+    def of_job(cls, spec: jobs_pb2.Job) -> Layout:
+        """Return the layout of a job's output."""
+        return cls(spec.tasks, [Column.from_proto(each) for each in spec.columns], spec.tasks[0].HasField("video"))
+
+
+class Format(ABC):
+    """A file format of results. Its bytes depend only on the records, so any scheduler can write a part again.
+
+    Attributes:
+        suffix: the suffix of a part's name, without the dot.
+        is_columnar: whether it takes the records that `record_of` makes with `arrays`.
+    """
+
+    suffix: ClassVar[str]
+    is_columnar: ClassVar[bool] = False
+
+    def check(self, kinds: Sequence[TaskKind]) -> None:  # noqa: B027 - most formats hold any result
+        """Raise InvalidArgumentError for tasks that it cannot hold, FailedPreconditionError for a missing package."""
+
+    def part_names(self, number: int) -> tuple[str, ...]:
+        """Return the names of the files that a job's part may have, the part itself first."""
+        return (f"part-{number:05d}.{self.suffix}",)
+
+    @abstractmethod
+    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+        """Return the files of the part `number` by name, the part itself first."""
+
+    @abstractmethod
+    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+        """Yield the results in a part, or raise InvalidArgumentError with its `name`."""
+
+    def decode(self, opener: Opener, name: str) -> Iterator[Record]:
+        """Yield the records of a part, one per result. A damaged part raises ValueError, KeyError or TypeError."""
+        raise NotImplementedError(f"{type(self).__name__} has no decode, so read_output cannot read {name}")

@@ -1,0 +1,210 @@
+"""COCO's results format for images, and its dataset format, with videos and tracks, for frames."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, Final
+
+from zoofleet._outputs.base import Format, Layout, Record
+from zoofleet._outputs.delta.log_copy import Opener
+from zoofleet._outputs.image_ids import ImageIds, stable_id
+from zoofleet._outputs.json_lines import json_line, read_lines
+from zoofleet._outputs.records import column_keys, values_in
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._wire.kinds import TaskKind
+from zoofleet.errors import InvalidArgumentError
+
+_PART_IDS: Final = 1 << 32
+"""Ids of images, and of annotations, that each part has for itself: those of two million parts are exact in doubles."""
+
+_CROP_KEYS: Final = {
+    "crop_labels": "crop_labels",
+    "crop_categories": "crop_categories",
+    "crop_scores": "crop_scores",
+    "crop_embeddings": "crop_embedding",
+}
+"""Keys of a record that have a value for each box, and the key of that value in a detection."""
+
+_BOX_KEYS: Final = {"segmentation": "masks", "track_id": "track_ids", "crop_embedding": "crop_embeddings"} | {
+    key: key for key in ("crop_labels", "crop_categories", "crop_scores")
+}
+"""The optional keys of a COCO detection, and their columns."""
+_IMAGE_KEYS: Final = frozenset({"id", "video_id", "frame_index", "file_name", "width", "height"})
+
+
+class Coco(Format):
+    """A part of detections, with side files for what those cannot say: each item's image id, and the errors."""
+
+    suffix = "json"
+
+    def check(self, kinds: Sequence[TaskKind]) -> None:
+        """Accept only a single detection task."""
+        if list(kinds) != [TaskKind.DETECT]:
+            raise InvalidArgumentError(
+                "the output format COCO requires a job with a single detection task; accepted: JSONL, PARQUET, DELTA"
+            )
+
+    def part_names(self, number: int) -> tuple[str, ...]:
+        """Return the names of the detections, the images and the errors."""
+        return *super().part_names(number), f"images-{number:05d}.jsonl", f"errors-{number:05d}.jsonl"
+
+    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+        """Return the part and its side files. A dataset of frames lists its images itself."""
+        part_name, images_name, errors_name = self.part_names(number)
+        category_ids = layout.tasks[0].category_ids if layout.tasks else ()
+        keys = column_keys(tuple(column.name for column in layout.columns))
+        if layout.of_frames:
+            data_set, failed = _data_set(number, records, category_ids, keys)
+            return {part_name: json_line(data_set).encode(), errors_name: "".join(map(json_line, failed)).encode()}
+        rows, images, errors = [], [], []
+        image_ids = layout.image_ids or ImageIds()
+        for record in records:
+            image = image_ids.assign(record["item"])
+            images.append(json_line({"item": record["item"], "image_id": image} | values_in(record, keys)))
+            if "error" in record:
+                errors.append(json_line(record))
+            elif record["boxes"]:
+                found = [_detection(record, place, image, category_ids) for place in range(len(record["boxes"]))]
+                rows.append(json_line(found)[1:-2])
+        texts = {part_name: "[" + ",\n".join(rows) + "]\n", images_name: "".join(images), errors_name: "".join(errors)}
+        return {name: text.encode() for name, text in texts.items()}
+
+    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+        """Refuse, because the format cannot tell which results are current."""
+        raise InvalidArgumentError("the COCO format does not record sources; accepted: JSON Lines or Parquet")
+
+    def decode(self, opener: Opener, name: str) -> Iterator[Record]:
+        """Yield a record per image or frame of a part, as the other formats have them."""
+        with opener(name) as file:
+            content = json.load(file)
+        folder, _, number = name.removesuffix(".json").rpartition("part-")
+        with opener(f"{folder}errors-{number}.jsonl") as file:
+            errors = list(read_lines(file))
+        detections = defaultdict(list)
+        for row in content["annotations"] if isinstance(content, dict) else content:
+            detections[row["image_id"]].append(row)
+        if isinstance(content, dict):
+            videos = {each["id"]: {"video": each["name"], **each.get("columns", {})} for each in content["videos"]}
+            categories = {category["id"]: category["name"] for category in content["categories"]}
+            for image in content["images"]:
+                found = _detected(detections[image["id"]])
+                rest = {key: value for key, value in image.items() if key not in _IMAGE_KEYS}
+                yield (
+                    found
+                    | rest
+                    | videos[image["video_id"]]
+                    | {
+                        "frame": image["frame_index"],
+                        "image_id": image["id"],
+                        "image_size": [image["height"], image["width"]],
+                        "categories": [categories[each] for each in found["category_ids"]],
+                    }
+                )
+        else:
+            failed, seen = {error["item"] for error in errors}, set()
+            with opener(f"{folder}images-{number}.jsonl") as file:
+                for image in (image for image in read_lines(file) if image["item"] not in failed):
+                    if image["image_id"] in seen and detections[image["image_id"]]:
+                        raise ValueError(f"several items have image_id {image['image_id']}, so their boxes are mixed")
+                    seen.add(image["image_id"])
+                    yield image | _detected(detections[image["image_id"]])
+        yield from errors
+
+
+def _detected(rows: Sequence[Record]) -> Record:
+    boxes = (row["bbox"] for row in rows)
+    record: Record = {
+        "task": "detect",
+        "category_ids": [row["category_id"] for row in rows],
+        "scores": [row["score"] for row in rows],
+        "boxes": [[x, y, round(x + width, 2), round(y + height, 2)] for x, y, width, height in boxes],
+    }
+    for key, name in _BOX_KEYS.items():
+        if rows and key in rows[0]:
+            record[name] = [row[key] for row in rows]
+    if rows and "keypoints" in rows[0]:
+        flat = (row["keypoints"] for row in rows)
+        record["keypoints"] = [[each[start : start + 3] for start in range(0, len(each), 3)] for each in flat]
+    return record
+
+
+def _category_id(label: int, category_ids: Sequence[int]) -> int:
+    """Return a label's ID in the user's annotations. The catalog's COCO models have their IDs as labels."""
+    return category_ids[label] if label < len(category_ids) else label
+
+
+def _detection(record: Mapping[str, Any], place: int, image_id: int, category_ids: Sequence[int]) -> dict[str, Any]:
+    """Return one box of a record in COCO's results format, with the result of its crop."""
+    x0, y0, x1, y1 = record["boxes"][place]
+    row = {
+        "image_id": image_id,
+        "category_id": _category_id(record["labels"][place], category_ids),
+        "bbox": [x0, y0, round(x1 - x0, 2), round(y1 - y0, 2)],
+        "score": record["scores"][place],
+    }
+    if "masks" in record:
+        row["segmentation"] = record["masks"][place]
+    if "keypoints" in record:
+        row["keypoints"] = [number for point in record["keypoints"][place] for number in point]
+    return row | {name: record[key][place] for key, name in _CROP_KEYS.items() if key in record}
+
+
+def _data_set(
+    number: int, records: Iterable[Mapping[str, Any]], category_ids: Sequence[int], keys: Sequence[str]
+) -> tuple[dict[str, Any], list[Any]]:
+    """Return a part as a data set of COCO's with `videos`, and the errors.
+
+    Args:
+        number: the part's number, from 0.
+        records: those of the frames, each of which has one.
+        category_ids: the ID of each label. Empty if the IDs are the labels.
+        keys: those of the pass-through columns.
+    """
+    videos: dict[str, dict[str, Any]] = {}
+    categories: dict[int, str] = {}
+    images: list[dict[str, Any]] = []
+    annotations: list[dict[str, Any]] = []
+    errors = []
+    for record in records:
+        if "error" in record:
+            errors.append(record)
+            continue
+        name, (height, width) = record["video"], record["image_size"]
+        video = videos.setdefault(name, {"id": stable_id(name), "name": name, "width": width, "height": height})
+        if keys:
+            video["columns"] = values_in(record, keys)
+        image = {
+            "id": number * _PART_IDS + len(images) + 1,
+            "video_id": video["id"],
+            "frame_index": record["frame"],
+            "pts": record["pts"],
+            "file_name": f"{name}#{record['frame']}",
+            "width": width,
+            "height": height,
+        }
+        images.append(image | {key: record[key] for key in ("events", "lines", "zones", "reused") if key in record})
+        categories |= zip(
+            (_category_id(label, category_ids) for label in record["labels"]), record["categories"], strict=True
+        )
+        for place in range(len(record["boxes"])):
+            identity = {"id": number * _PART_IDS + len(annotations) + 1, "video_id": video["id"]}
+            annotations.append(identity | _annotation(record, place, image["id"], category_ids))
+    return {
+        "videos": list(videos.values()),
+        "categories": [{"id": label, "name": name} for label, name in sorted(categories.items())],
+        "images": images,
+        "annotations": annotations,
+    }, errors
+
+
+def _annotation(record: Mapping[str, Any], place: int, image_id: int, category_ids: Sequence[int]) -> dict[str, Any]:
+    x0, y0, x1, y1 = record["boxes"][place]
+    area = record["areas"][place] if "areas" in record else round((x1 - x0) * (y1 - y0), 2)
+    annotation = _detection(record, place, image_id, category_ids) | {"area": area, "iscrowd": 0}
+    if "track_ids" in record:
+        annotation["track_id"] = record["track_ids"][place]
+    if "keypoints" in record:
+        annotation["num_keypoints"] = sum(point[2] > 0 for point in record["keypoints"][place])
+    return annotation

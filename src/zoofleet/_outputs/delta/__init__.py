@@ -1,0 +1,1 @@
+"""Delta Lake tables: reads their logs and encodes their data files."""

@@ -1,0 +1,71 @@
+"""Encodes the data files of a Delta table, on schedulers and on workers. It needs pyarrow, but not deltalake."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+import pyarrow as pa
+from pyarrow import parquet
+
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST
+from zoofleet._outputs.parquet import batches_of, schema_of
+from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, hashed
+
+KEY_COLUMNS: Final = ("item", "video", "frame", "source", "source_version", "error", KEY, JOB, MANIFEST)
+"""What decides whether a row stays."""
+
+MODEL_DIGITS: Final = 8
+
+
+def table_schema(layout: Layout) -> pa.Schema:
+    """Return the columns of a Parquet output, followed by the table's own."""
+    return pa.schema([*schema_of(layout), *((name, pa.string()) for name in (KEY, JOB, MANIFEST))])
+
+
+def key_of(item_key: str, model: str) -> str:
+    """Return the `_key` of a result's identity: a hash of the item's key, then one of the model's name."""
+    return hashed(item_key) + model_part(model)
+
+
+@lru_cache(64)
+def model_part(model: str) -> str:
+    """Return what the keys of a model's rows end with."""
+    return hashed(model)[:MODEL_DIGITS]
+
+
+def table_batches(records: Iterable[Mapping[str, Any]], layout: Layout, job: str, manifest: str) -> Iterator[Any]:
+    """Yield records as record batches of `table_schema`, given the names of their job and its manifest."""
+    keys: list[str] = []
+    schema = table_schema(layout)
+
+    def noted() -> Iterator[Mapping[str, Any]]:
+        for record in records:
+            entry = Entry.of(record)
+            # Not every frame knows its video's source; the commit sets the true keys.
+            keys.append(key_of(entry.name, entry.model) if layout.of_frames else key_of(*entry.identity))
+            yield record
+
+    for batch in batches_of(noted(), layout):
+        size = batch.num_rows
+        own = (keys[:size], [job] * size, [manifest or None] * size)
+        del keys[:size]
+        yield pa.RecordBatch.from_arrays(
+            [*batch.columns, *(pa.array(each, pa.string()) for each in own)], schema=schema
+        )
+
+
+def encode_data_file(batches: Iterable[Any], schema: pa.Schema) -> tuple[bytes, int]:
+    """Return a data file with record batches, or with `schema` if there are none, and its number of rows."""
+    batches = list(batches)
+    rows = pa.Table.from_batches(batches, None if batches else schema)
+    # Keys come last, next to the footer, so that reading ahead in a bucket does not fetch the whole file.
+    last = dict.fromkeys((*ENTRY_KEYS, *KEY_COLUMNS))
+    rows = rows.select([*(name for name in rows.column_names if name not in last), *last])
+    texts = [each.name for each in rows.schema if each.type == pa.string()]
+    buffer = io.BytesIO()
+    parquet.write_table(rows, buffer, use_dictionary=texts)
+    return buffer.getvalue(), rows.num_rows

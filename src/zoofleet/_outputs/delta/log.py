@@ -1,0 +1,338 @@
+"""The transaction log of a Delta Lake table of results.
+
+`deltalake` does its own I/O, and follows links and the paths in a log. So it only ever sees a private copy of the log,
+and the caller's functions read and write the table, under their own rules and credentials.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.deletion_vectors import deleted_rows
+from zoofleet._outputs.delta.features import TABLE_FORMAT, VERSION_PROPERTY, check_readable, check_writable
+from zoofleet._outputs.delta.log_copy import (
+    LAST_CHECKPOINT,
+    Lister,
+    LogCopy,
+    Opener,
+    checkpoint_name,
+    commit_name,
+    damage,
+    listed_checkpoints,
+)
+from zoofleet._outputs.guard import UNLIMITED, Guard
+from zoofleet._outputs.parquet import schema_of
+from zoofleet._outputs.updates.identity import ENTRY_KEYS, FILE_VERSION, Entry
+from zoofleet._outputs.updates.whole_videos import WholeVideo, added_bytes
+from zoofleet.errors import AlreadyExistsError, FailedPreconditionError, InvalidArgumentError, NotFoundError
+
+KEY: Final = "_key"
+JOB: Final = "_job"
+MANIFEST: Final = "_manifest"
+"""The table's own columns: a hash of the row's identity, and the job and manifest that last wrote the row."""
+
+_CHECKPOINT_INTERVAL: Final = 20
+_OUTSIDE: Final = re.compile(r"^/|^[\w+.-]+:|(^|/)\.\.(/|$)")
+_PHYSICAL_NAME: Final = b"delta.columnMapping.physicalName"
+
+
+@dataclass(frozen=True, slots=True)
+class DataFile:
+    """A Parquet file in the table's folder, with its size in bytes and its number of rows."""
+
+    name: str
+    size: int
+    rows: int
+
+
+def require_deltalake(where: str = "") -> None:
+    """Raise FailedPreconditionError if the packages of the extra `delta` are not installed."""
+    if find_spec("deltalake") is None or find_spec("pyarrow") is None:
+        raise FailedPreconditionError(
+            f"Delta tables require deltalake and pyarrow{where}: run pip install '.[delta]' in a clone of Zoofleet"
+        )
+
+
+def has_table(opener: Opener, lister: Lister) -> bool:
+    """Return whether a folder has a Delta table, of any writer."""
+    for name in (commit_name(0), LAST_CHECKPOINT):
+        try:
+            opener(name).close()
+        except NotFoundError:
+            continue
+        return True
+    return bool(listed_checkpoints(lister))
+
+
+@contextmanager
+def read_snapshot(
+    opener: Opener, lister: Lister, guard: Guard = UNLIMITED, version: int = sys.maxsize
+) -> Iterator[Snapshot]:
+    """Yield the latest version of a table, up to `version`.
+
+    Raises:
+        NotFoundError: there is no table.
+        FailedPreconditionError: it has a newer format, uses an unknown Delta feature, or its log is too large for
+            `guard`.
+        InvalidArgumentError: its log is damaged, or names a file outside its folder.
+    """
+    require_deltalake()
+    with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder, guard.memory("its log") as charge:
+        copy = LogCopy(opener, Path(folder), guard, charge)
+        copy.make(lister, version)
+        yield Snapshot(opener, Path(folder), guard, copy.transactions)
+
+
+def read_entries(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) -> Iterator[Entry]:
+    """Yield the results in a table, one per video and model, or raise as `read_snapshot` does."""
+    from pyarrow import compute as pc
+
+    videos: dict[str, WholeVideo] = {}  # by key, because videos in different folders may have one name
+    with read_snapshot(opener, lister, guard) as snapshot, guard.memory("the list of its videos") as charge:
+        if missing := {*ENTRY_KEYS, KEY} - set(snapshot.schema.names):
+            raise InvalidArgumentError(f"it lacks the column {min(missing)!r}")
+        for ours in map(schema_of(Layout()).field, ENTRY_KEYS):
+            if (found := snapshot.schema.field(ours.name).type) != ours.type:
+                raise InvalidArgumentError(
+                    f"its column {ours.name!r} has the type {found!s:.200}; accepted: {ours.type}"
+                )
+        for batch in snapshot.scan((*ENTRY_KEYS, KEY)):
+            rows = batch.filter(_has_key(batch))  # the others are not results
+            is_frame = rows["video"].is_valid()
+            yield from _entries(rows.filter(pc.invert(is_frame)))
+            frames = rows.filter(is_frame)
+            for entry, key in zip(_entries(frames), frames[KEY].to_pylist(), strict=True):
+                charge(added_bytes(entry, is_first=key not in videos))
+                videos.setdefault(key, WholeVideo(entry._replace(frame=None))).add(entry)
+    yield from (video.entry for video in videos.values())
+
+
+def has_empty_column(opener: Opener, lister: Lister, guard: Guard, names: Sequence[str], models: Sequence[str]) -> bool:
+    """Return whether one of some columns has no value yet in the rows of some models. Raises as `read_snapshot`."""
+    import pyarrow as pa
+    from pyarrow import compute as pc
+
+    empty = set(names)
+    if empty and has_table(opener, lister):
+        with read_snapshot(opener, lister, guard) as snapshot:
+            columns = ["model_name", "model", *names]
+            for rows in snapshot.scan(columns) if set(columns) <= set(snapshot.schema.names) else ():
+                own = rows.filter(pc.is_in(_models(rows), pa.array(models)))
+                if not (empty := {name for name in empty if own[name].null_count == own.num_rows}):
+                    break
+    return bool(empty)
+
+
+def _entries(rows: Any) -> Iterator[Entry]:
+    """Apply `Entry.of` to a record batch, a column at a time."""
+    import pyarrow as pa
+    from pyarrow import compute as pc
+
+    columns = (
+        pc.coalesce(rows["video"], rows["item"], ""),
+        _models(rows),
+        *(rows[name].fill_null("") for name in ("source", "source_version", "task_digest")),
+        pc.if_else(rows["error"].is_valid(), rows["error"].field("type").fill_null("Error"), ""),
+        pc.if_else(rows["video"].is_valid(), rows["frame"].fill_null(0), pa.scalar(None, pa.int64())),
+        rows["by_source"].fill_null(False),
+    )
+    return map(Entry._make, zip(*(column.to_pylist() for column in columns), strict=True))
+
+
+def _models(rows: Any) -> Any:
+    from pyarrow import compute as pc
+
+    names = pc.coalesce(rows["model_name"], rows["model"], "").dictionary_encode()
+    return pc.replace_substring_regex(names.dictionary, FILE_VERSION, "").take(names.indices)
+
+
+def _has_key(rows: Any) -> Any:
+    from pyarrow import compute as pc
+
+    return pc.match_substring_regex(rows[KEY], "^[0-9a-f]{32}$").fill_null(False)
+
+
+def check_keys(rows: Any) -> None:
+    """Raise AlreadyExistsError if a record batch has rows that Zoofleet did not write."""
+    if _has_key(rows).false_count:
+        raise AlreadyExistsError(f"it has rows of another writer, without a valid {KEY}; delete them")
+
+
+def first_commit(schema: Any) -> tuple[str, bytes]:
+    """Return the name and content of the commit that creates an empty table with a `pyarrow.Schema`."""
+    from deltalake import DeltaTable
+
+    properties = {VERSION_PROPERTY: str(TABLE_FORMAT), "delta.checkpointInterval": str(_CHECKPOINT_INTERVAL)}
+    with tempfile.TemporaryDirectory(prefix="zoofleet-delta-") as folder:
+        DeltaTable.create(folder, schema, configuration=properties, raise_if_key_not_exists=False)
+        return commit_name(0), Path(folder, commit_name(0)).read_bytes()
+
+
+class Snapshot:
+    """One version of a table. `read_snapshot` makes it.
+
+    Attributes:
+        version: its number.
+        schema: the table's `pyarrow.Schema`.
+        is_mapped: whether it uses column mapping, which gives columns other names in data files.
+        stored: each column as data files have it, as a `pyarrow.Field`.
+        files: its data files, oldest first.
+        partitions: the values of the partition columns, by the name of a data file.
+        vectors: the descriptors of the deletion vectors, by the name of a data file.
+        transactions: as in `LogCopy`.
+    """
+
+    def __init__(self, opener: Opener, copy: Path, guard: Guard, transactions: dict[str, tuple[int, int]]) -> None:
+        import pyarrow as pa
+        from deltalake import DeltaTable
+
+        self._opener = opener
+        self._copy = copy
+        self._guard = guard
+        self.transactions = transactions
+        with damage("its log"):
+            self._table = DeltaTable(copy)
+            check_readable(self._table)
+            self.version = self._table.version()
+            self.schema = pa.schema(self._table.schema().to_arrow())
+            self.is_mapped = self._table.metadata().configuration.get("delta.columnMapping.mode", "none") != "none"
+            self.stored = {each.name: physical_field(each) if self.is_mapped else each for each in self.schema}
+            actions = pa.table(self._table.get_add_actions())
+            wanted = ("path", "size_bytes", "num_records", "modification_time", "partition", "deletion_vector")
+            actions = actions.select([name for name in wanted if name in actions.column_names])
+            added = actions.sort_by([("modification_time", "ascending"), ("path", "ascending")]).to_pylist()
+        self.files = [DataFile(unquote(row["path"]), row["size_bytes"], row["num_records"] or 0) for row in added]
+        self.partitions = {unquote(row["path"]): row.get("partition") or {} for row in added}
+        self.vectors = {unquote(row["path"]): row["deletion_vector"] for row in added if row.get("deletion_vector")}
+        for file in self.files:
+            if _OUTSIDE.search(file.name):
+                raise InvalidArgumentError(
+                    f"its log names {file.name[:200]!r}; accepted: Parquet files in the table's own folder"
+                )
+
+    def check_writable(self) -> None:
+        """Raise FailedPreconditionError if Zoofleet cannot update the table."""
+        check_writable(self._table, has_vectors=bool(self.vectors))
+
+    def deleted(self, file: DataFile) -> Any:
+        """Return which rows of a data file its deletion vector removes, shape (rows,); None if it has none."""
+        if (vector := self.vectors.get(file.name)) is None:
+            return None
+        with damage(file.name), self._guard.memory("a deletion vector") as charge:
+            charge(max(file.rows, 0) + max(vector["sizeInBytes"], 0))
+            return deleted_rows(vector, file.rows, self._opener)
+
+    def scan(self, columns: Sequence[str] | None = None) -> Iterator[Any]:
+        """Yield the `batches` of all data files."""
+        for file in self.files:
+            yield from self.batches(file, columns)
+
+    def batches(self, file: DataFile, columns: Sequence[str] | None = None) -> Iterator[Any]:
+        """Yield the rows of a data file as `pyarrow.RecordBatch`es with the table's types, a few MiB at a time.
+
+        Columns that the file lacks are null.
+
+        Raises:
+            InvalidArgumentError: the file is missing or damaged.
+        """
+        import pyarrow as pa
+
+        schema = self.schema if columns is None else pa.schema(map(self.schema.field, columns))
+        stored = pa.schema(self.stored[name].with_nullable(True) for name in schema.names)
+        is_narrow = not any(pa.types.is_list(each.type) for each in schema)
+        constants, deleted, start = self.partitions.get(file.name, {}), self.deleted(file), 0
+        try:
+            opened = self._opener(file.name)
+        except NotFoundError:
+            raise InvalidArgumentError(f"its data file {file.name[:200]} is missing") from None
+        with opened, damage(file.name):
+            for batch in self._guard.batches(opened, stored, 8192 if is_narrow else 1024):
+                size, start = batch.num_rows, start + batch.num_rows
+                arrays = [
+                    pa.repeat(pa.scalar(constants[each.name], each.type), size)
+                    if each.name in constants
+                    else values.view(each.type)
+                    for each, values in zip(schema, batch.columns, strict=True)
+                ]
+                rows = pa.RecordBatch.from_arrays(arrays, schema=schema)
+                yield rows if deleted is None else rows.filter(~deleted[start - size : start])
+
+    def next_commit(
+        self, added: Sequence[DataFile], removed: Sequence[DataFile], transaction: tuple[str, int, int]
+    ) -> list[tuple[str, bytes]]:
+        """Return the files of the next version, by name and content, without writing them to the table.
+
+        The first is the commit, which must not replace an existing file. A checkpoint may follow. `transaction` is
+        an application ID, with its number and time.
+        """
+        from deltalake import CommitProperties, Transaction
+        from deltalake.transaction import RemoveAction
+
+        now = round(time.time() * 1000)
+        actions = [*_additions(added), *(RemoveAction(file.name, True, now, file.size, {}) for file in removed)]
+        properties = CommitProperties(app_transactions=[Transaction(*transaction)])
+        with damage("its log"):
+            self._table.create_write_transaction(
+                actions, "append", self._table.schema(), commit_properties=properties, **_keeping_logs()
+            )
+        return self._new_files()
+
+    def with_columns(self, fields: Sequence[Any]) -> list[tuple[str, bytes]]:
+        """Return a next version that adds some `pyarrow.Field`s, as `next_commit` does."""
+        import pyarrow as pa
+        from deltalake import Schema
+
+        with damage("its log"):
+            self._table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields, **_keeping_logs())
+        return self._new_files()
+
+    def with_schema(self, schema: Any, files: Sequence[DataFile]) -> list[tuple[str, bytes]]:
+        """Return a next version that has another schema and only these files, as `next_commit` does."""
+        with damage("its log"):
+            self._table.create_write_transaction(_additions(files), "overwrite", schema, **_keeping_logs())
+        return self._new_files()
+
+    def _new_files(self) -> list[tuple[str, bytes]]:
+        names = [commit_name(self.version + 1)]
+        if (self._copy / checkpoint_name(self.version + 1)).exists():
+            names += [checkpoint_name(self.version + 1), LAST_CHECKPOINT]
+        return [(name, (self._copy / name).read_bytes()) for name in names]
+
+
+def _additions(files: Sequence[DataFile]) -> list[Any]:
+    from deltalake.transaction import AddAction
+
+    now = round(time.time() * 1000)
+    return [AddAction(file.name, file.size, {}, now, True, json.dumps({"numRecords": file.rows})) for file in files]
+
+
+def _keeping_logs() -> dict[str, Any]:
+    from deltalake import PostCommitHookProperties
+
+    return {"post_commithook_properties": PostCommitHookProperties(cleanup_expired_logs=False)}
+
+
+def physical_field(field: Any) -> Any:
+    """Return a `pyarrow.Field` with the names of column mapping, at every depth."""
+    import pyarrow as pa
+
+    kind = field.type
+    if pa.types.is_struct(kind):
+        kind = pa.struct(map(physical_field, kind))
+    elif pa.types.is_map(kind):
+        kind = pa.map_(physical_field(kind.key_field), physical_field(kind.item_field))
+    elif pa.types.is_list(kind):
+        kind = pa.list_(physical_field(kind.value_field))
+    return pa.field((field.metadata or {}).get(_PHYSICAL_NAME, field.name), kind, field.nullable)

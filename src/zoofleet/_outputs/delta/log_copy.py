@@ -1,0 +1,207 @@
+"""Makes the private copy of a Delta table's log that `deltalake` loads."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from zoofleet._outputs.guard import Charge, Guard
+from zoofleet.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    UnavailableError,
+    ZoofleetError,
+)
+
+LOG: Final = "_delta_log"
+LAST_CHECKPOINT: Final = f"{LOG}/_last_checkpoint"
+
+_CHECKPOINT: Final = re.compile(
+    rf"{LOG}/(\d{{20}})\.checkpoint(?:\.\d{{10}}\.(\d{{10}})|\.[\w-]{{36}})?\.(?:parquet|json)"
+)
+_SIDECAR: Final = re.compile(r"[\w-][\w.-]*\.parquet", re.ASCII)
+_BLOCK_BYTES: Final = 64 * 1024
+
+_LOG_COPIES: Final = 8
+_JSON_COPIES: Final = 32
+_STATISTICS_BYTES: Final = 24
+"""Memory of `deltalake` per byte of a log, per byte of a long JSON text, and per data file and object of the schema."""
+
+Opener = Callable[[str], BinaryIO]
+"""Opens a file by name. It raises NotFoundError if there is none, and otherwise only errors of Zoofleet."""
+
+Lister = Callable[[str], Iterable[str]]
+"""Returns the sorted paths of the table's files that match a glob."""
+
+
+def listed_checkpoints(lister: Lister) -> list[tuple[int, list[str]]]:
+    """Return the version and the files of each complete checkpoint, newest first. Empty if the log cannot be listed."""
+    found = defaultdict(list)
+    with suppress(NotFoundError, InvalidArgumentError, PermissionDeniedError):
+        for match in filter(None, map(_CHECKPOINT.fullmatch, lister(f"{LOG}/*.checkpoint.*"))):
+            found[int(match[1]), int(match[2] or 1), "" if match[2] else match[0]].append(match[0])
+    return sorted(((key[0], names) for key, names in found.items() if len(names) == key[1]), reverse=True)
+
+
+class LogCopy:
+    """Copies a checkpoint and the commits after it, and charges for what `deltalake` will need to load them.
+
+    Attributes:
+        transactions: the number and the time, in milliseconds, that are stored under each application ID.
+    """
+
+    def __init__(self, opener: Opener, target: Path, guard: Guard, charge: Charge) -> None:
+        self._opener = opener
+        self._target = target
+        self._guard = guard
+        self._charge = charge
+        self._files = self._schema_objects = 0
+        self.transactions: dict[str, tuple[int, int]] = {}
+
+    def make(self, lister: Lister, last: int) -> None:
+        """Copy the log up to the version `last`, or to its end."""
+        (self._target / LOG / "_sidecars").mkdir(parents=True)
+        version = self._start(lister, last)
+        while version < last:
+            version += 1
+            if self._commit(version):
+                continue
+            if not self._commit(version + 1):
+                break
+            if not self._commit(version):  # unless both were committed just now
+                raise InvalidArgumentError(f"its log lacks {commit_name(version)}")
+        self._charge(_STATISTICS_BYTES * self._files * self._schema_objects)
+
+    def _start(self, lister: Lister, last: int) -> int:
+        """Copy a version that needs no earlier one, and return it."""
+        if self._copy(LAST_CHECKPOINT):  # only a hint, which may be damaged or outdated
+            text, version = (self._target / LAST_CHECKPOINT).read_bytes(), last + 1
+            (self._target / LAST_CHECKPOINT).unlink()  # it can name further files
+            with suppress(ValueError, KeyError, TypeError, RecursionError, OverflowError):
+                version = int(self._parsed(text)["version"])
+            if version <= last and self._checkpoint(version, [checkpoint_name(version)]):
+                return version
+        for version, names in listed_checkpoints(lister):
+            if version <= last and self._checkpoint(version, names):
+                return version
+        if not self._commit(0):
+            raise NotFoundError("it has no Delta table, or its log lacks the first commit and a checkpoint")
+        return 0
+
+    def _copy(self, name: str) -> bool:
+        try:
+            source = self._opener(name)
+        except NotFoundError:
+            return False
+        self._charge(_BLOCK_BYTES)
+        with source, (self._target / name).open("wb") as file:
+            while data := source.read(_BLOCK_BYTES):
+                self._charge(_LOG_COPIES * len(data))
+                file.write(data)
+        return True
+
+    def _parsed(self, text: bytes) -> Any:
+        if len(text) > _BLOCK_BYTES:
+            self._charge(_JSON_COPIES * len(text))
+        return json.loads(text)
+
+    def _note_schema(self, text: str) -> None:
+        self._charge(_JSON_COPIES * len(text))
+        self._schema_objects = max(self._schema_objects, text.count("{"))
+
+    def _note(self, action: Mapping[str, Any]) -> None:
+        self._files += action.get("add") is not None
+        if metadata := action.get("metaData"):
+            self._note_schema(metadata["schemaString"])
+        if transaction := action.get("txn"):
+            self.transactions[transaction["appId"]] = transaction["version"], transaction.get("lastUpdated") or 0
+
+    def _commit(self, version: int) -> bool:
+        if not self._copy(name := commit_name(version)):
+            return False
+        with damage("its log"), (self._target / name).open("rb") as file:
+            for action in map(self._parsed, filter(bytes.strip, file)):
+                self._note(action)
+        return True
+
+    def _checkpoint(self, version: int, names: Sequence[str]) -> bool:
+        """Copy a checkpoint's rows into a new file, because its pages may expand far beyond them."""
+        if not all(map(self._copy, names)):
+            return False
+        with damage(names[0]):
+            if names[0].endswith(".json"):
+                path = self._target / names[0]
+                actions = list(map(self._parsed, filter(bytes.strip, path.read_bytes().splitlines())))
+                for action in actions:
+                    self._note(action)
+                    if sidecar := action.get("sidecar"):
+                        name = self._sidecar(sidecar)
+                        sidecar["sizeInBytes"] = self._rewrite([name], name)
+                path.write_text("".join(f"{json.dumps(action)}\n" for action in actions))
+            else:
+                self._rewrite(names, checkpoint_name(version))
+        self._commit(version)
+        return True
+
+    def _sidecar(self, action: Mapping[str, Any]) -> str:
+        # Sidecars are the only files that `deltalake` opens while it loads a log, and they may be anywhere.
+        if not (_SIDECAR.fullmatch(action["path"]) and self._copy(name := f"{LOG}/_sidecars/{action['path']}")):
+            raise FailedPreconditionError(
+                f"its checkpoint's sidecar {action['path'][:200]!r} is not in {LOG}/_sidecars"
+            )
+        return name
+
+    def _rewrite(self, names: Sequence[str], target: str) -> int:
+        """Join copied Parquet files of actions, and the sidecars that they name, into one. Return its size."""
+        import pyarrow as pa
+        from pyarrow import parquet
+
+        tables, waiting = [], list(names)
+        for name in waiting:
+            with (self._target / name).open("rb") as file:
+                for batch in self._guard.batches(file):
+                    self._charge(_LOG_COPIES * batch.nbytes + 256 * batch.num_columns)
+                    for column, values in zip(batch.schema.names, batch.columns, strict=True):
+                        if column == "add":
+                            self._files += len(values) - values.null_count
+                        elif column in ("metaData", "txn"):
+                            for value in values.drop_null().to_pylist():
+                                self._note({column: value})
+                        elif column.lower() == "sidecar":
+                            waiting += map(self._sidecar, values.drop_null().to_pylist())
+                    tables.append(pa.table(batch.select([c for c in batch.schema.names if c.lower() != "sidecar"])))
+            (self._target / name).unlink()
+        parquet.write_table(
+            pa.concat_tables(tables, promote_options="permissive"), self._target / target, store_schema=False
+        )
+        return (self._target / target).stat().st_size
+
+
+def commit_name(version: int) -> str:
+    """Return the path of a commit in the table."""
+    return f"{LOG}/{version:020d}.json"
+
+
+def checkpoint_name(version: int) -> str:
+    """Return the path of a single-file checkpoint."""
+    return f"{LOG}/{version:020d}.checkpoint.parquet"
+
+
+@contextmanager
+def damage(what: str) -> Iterator[None]:
+    """Turn what `deltalake` and `pyarrow` raise into InvalidArgumentError. `what` names the file."""
+    try:
+        yield
+    except ZoofleetError:
+        raise
+    except Exception as error:  # noqa: BLE001 - deltalake also raises plain Exception
+        reason = str(error).partition("\n")[0][:200]
+        is_transient = isinstance(error, OSError) and error.errno is not None  # such as a full temporary folder
+        raise (UnavailableError if is_transient else InvalidArgumentError)(f"{what} cannot be used: {reason}") from None

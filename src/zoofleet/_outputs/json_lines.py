@@ -1,0 +1,141 @@
+"""JSON Lines: the format of `results.jsonl` and of printed results, and the default of outputs."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
+from typing import Any, BinaryIO, Final
+
+from zoofleet._outputs.base import Format, Layout, Record
+from zoofleet._outputs.delta.log_copy import Opener
+from zoofleet._outputs.records import rfc3339
+from zoofleet._outputs.updates.identity import Entry, unversioned
+from zoofleet.errors import InvalidArgumentError
+
+_MAX_LINE_BYTES: Final = 1 << 29
+
+_BLOCK_BYTES: Final = 1 << 18
+
+_SUCCESS_START: Final = (
+    r'{"item":"(TEXT)","model":"(TEXT)"(?:,"model_name":"(TEXT)")?(,"by_source":true)?'
+    r',"source":"(TEXT)"(?:,"source_version":"(TEXT)")?,"task_digest":"(TEXT)","task":'
+)
+"""How `record_of` begins a success. What follows may be many kilobytes of numbers, which need not be parsed."""
+
+_LINE: Final = {
+    has_escapes: re.compile(rf"{_SUCCESS_START.replace('TEXT', text)}.*}}\n|(.*\n|.+)")
+    for has_escapes, text in ((False, '[^"]*+'), (True, r'[^"\\]*+'))
+}
+"""Matches the fields of such a line, or else any whole line. Excluding a second character halves the speed."""
+
+_RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Characters that `json` leaves unescaped although they control terminals, end lines, or are not valid UTF-8."""
+
+_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=rfc3339).encode
+
+
+def json_line(record: object) -> str:
+    """Return a record as one line of JSON, with times in RFC 3339 and its line end. It is safe to print."""
+    text = _encode(record)
+    if not text.isascii() or "\x7f" in text:
+        text = _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+    return text + "\n"
+
+
+class JsonLines(Format):
+    """One record per line."""
+
+    suffix = "jsonl"
+
+    def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
+        """Return the part."""
+        return {self.part_names(number)[0]: b"".join(json_line(record).encode() for record in records)}
+
+    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+        """Yield the results, except for an incomplete last line, which a run leaves that is killed or still writing."""
+        number, new = 0, tuple.__new__  # three times as fast as `Entry(...)`
+        while block := file.read(_BLOCK_BYTES) + file.readline(_MAX_LINE_BYTES):
+            text = block.decode(errors="surrogateescape")
+            for item, model, named, by_source, source, version, digest, other in _LINE["\\" in text].findall(text):
+                number += 1
+                if other:
+                    yield from _checked(other.encode(errors="surrogateescape"), number, name)
+                else:
+                    key = unversioned(named) if named else model
+                    yield new(Entry, (item, key, source, version, digest, "", None, by_source != ""))
+            if not block.endswith(b"\n"):  # the rest of the line may be written at any moment
+                return
+
+    def decode(self, opener: Opener, name: str) -> Iterator[Record]:
+        """Yield the records. Frames that do not name their video, as those of `zoofleet video`, get the file's name."""
+        video = name.rpartition("/")[2].removesuffix(".jsonl")
+        with opener(name) as file:
+            yield from (each for line in read_lines(file) for each in _results(line, video))
+
+
+def read_lines(file: BinaryIO) -> Iterator[Record]:
+    """Yield the lines of a file of results, or raise ValueError for one that is no result."""
+    for number, line in enumerate(file, 1):
+        try:
+            record = json.loads(line)
+        except ValueError:
+            # A run that is killed, or still writing, leaves an incomplete line.
+            if not line.strip() or re.fullmatch(rb'\{("[^\r\n]*)?|\{"frame":[^\r\n]*\n', line):
+                continue
+            record = None
+        if not isinstance(record, dict) or not record.keys() & {"item", "video", "frame", "stream"}:
+            raise ValueError(f"line {number} is not a result")
+        yield record
+
+
+def _results(line: Record, video: str) -> list[Record]:
+    """Return a line as one record per result. The command line writes all results of a frame on one line."""
+    if "frame" not in line or "model" in line or "results" not in line:
+        return [line]
+    results = line.pop("results")
+    return [with_times({"video": video} | line | result) for result in results or [{}]]
+
+
+def with_times(record: Record) -> Record:
+    """Replace the texts of a record's clock times by datetimes, and return it."""
+    for fields, key in ((record, "time"), *((record.get("outage") or {}, key) for key in ("start", "end"))):
+        if isinstance(fields.get(key), str) and re.fullmatch(r"[\d-]{10}T[\d:.]{15}Z", fields[key]):
+            fields[key] = datetime.fromisoformat(fields[key])
+    return record
+
+
+def _checked(line: bytes, number: int, name: str) -> list[Entry]:
+    try:
+        return _parsed(line)
+    except ValueError as error:
+        is_partial = isinstance(error, json.JSONDecodeError | UnicodeError) and len(line) < _MAX_LINE_BYTES
+        if line.strip() and not (is_partial and re.fullmatch(rb'\{("[^\r\n]*)?', line)):
+            raise InvalidArgumentError(f"line {number} of {name} is not a result") from None
+        return []
+
+
+def entries_of(line: bytes) -> list[Entry]:
+    """Return the results in a line of JSON Lines: one, or those of a frame in `results.jsonl`.
+
+    Raises:
+        ValueError: the line is not a result.
+    """
+    text = line.decode(errors="surrogateescape")
+    found = _LINE["\\" in text].match(text)
+    if found is None or found.lastindex == found.re.groups:
+        return _parsed(line)
+    item, model, named, by_source, source, version, digest, _ = found.groups("")
+    return [Entry(item, unversioned(named or model), source, version, digest, "", None, by_source != "")]
+
+
+def _parsed(line: bytes) -> list[Entry]:
+    try:
+        record = json.loads(line.decode("utf-8-sig") if line.startswith(b"\xef") else line.decode())
+        if "results" in record:
+            frame = {"video": record["video"], "frame": record.get("frame")}
+            return [Entry.of(result | frame) for result in record["results"]]
+        return [Entry.of(record)]
+    except (KeyError, TypeError, AttributeError, RecursionError, OverflowError):
+        raise ValueError("not a result") from None

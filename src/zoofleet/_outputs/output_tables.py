@@ -1,0 +1,192 @@
+"""Reads any output as one Arrow table. This module needs pyarrow."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import date, datetime
+from itertools import islice
+from typing import Any, Final
+
+import pyarrow as pa
+from pyarrow import parquet as pq
+
+from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.delta.log import has_table, read_snapshot
+from zoofleet._outputs.delta.log_copy import Lister, Opener
+from zoofleet._outputs.json_lines import read_lines, with_times
+from zoofleet._outputs.parquet import Parquet, schema_of
+from zoofleet._outputs.records import TYPES_KEY, hints_in
+from zoofleet._outputs.registry import format_of
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE, VIDEOS_FOLDER, exists, job_parts
+from zoofleet._values.columns import Column, json_value
+from zoofleet.errors import InvalidArgumentError, NotFoundError, ZoofleetError
+
+_BATCH: Final = 256
+_CAMERA_FILE: Final = re.compile(r"(?:.*/)?\d{6}-\w+-\d{12}\.(?:jsonl|parquet)")
+_CAMERA_GLOBS: Final = ("*-*-*.*", "????-??-??/*-*-*.*", "*/????-??-??/*-*-*.*")
+"""The files of cameras in the folder of a day, of a stream, and of all streams."""
+
+_PARSERS: Final[Mapping[str, Callable[[str], Any]]] = {
+    "bytes": lambda text: base64.b64decode(text, validate=True),
+    "timestamp": datetime.fromisoformat,
+    "date": date.fromisoformat,
+}
+
+
+class OutputReader:
+    """Reads one output.
+
+    Args:
+        opener: opens its files.
+        lister: lists them.
+        columns: the columns to read; None for all.
+    """
+
+    def __init__(self, opener: Opener, lister: Lister, columns: Sequence[str] | None) -> None:
+        self._open = opener
+        self._list = lister
+        self._columns = columns
+        self._text_types: dict[str, set[str]] = defaultdict(set)  # by column, what its texts in JSON stand for
+
+    def folder(self) -> pa.Table:
+        """Return the results in the folder, whatever wrote them."""
+        if has_table(self._open, self._list):
+            return self._delta()
+        tables = [table for folder in ("", f"{VIDEOS_FOLDER}/") for table in self._job(folder)]
+        is_job = bool(tables)
+        for name in [RESULTS_FILE] if is_job else self._list("*.jsonl"):
+            if exists(self._open, name) and (name == RESULTS_FILE or self._has_frames(name)):
+                tables += self._file(name)
+        if not tables:
+            names = (name for glob in _CAMERA_GLOBS for name in self._list(glob) if _CAMERA_FILE.fullmatch(name))
+            tables = [table for name in names for table in self._file(name)]
+        if not tables:
+            raise NotFoundError(f"it has no {RESULTS_FILE}, manifest.json, Delta table, or files of a video or camera")
+        return self._joined(tables)
+
+    def file(self, name: str) -> pa.Table:
+        """Return the results in one JSON Lines or Parquet file."""
+        return self._joined(self._file(name))
+
+    def _joined(self, tables: Sequence[pa.Table]) -> pa.Table:
+        """Join tables. Those of earlier releases lack columns, and JSON leaves the types of some open."""
+        tables = [self._wanted(schema_of(Layout()).empty_table()), *tables]
+        types = defaultdict(list)
+        for field in (field for table in tables for field in table.schema):
+            types[field.name].append(pa.schema([field]))
+        for name, schemas in types.items():
+            try:
+                pa.unify_schemas(schemas, promote_options="permissive")
+            except pa.ArrowException:
+                tables = [_with_text(table, name) for table in tables]
+        table = pa.concat_tables(tables, promote_options="permissive")
+        for name, (kind, *others) in self._text_types.items():
+            if kind in _PARSERS and not others:
+                with suppress(ValueError, TypeError):  # a column that another tool has changed stays text
+                    values = [None if text is None else _PARSERS[kind](text) for text in table[name].to_pylist()]
+                    array = pa.array(values, Column(name, kind).arrow_type())
+                    table = table.set_column(table.column_names.index(name), name, array)
+        return table if self._columns is None else table.select(self._checked(table.column_names))
+
+    def _checked(self, names: Sequence[str]) -> Sequence[str]:
+        for name in self._columns or ():
+            if name not in names:
+                raise InvalidArgumentError(f"it has no column {name!r}")
+        return names if self._columns is None else self._columns
+
+    def _wanted(self, table: pa.Table) -> pa.Table:
+        if self._columns is None:
+            return table
+        return table.select([name for name in table.column_names if name in (*self._columns, "model")])
+
+    def _has_frames(self, name: str) -> bool:
+        """Return whether a file is one of `zoofleet video`, whose folder may also hold the user's own files."""
+        with self._open(name) as file:
+            line = file.readline(1024)
+        return not line or re.match(rb'\{"frame": ?\d+, ?"pts":', line) is not None
+
+    def _delta(self) -> pa.Table:
+        with read_snapshot(self._open, self._list) as snapshot:
+            names = self._checked(snapshot.schema.names)
+            return pa.Table.from_batches(snapshot.scan(self._columns), pa.schema(map(snapshot.schema.field, names)))
+
+    def _job(self, folder: str) -> list[pa.Table]:
+        if (parts := job_parts(self._open, folder)) is None:
+            return []
+        if not parts.is_complete:
+            warnings.warn("the output is incomplete: its job has not written manifest.json yet", stacklevel=5)
+        tables = [self._wanted(schema_of(Layout()).empty_table())]
+        for name in parts.counts:
+            found = self._file(folder + name)
+            parts.check(name, sum(table.num_rows for table in found))
+            tables += found
+        return tables
+
+    def _file(self, name: str) -> list[pa.Table]:
+        with _damage(name):
+            if isinstance(form := format_of(name), Parquet):  # Arrow reads it without records in between
+                with self._open(name) as file:
+                    reader = pq.ParquetFile(file, pre_buffer=False)
+                    names = self._wanted(reader.schema_arrow.empty_table()).column_names
+                    if "model" not in names:
+                        raise ValueError("it has no column 'model'")
+                    return [reader.read(names, use_threads=False)]
+            if _CAMERA_FILE.fullmatch(name):
+                with self._open(name) as file:
+                    return self._tables(map(with_times, read_lines(file)), schema_of(Layout(of_camera=True)))
+            return self._tables(form.decode(self._open, name), schema_of(Layout()))
+
+    def _tables(self, records: Iterator[Record], schema: pa.Schema) -> list[pa.Table]:
+        """Convert records. Keys that the schema lacks, such as pass-through columns, get the type of their values."""
+        tables = [self._wanted(schema.empty_table())]
+        known = tables[0].schema
+        while batch := list(islice(records, _BATCH)):
+            table = pa.Table.from_pylist(batch, known)
+            for name in dict.fromkeys(name for record in batch for name in record):
+                if name not in (*known.names, TYPES_KEY) and (self._columns is None or name in self._columns):
+                    table = table.append_column(name, _inferred([self._value(record, name) for record in batch]))
+            tables.append(table)
+        return tables
+
+    def _value(self, record: Record, name: str) -> Any:
+        """Return a value with its NaN and infinities. For a text, note the type that it stands for."""
+        value, hint = record.get(name), hints_in(record).get(name, "")
+        if value is not None:
+            self._text_types[name].add(hint if isinstance(value, str) else "")
+        if hint and hint not in _PARSERS and json_value(exact := json.loads(hint)) == value:
+            return exact
+        return value
+
+
+def _inferred(values: list[Any]) -> pa.Array:
+    try:
+        return pa.array(values)
+    except (pa.ArrowException, OverflowError):
+        return _as_text(values)
+
+
+def _as_text(values: Iterable[Any]) -> pa.Array:
+    texts = (each if each is None or isinstance(each, str) else json.dumps(each, default=str) for each in values)
+    return pa.array(texts, pa.string())
+
+
+def _with_text(table: pa.Table, name: str) -> pa.Table:
+    if name not in table.column_names:
+        return table
+    return table.set_column(table.column_names.index(name), name, _as_text(table[name].to_pylist()))
+
+
+@contextmanager
+def _damage(name: str) -> Iterator[None]:
+    try:
+        yield
+    except ZoofleetError:
+        raise
+    except (pa.ArrowException, OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+        raise InvalidArgumentError(f"{name} is damaged, or is not a file of results: {str(error)[:200]}") from None

@@ -1,0 +1,24 @@
+"""The formats whose outputs are folders of parts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from zoofleet._outputs.base import Format
+from zoofleet._outputs.coco import Coco
+from zoofleet._outputs.json_lines import JsonLines
+from zoofleet._outputs.parquet import Parquet
+from zoofleet.v1 import jobs_pb2
+
+FORMATS: Final[Mapping[int, Format]] = {
+    jobs_pb2.Output.FORMAT_JSONL: JsonLines(),
+    jobs_pb2.Output.FORMAT_PARQUET: Parquet(),
+    jobs_pb2.Output.FORMAT_COCO: Coco(),
+}
+"""By the value of the enum `Output.Format`."""
+
+
+def format_of(name: str) -> Format:
+    """Return the format of a part by its name; JSON Lines for an unknown suffix."""
+    return next((each for each in FORMATS.values() if name.endswith(f".{each.suffix}")), JsonLines())

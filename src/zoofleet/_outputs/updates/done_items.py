@@ -1,0 +1,182 @@
+"""The items that earlier outputs have finished, which a job with `skip_done` leaves out."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+import numpy as np
+from google.protobuf.message import Message
+
+from zoofleet._media.discovery import FileKind
+from zoofleet._outputs.updates.identity import (
+    Entry,
+    covers_content,
+    has_columns,
+    item_key,
+    may_be_location,
+    model_name_of,
+    row_of,
+    without_columns,
+)
+from zoofleet._outputs.updates.whole_videos import whole_results
+from zoofleet._wire.sources import task_digest
+from zoofleet.v1 import vision_pb2
+
+_DONE: Final = FileKind.DONE
+_DONE_BY_NAME: Final = FileKind.DONE_BY_NAME
+DONE_REASONS: Final = (_DONE, _DONE_BY_NAME, FileKind.DONE_NEW_COLUMNS)
+
+_SHIFT: Final = 48
+_BUCKETS: Final = 1 << (64 - _SHIFT)
+
+_EARLY_FIELDS: Final = frozenset(
+    "model precision classify segment detect classify_clip estimate_flow video top_k score_threshold max_detections "  # noqa: SIM905
+    "mask_encoding num_frames num_flow_updates flow_encoding frame_step frames_per_second key_frames clip_stride "
+    "track model_name".split()
+)
+"""The fields of tasks in the releases that recorded no digest. Their results lack what any later option asks for."""
+
+
+def done_count(skipped: Mapping[str, int]) -> int:
+    """Return how many of a job's skipped items were done before."""
+    return sum(skipped.get(reason, 0) for reason in DONE_REASONS)
+
+
+class DoneItems:
+    """The fresh results of some tasks in earlier outputs, as sorted 64-bit hashes: 8 to 16 bytes per result.
+
+    A result does not count if its output has a second one of the same identity, as a killed run leaves it. The item
+    then runs again, and its new result replaces both.
+
+    Args:
+        tasks: the job's tasks, as the scheduler has resolved them.
+        outputs: the results of each output.
+        is_update: whether the job's results are merged into one of them. A row that has moved in its shard then runs
+            again, because the row number in its `item` would be wrong.
+        adds_columns: None unless the job's output is a table, whose rows get other pass-through values without a rerun.
+            Otherwise, whether the job has a column that is new to the table. If not, a changed value reruns an item
+            that has no version, because it may be the only sign of a change.
+
+    Raises:
+        ZoofleetError: what reading the outputs raises.
+    """
+
+    def __init__(
+        self,
+        tasks: Sequence[vision_pb2.Task],
+        outputs: Iterable[Iterable[Entry]],
+        *,
+        is_update: bool = False,
+        adds_columns: bool | None = None,
+    ) -> None:
+        self._adds_columns = adds_columns
+        self._is_update = is_update
+        # Releases up to 0.3 recorded custom weights only by their digest.
+        self._tasks = [(task_digest(task), model_name_of(task), task.model, _is_early(task)) for task in tasks]
+        self._most_equal = max(Counter(map(model_name_of, tasks)).values(), default=1)
+        self._fresh, self._by_name, self._sourced = _Hashes(), _Hashes(), _Hashes()
+        for entries in outputs:
+            self._add(entries)
+        if not self._by_name.values and not any(task.model_name for task in tasks):
+            self._sourced = _Hashes()
+        for hashes in (self._fresh, self._by_name, self._sourced):
+            hashes.sort()
+
+    def __bool__(self) -> bool:
+        """Whether any item may be done."""
+        return bool(self._fresh.values or self._by_name.values)
+
+    def reason(self, item_id: str, name: str, version: str, *, by_source: bool = False) -> FileKind | None:
+        """Return why an item is skipped, or None if any task has yet to run on it.
+
+        Args:
+            item_id: the item's id, or the video's name. Empty if it is only the item's position.
+            name: the name of its source.
+            version: the version of its source; empty if unknown.
+            by_source: whether the id is known to be a path.
+        """
+        key = item_key(item_id, name, by_source=by_source or not item_id)
+        row = row_of(item_id) if self._is_update else ""
+        reason = _DONE if covers_content(version) else _DONE_BY_NAME
+        for digest, named, pinned, is_early in self._tasks:
+            # A result under the weights' name, fresh or not, is the one that counts.
+            model = pinned if named != pinned and not self._sourced.has((key, named)) else named
+            if self._fresh.has((key, model, name, version, digest, row)):
+                continue
+            if not item_id and self._fresh.has(("", model, name, version, digest, "")):
+                continue
+            content, is_table = without_columns(version), self._adds_columns is not None
+            may_differ = is_table and (content or self._adds_columns or not version)
+            if may_differ and self._fresh.has((key, model, name, content, digest, row)):
+                reason = FileKind.DONE_NEW_COLUMNS if has_columns(version) else reason
+                continue
+            # A record without a source counts only if no other record tells more, and if it lacks no columns.
+            if not (is_early and self._by_name.values) or has_columns(version) or self._sourced.has((key, model)):
+                return None
+            if not (self._by_name.has((item_id, model)) or (key == name and self._by_name.has((name, model)))):
+                return None
+            reason = _DONE_BY_NAME
+        return reason
+
+    def _add(self, entries: Iterable[Entry]) -> None:
+        identities, names, fresh = array("q"), array("q"), array("q")
+        aliases, aliased, unsourced = array("q"), array("q"), array("q")
+        for name, model, source, version, digest, error, _, by_source in whole_results(entries, in_order=False):
+            if not source:
+                unsourced.append(hash((name, model)))
+                if not error and not digest:
+                    self._by_name.values.append(unsourced[-1])
+                continue
+            key = item_key(name, source, by_source=by_source)
+            row = row_of(name) if self._is_update else ""
+            if key != source and not by_source and not error and may_be_location(name, source):
+                # The record does not say whether the user chose the id.
+                alias = "" if name.isdecimal() else item_key(name, source, by_source=True)
+                aliases.append(hash((alias, model, source, version, digest, row)))
+                aliased.append(len(fresh))
+            if self._adds_columns is not None and not error and has_columns(version):
+                aliases.append(hash((key, model, source, without_columns(version), digest, row)))
+                aliased.append(len(fresh))
+            identities.append(hash((key, model)))
+            names.append(hash((name, model)))
+            fresh.append(0 if error else hash((key, model, source, version, digest, row)))
+        _, group, counts = np.unique(np.frombuffer(identities, np.int64), return_inverse=True, return_counts=True)
+        is_sole = (counts <= self._most_equal)[group] & ~np.isin(np.frombuffer(names, np.int64), unsourced)
+        self._fresh.values.frombytes(np.frombuffer(fresh, np.int64)[is_sole].tobytes())
+        self._fresh.values.frombytes(
+            np.frombuffer(aliases, np.int64)[is_sole[np.frombuffer(aliased, np.int64)]].tobytes()
+        )
+        self._sourced.values.extend(identities)
+
+
+class _Hashes:
+    """A set of hashes in 8 bytes each. Call `sort` between adding to `values` and asking."""
+
+    def __init__(self) -> None:
+        self.values = array("q")
+        self._starts = array("q")
+
+    def sort(self) -> None:
+        values = np.frombuffer(self.values, np.int64)
+        values.sort()
+        # Where the values with the same leading bits start, so that a search takes few steps and cache misses.
+        firsts = np.arange(-_BUCKETS // 2, _BUCKETS // 2, dtype=np.int64) << _SHIFT
+        self._starts = array("q", np.append(np.searchsorted(values, firsts), len(values)).astype(np.int64).tobytes())
+
+    def has(self, key: tuple[str, ...]) -> bool:
+        hashed = hash(key)
+        bucket = (hashed >> _SHIFT) + _BUCKETS // 2
+        end = self._starts[bucket + 1]
+        place = bisect_left(self.values, hashed, self._starts[bucket], end)
+        return place < end and self.values[place] == hashed
+
+
+def _is_early(message: Message) -> bool:
+    return all(
+        field.name in _EARLY_FIELDS and (not isinstance(value, Message) or _is_early(value))
+        for field, value in message.ListFields()
+    )

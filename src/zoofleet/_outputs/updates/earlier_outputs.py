@@ -1,0 +1,151 @@
+"""Reads which results an earlier output has: a job's output folder, or the `--out` folder of a command."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count, takewhile
+from typing import BinaryIO, Final
+
+from zoofleet._outputs.delta.log import has_table, read_entries
+from zoofleet._outputs.delta.log_copy import Lister, Opener
+from zoofleet._outputs.guard import UNLIMITED, Guard
+from zoofleet._outputs.json_lines import JsonLines
+from zoofleet._outputs.registry import FORMATS, format_of
+from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.whole_videos import whole_results
+from zoofleet.errors import (
+    AlreadyExistsError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+)
+
+RESULTS_FILE: Final = "results.jsonl"
+VIDEOS_FOLDER: Final = "_videos"
+"""The subfolder of an output that `submit` gives to the videos among its images."""
+
+OUTPUT_MARKS: Final = (RESULTS_FILE, "_job.json", "manifest.json")
+"""A folder that a glob matches is an output if it has one of these files."""
+
+_FORMAT_VERSION: Final = 1
+"""The newest `format_version` of `manifest.json` that this module understands."""
+
+_MAX_MANIFEST_BYTES: Final = 1 << 29
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The parts of a job's output.
+
+    Attributes:
+        counts: the number of results in each, by its name. None while the job has not listed them.
+        is_complete: whether the job has written `manifest.json`.
+    """
+
+    counts: dict[str, int | None]
+    is_complete: bool
+
+    def check(self, name: str, found: int) -> None:
+        """Raise InvalidArgumentError if a part has another number of results than was listed."""
+        if (expected := self.counts[name]) not in (None, found):
+            raise InvalidArgumentError(f"{name} has {found} results, but manifest.json lists {expected}")
+
+
+def read_output(
+    location: str, opener: Opener, shown: str, guard: Guard = UNLIMITED, lister: Lister = lambda _: ()
+) -> Iterator[Entry]:
+    """Yield the results of an output.
+
+    Args:
+        location: the path or URI of the folder, or of a JSON Lines file of results.
+        opener: opens its files.
+        shown: the location as messages show it.
+        guard: limits the memory.
+        lister: lists the files under `location`, to find the checkpoints of a table.
+
+    Raises:
+        NotFoundError: there is no output, or one of its parts is missing.
+        InvalidArgumentError: the output is damaged, or in COCO's format.
+        FailedPreconditionError: it needs pyarrow or a newer version of Zoofleet.
+        ZoofleetError: what `opener` and its files raise.
+    """
+    folder = location.rstrip("/")
+
+    def in_folder(name: str) -> BinaryIO:
+        return opener(f"{folder}/{name}")
+
+    try:
+        if not location.endswith(".jsonl") and has_table(in_folder, lister):
+            yield from read_entries(in_folder, lister, guard)
+            return
+        lines = _find(opener, folder if location.endswith(".jsonl") else f"{folder}/{RESULTS_FILE}")
+        if lines is not None:
+            with lines:
+                yield from whole_results(JsonLines().read(lines, RESULTS_FILE), in_order=True, guard=guard)
+        jobs = {each: parts for each in ("", f"{VIDEOS_FOLDER}/") if (parts := job_parts(in_folder, each))}
+        if lines is None and not jobs:
+            raise NotFoundError(f"it has no {RESULTS_FILE} or manifest.json")
+        for each, parts in jobs.items():
+            yield from _read_parts(in_folder, each, parts)
+    except (
+        NotFoundError,
+        InvalidArgumentError,
+        FailedPreconditionError,
+        PermissionDeniedError,
+        AlreadyExistsError,
+    ) as error:
+        raise type(error)(f"cannot read the earlier output {shown} (--skip-done): {error}") from None
+
+
+def _find(opener: Opener, location: str) -> BinaryIO | None:
+    try:
+        return opener(location)
+    except NotFoundError:
+        return None
+
+
+def exists(opener: Opener, name: str) -> bool:
+    """Return whether there is such a file."""
+    if (file := _find(opener, name)) is not None:
+        file.close()
+    return file is not None
+
+
+def job_parts(opener: Opener, folder: str) -> Parts | None:
+    """Return the parts in a folder, which is empty or ends with `/`. None if no job has written there.
+
+    Raises:
+        InvalidArgumentError, FailedPreconditionError: `manifest.json` is damaged, or needs a newer version.
+    """
+    if (file := _find(opener, f"{folder}manifest.json")) is None:
+        if not exists(opener, f"{folder}_job.json"):
+            return None
+        numbered = ((each.part_names(number)[0] for each in FORMATS.values()) for number in count())
+        found = (next((name for name in names if exists(opener, folder + name)), "") for names in numbered)
+        return Parts(dict.fromkeys(takewhile(bool, found)), is_complete=False)
+    with file:
+        data = file.read(_MAX_MANIFEST_BYTES)
+    try:
+        manifest = json.loads(data)
+        if (version := manifest.get("format_version", 1)) > _FORMAT_VERSION:
+            raise FailedPreconditionError(f"it has format version {version}; upgrade Zoofleet")
+        parts = manifest["parts"]
+        return Parts({each["name"].rpartition("/")[2]: int(each["result_count"]) for each in parts}, is_complete=True)
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
+        raise InvalidArgumentError("manifest.json is damaged, or is not that of a job's output") from None
+
+
+def _read_parts(opener: Opener, folder: str, parts: Parts) -> Iterator[Entry]:
+    for name in parts.counts:
+        if (file := _find(opener, folder + name)) is None:
+            raise NotFoundError(f"{name} is missing")
+        found = 0
+        with file:
+            for entry in format_of(name).read(file, name):
+                found += 1
+                if parts.is_complete or entry.frame is None:  # or else any of a video's segments may be missing
+                    yield entry
+        parts.check(name, found)

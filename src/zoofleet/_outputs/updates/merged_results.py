@@ -1,0 +1,248 @@
+"""The `results.jsonl` of an `--out` folder, which a run replaces or merges its results into.
+
+A run appends to the file, because the scheduler may be reading the earlier lines, and merges when it closes the file.
+A journal beside it has what the next run needs to finish the merge if this one is killed.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import re
+import shutil
+import unicodedata
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from zoofleet._media.discovery import RESULT_FOLDERS
+from zoofleet._outputs.json_lines import entries_of, json_line
+from zoofleet._outputs.records import harmless_name
+from zoofleet._outputs.updates.earlier_outputs import RESULTS_FILE
+from zoofleet._outputs.updates.merging import Run, merge
+from zoofleet._outputs.updates.precedence import kept_notice
+from zoofleet._outputs.updates.result_file import ResultFile, naming
+from zoofleet._portable import legal_name
+
+_JOURNAL: Final = f".{RESULTS_FILE}.journal"
+_MERGED: Final = f".{RESULTS_FILE}.part"
+_CHECKED_BYTES: Final = 4096
+
+
+def is_among(out: Path, earlier: Iterable[Path]) -> bool:
+    """Return whether the results in `out` are one of the earlier outputs."""
+    return bool({os.path.realpath(out), os.path.realpath(out / RESULTS_FILE)} & set(map(os.path.realpath, earlier)))
+
+
+class FolderResults(ResultFile):
+    """The results of a folder, and the names of the files that belong to them.
+
+    Args:
+        folder: the folder, which is created if it is missing.
+        merges: keep the earlier results that no new one replaces.
+        notify: as for `ResultFile`.
+
+    Raises:
+        FailedPreconditionError: another run is writing the file.
+    """
+
+    def __init__(self, folder: Path, *, merges: bool = False, notify: Callable[[str], None] = lambda _: None) -> None:
+        super().__init__(folder / RESULTS_FILE, notify=notify)
+        self._folder = folder
+        self.merges = merges
+        self._run = Run(0)
+        self._job = ""
+        self._journal: BinaryIO | None = None
+        self._names: FileNames | None = None
+        self._ignores_case = (folder / RESULTS_FILE.upper()).exists()
+        self._preferred = FileNames(ignore_case=self._ignores_case)
+        try:
+            self._recover()
+        except BaseException:
+            super().close()
+            raise
+
+    @property
+    def has_earlier(self) -> bool:
+        """Whether the file has content that the first record will replace."""
+        return super().has_earlier and not self.merges
+
+    @property
+    def warning(self) -> str:
+        """After `close`, how many results the merge has dropped; empty for none."""
+        return kept_notice(self._run.kept_count, self._job) if self._run.kept_count else ""
+
+    def begin(self) -> None:
+        """Start the journal, and replace the earlier results unless they are merged."""
+        if self._has_begun:
+            return
+        if self.merges:
+            self._has_begun = True
+        else:
+            super().begin()
+        self._run.offset = self._complete_last_line()
+        self._journal = (self._folder / _JOURNAL).open("wb", buffering=0)
+        self._log({"offset": self._run.offset, "check": self._check(self._run.offset)})
+        self._log({"weights": self._run.weights, "time": self._run.time})
+
+    def expect_weights(self, weights: Mapping[str, str]) -> None:
+        """Set `Run.weights`, before the first record."""
+        self._run.weights = weights
+
+    def expect_job(self, name: str, created: int) -> None:
+        """Name the job whose results follow, and set `Run.time`."""
+        self._job, self._run.time = name, created
+
+    def set_complete(self, *, is_complete: bool, manifest: str = "") -> None:
+        """Set `Run.is_complete` and `Run.manifest`."""
+        self._run.is_complete, self._run.manifest = is_complete, manifest
+
+    def new_files(self, item_id: str, model: str, *patterns: str) -> list[Path]:
+        """Return unused paths for a result's files, by patterns such as `flows/NAME.flo`, and make their folders."""
+        self.begin()
+        if self._names is None:
+            self._names = FileNames(self._stems() if self.merges else (), ignore_case=self._ignores_case)
+        name = self._names.new(item_id, model)
+        preferred = self._preferred.new(item_id, model) if self.merges else name
+        files = {pattern.replace("NAME", name): pattern.replace("NAME", preferred) for pattern in patterns}
+        self._log({"files": files})
+        if self.merges:
+            self._run.files |= files
+        for file in files:
+            (self._folder / file).parent.mkdir(exist_ok=True)
+        return [self._folder / file for file in files]
+
+    def close(self) -> None:
+        """Remove the replaced results and their files, and release the lock."""
+        try:
+            if self._journal is not None:
+                journal, self._journal = self._journal, None
+                journal.close()
+                with naming(self.path):
+                    self._file.flush()
+                if self.merges and self._has_changes():
+                    self._commit(self._run)
+                (self._folder / _JOURNAL).unlink(missing_ok=True)
+        finally:
+            super().close()
+
+    def _stems(self) -> Iterable[str]:
+        for name in RESULT_FOLDERS:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                yield from (file.rpartition(".")[0] for file in os.listdir(self._folder / name))  # noqa: PTH208
+
+    def _log(self, entry: Mapping[str, Any]) -> None:
+        if self._journal is not None:
+            with naming(self._folder / _JOURNAL):
+                self._journal.write(json_line(entry).encode())
+
+    def _check(self, offset: int) -> int:
+        """Return a checksum that tells whether the file still is the one that a journal is about."""
+        return zlib.crc32(self._read(max(offset - _CHECKED_BYTES, 0), offset))
+
+    def _complete_last_line(self) -> int:
+        """End or remove a last line that a killed run has left, and return the file's size."""
+        if os.fstat(self._file.fileno()).st_size:
+            with mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+                end = data.rfind(b"\n") + 1
+                rest = data[end:]
+            try:
+                entries_of(rest)
+            except ValueError:
+                self._file.truncate(end)
+            else:
+                self._file.write(b"\n")
+        return self._file.seek(0, os.SEEK_END)
+
+    def _has_changes(self) -> bool:
+        if self._run.files or os.fstat(self._file.fileno()).st_size > self._run.offset:
+            return True
+        if not (self._run.manifest and self._run.offset):
+            return False
+        with self.path.open("rb") as file:
+            return any(b'"manifest":' in line for line in file)
+
+    def _recover(self) -> None:
+        """Finish the merge of a run that was killed."""
+        path = self._folder / _JOURNAL
+        try:
+            lines = path.read_bytes().splitlines()
+        except FileNotFoundError:
+            return
+        logged: dict[str, Any] = {}
+        files: dict[str, str] = {}
+        for line in lines:
+            with suppress(ValueError):  # the last line may be incomplete
+                entry = json.loads(line)
+                files |= entry.pop("files", {})
+                logged |= entry
+        if "renames" in logged:
+            self._apply(logged["renames"], logged["stale"])
+        elif "offset" in logged and logged["check"] == self._check(logged["offset"]):
+            self._complete_last_line()
+            self._commit(Run(logged["offset"], files, logged.get("weights", {}), time=logged.get("time", 0)))
+        path.unlink()
+
+    def _commit(self, run: Run) -> None:
+        merged = self._folder / _MERGED
+        try:
+            with naming(merged), self.path.open("rb") as file, merged.open("wb") as target:
+                renames, stale = merge(file, target, run)
+                target.flush()
+                os.fsync(target.fileno())
+            shutil.copymode(self.path, merged)
+        except BaseException:
+            merged.unlink(missing_ok=True)
+            raise
+        # Once this line is complete, the merge counts as done: whoever finds it repeats the remaining steps.
+        with naming(self._folder / _JOURNAL), (self._folder / _JOURNAL).open("ab") as journal:
+            journal.write(b"\n" + json_line({"renames": renames, "stale": stale}).encode())
+            journal.flush()
+            os.fsync(journal.fileno())
+        self._apply(renames, stale)
+
+    def _apply(self, renames: Mapping[str, str], stale: Iterable[str]) -> None:
+        for old, new in renames.items():
+            if _is_result_file(old) and _is_result_file(new):
+                with suppress(FileNotFoundError):
+                    (self._folder / old).replace(self._folder / new)
+        if (merged := self._folder / _MERGED).exists():
+            self.replace_with(merged)
+        for name in filter(_is_result_file, stale):
+            with suppress(OSError):
+                (self._folder / name).unlink()
+
+
+def _is_result_file(name: str) -> bool:
+    folder, _, rest = name.partition("/")
+    return folder in RESULT_FOLDERS and "/" not in rest
+
+
+class FileNames:
+    """Gives out file names that are safe and differ from each other and from those `taken`, in constant time each."""
+
+    def __init__(self, taken: Iterable[str] = (), *, ignore_case: bool = False) -> None:
+        self._ignores_case = ignore_case
+        self._counts = dict.fromkeys(map(self._key, taken), 1)
+
+    def new(self, item_id: str, model: str) -> str:
+        """Return a name without a suffix for a result, such as `photos_cat-resnet50`.
+
+        It is in ASCII. If that name is taken, it keeps the letters of all scripts; if that one is too, it is numbered.
+        """
+        builder = re.sub(r"\W+", "_", model.partition("@")[0], flags=re.ASCII)
+        name = legal_name(f"{harmless_name(item_id)}-{builder}")
+        if self._key(name) in self._counts:
+            name = legal_name(f"{harmless_name(item_id, ascii_only=False)}-{builder}")
+        base, key = name, self._key(name)
+        while self._key(name) in self._counts:
+            self._counts[key] += 1
+            name = f"{base}-{self._counts[key]}"
+        self._counts[self._key(name)] = 1
+        return name
+
+    def _key(self, name: str) -> str:
+        return unicodedata.normalize("NFD", name).upper() if self._ignores_case else name

@@ -1,0 +1,62 @@
+"""The rule for every output that is updated in place: which results may replace a stored one.
+
+A result is *conclusive* if its source could be read: it is a success, or an error about the content. A result replaces
+a stored one unless its job is older, or the stored one is conclusive and it is not. Outages, jobs that end early and
+jobs revived from a backup therefore never turn a success into an error, or into an older result.
+
+The functions take NumPy arrays, for a part of a table, as well as single values, for a line of `results.jsonl`.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from zoofleet._outputs.updates.identity import covers_content
+
+_CONTENT_ERRORS: Final = ("InvalidMediaError", "ItemTooLargeError", "PoisonItemError")
+_CLOCK_SKEW_MS: Final = 60_000
+
+
+def is_conclusive(error: str, version: str, *, ended_early: bool = False) -> bool:
+    """Return whether a result is conclusive.
+
+    Args:
+        error: the type of its error; empty for a success.
+        version: its `source_version`.
+        ended_early: whether its job was cancelled or has failed, which makes all its errors suspect.
+    """
+    if not error or ended_early:
+        return not error
+    return error in _CONTENT_ERRORS or (error == "InvalidArgumentError" and covers_content(version))
+
+
+def conclusive_rows(rows: Any, *, ended_early: bool = False) -> Any:
+    """Apply `is_conclusive` to an Arrow batch with the columns `error` and `source_version`. Returns shape (N,)."""
+    import numpy as np
+
+    found = np.array(rows["error"].is_null(), np.bool_)
+    failed = rows.select(["error", "source_version"]).filter(~found).to_pylist()
+    found[~found] = [
+        is_conclusive(row["error"]["type"] or "Error", row["source_version"] or "", ended_early=ended_early)
+        for row in failed
+    ]
+    return found
+
+
+def is_newer(stored_time: int, job_time: int) -> bool:
+    """Compare the creation times of two jobs, in milliseconds. A future time would block updates, so it loses."""
+    return job_time < stored_time < time.time() * 1000 + _CLOCK_SKEW_MS
+
+
+def keeps_stored(*, conclusive: Any, stored_conclusive: Any, stored_is_newer: Any) -> Any:
+    """Return whether a stored result stays, so that the new result for the same item and model is dropped."""
+    return stored_is_newer | (stored_conclusive > conclusive)
+
+
+def kept_notice(count: int, job: str) -> str:
+    """Return the warning of a job that had this many results dropped."""
+    return (
+        f"kept the stored result for {count} of this job's results, because the source could not be read, the job "
+        f"ended early, or a newer job has run. 'zoofleet jobs results {job}' lists all results and errors"
+    )

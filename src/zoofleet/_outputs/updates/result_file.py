@@ -1,0 +1,162 @@
+"""A JSON Lines file of results that one run writes at a time."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, Self
+
+from zoofleet._outputs.json_lines import json_line
+from zoofleet._portable import WINDOWS, lock, locked
+from zoofleet.errors import FailedPreconditionError
+
+
+class ResultFile:
+    """A JSON Lines file that one run writes at a time. Use it as a context manager.
+
+    The file is locked at once, but earlier content is replaced only by the first record or by `begin`. A run that
+    fails before that leaves the file as it was. Hold the lock while writing related files too, such as an annotated
+    video.
+
+    Args:
+        path: the file. Missing folders are created.
+        append: keep earlier content and flush each record, as live sources need.
+        notify: receives a message when earlier content is replaced or appended to.
+
+    Raises:
+        FailedPreconditionError: another run is writing the file.
+        OSError: the file cannot be opened for writing.
+    """
+
+    def __init__(self, path: Path, *, append: bool = False, notify: Callable[[str], None] = lambda _: None) -> None:
+        self.path = path
+        self._append = append
+        self._notify = notify
+        self._has_begun = False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._is_new = not os.path.lexists(path)
+        with ExitStack() as stack:
+            if WINDOWS:  # its locks block readers, and an open file cannot be replaced
+                with _refusing(path):
+                    stack.enter_context(locked(path.with_name(f".{path.name}.lock"), wait=False))
+            self._file = _open_locked(path)
+            self._locks = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def has_earlier(self) -> bool:
+        """Whether the file has content of an earlier run that this one has not touched."""
+        return not self._has_begun and os.fstat(self._file.fileno()).st_size > 0
+
+    def begin(self) -> None:
+        """Replace earlier content now. Call this after a successful run that may have written no record."""
+        if self._has_begun:
+            return
+        self._has_begun = True
+        size = os.fstat(self._file.fileno()).st_size
+        if size and self._append:
+            self._notify(f"Appending to {self.path}")
+            if self._read(size - 1, size) != b"\n":  # the last run was killed in mid-line
+                self._file.write(b"\n")
+        elif size:
+            self._notify(f"Replacing the earlier results in {self.path}")
+            self._file.truncate(0)
+
+    def write(self, record: dict[str, Any]) -> None:
+        """Write a record as one line.
+
+        Raises:
+            OSError: the write failed, for example on a full disk. The message names the file.
+        """
+        with naming(self.path):
+            self.begin()
+            self._file.write(json_line(record).encode())
+            if self._append:
+                self._file.flush()
+
+    def replace_with(self, other: Path) -> None:
+        """Move another file into this one's place, without releasing the lock."""
+        if WINDOWS:
+            self._file.close()
+            try:
+                other.replace(self.path)
+            except PermissionError:
+                raise FailedPreconditionError(
+                    f"cannot replace {self.path}, which another program may have open; close it and run again"
+                ) from None
+            finally:
+                self._file = _open_locked(self.path)
+            return
+        file = _open_locked(other)
+        try:
+            other.replace(self.path)
+        except BaseException:
+            file.close()
+            raise
+        self._file, file = file, self._file
+        file.close()
+
+    def close(self) -> None:
+        """Flush the file and release the lock. A file that this run created and never began is removed."""
+        if self._file.closed:
+            return
+        with self._locks, naming(self.path), self._file:
+            if self._is_new and not self._has_begun and not os.fstat(self._file.fileno()).st_size:
+                if WINDOWS:
+                    self._file.close()
+                self.path.unlink(missing_ok=True)
+
+    def _read(self, start: int, end: int) -> bytes:
+        self._file.seek(start)
+        data = self._file.read(end - start)
+        self._file.seek(0, os.SEEK_END)
+        return data
+
+
+def _open_locked(path: Path) -> BinaryIO:
+    """Open a file for appending, with an exclusive lock that also ends when the process is killed."""
+    while True:
+        file = path.open("a+b")
+        if WINDOWS:
+            return file
+        try:
+            with _refusing(path):
+                lock(file, wait=False)
+        except FailedPreconditionError:
+            file.close()
+            raise
+        except OSError:
+            return file  # some network file systems have no locks
+        # The previous holder may have removed the file between our open and our lock.
+        with suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                return file
+        file.close()
+
+
+@contextmanager
+def _refusing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except BlockingIOError:
+        raise FailedPreconditionError(
+            f"another run is writing {path}; wait for it, or choose a different folder with --out"
+        ) from None
+
+
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Add the file's name to errors of writes, which lack it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is not None and error.filename is None:
+            error.filename = str(path)
+        raise

@@ -1,0 +1,92 @@
+"""Treats all frames of a video and model as one result, which is replaced or skipped as a whole."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from zoofleet._outputs.guard import UNLIMITED, Guard
+from zoofleet._outputs.updates.identity import Entry
+
+_VIDEO_BYTES: Final = 512
+
+
+@dataclass(slots=True)
+class WholeVideo:
+    """The frames that one run has stored of one video and model.
+
+    Attributes:
+        entry: stands for them. It has an error if any frame does, and a source if the last frame or an error has one.
+        last: the index of the latest frame.
+        has_end: whether the video's last frame is among them.
+    """
+
+    entry: Entry
+    last: int = -1
+    has_end: bool = False
+
+    def add(self, frame: Entry) -> None:
+        """Take the entry of a frame."""
+        whole, self.last = self.entry, frame.frame or 0
+        if frame.source or frame.error:
+            self.has_end |= not frame.error
+            located = frame if frame.source else whole
+            if whole.never_ran or frame.never_ran:
+                self.entry = located._replace(error="CancelledError", digest="", frame=None)
+            else:
+                digest = whole.digest or frame.digest
+                self.entry = located._replace(error=whole.error or frame.error, digest=digest, frame=None)
+
+    def is_continued_by(self, frame: Entry) -> bool:
+        """Return whether the next frame of the same name in an ordered file is of the same video and run."""
+        whole = self.entry
+        return (
+            (frame.frame or 0) > self.last
+            and (not self.has_end or bool(frame.error))
+            and (frame.digest == whole.digest or bool(frame.error or whole.error))
+            and (frame.source == whole.source or not (frame.source and whole.source))
+        )
+
+
+class WholeVideos:
+    """Assigns frames to videos.
+
+    Args:
+        in_order: whether each video's frames come in order, as in `results.jsonl`. Several may then have one name.
+    """
+
+    def __init__(self, *, in_order: bool) -> None:
+        self._in_order = in_order
+        self._latest: dict[tuple[str, str], WholeVideo] = {}
+        self.all: list[WholeVideo] = []
+
+    def add(self, frame: Entry) -> WholeVideo:
+        """Take the entry of a frame, and return its video, which later frames may still change."""
+        video = self._latest.get((frame.name, frame.model))
+        if video is None or (self._in_order and not video.is_continued_by(frame)):
+            video = self._latest[frame.name, frame.model] = WholeVideo(frame._replace(frame=None))
+            self.all.append(video)
+        video.add(frame)
+        return video
+
+
+def added_bytes(frame: Entry, *, is_first: bool) -> int:
+    """Return the memory that a frame may add to its `WholeVideo`."""
+    if not (is_first or frame.source or frame.error):
+        return 0
+    return _VIDEO_BYTES * is_first + sum(len(each) for each in frame if isinstance(each, str))
+
+
+def whole_results(entries: Iterable[Entry], *, in_order: bool, guard: Guard = UNLIMITED) -> Iterator[Entry]:
+    """Yield the entries, with one for each video and model in place of its frames."""
+    videos = WholeVideos(in_order=in_order)
+    with guard.memory("the list of its videos") as charge:
+        for entry in entries:
+            if entry.frame is None:
+                yield entry
+            else:
+                count = len(videos.all)
+                videos.add(entry)
+                charge(added_bytes(entry, is_first=len(videos.all) > count))
+        yield from (video.entry for video in videos.all)

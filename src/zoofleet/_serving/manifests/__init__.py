@@ -1,1 +1,0 @@
-"""Reads lists and dataset shards, on schedulers and on workers."""

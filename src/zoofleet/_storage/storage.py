@@ -1,0 +1,315 @@
+"""Files at URIs that an operator allows: on disks, on web servers, and in buckets."""
+
+from __future__ import annotations
+
+import copy
+import errno
+import io
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import lru_cache
+from typing import BinaryIO, Final, cast
+
+from zoofleet._storage.calls import progress
+from zoofleet._storage.connections import Connections
+from zoofleet._storage.local_files import LocalFiles
+from zoofleet._storage.mjpeg import WebCameras
+from zoofleet._storage.object_files import ObjectFiles
+from zoofleet._storage.rtsp import LiveSources
+from zoofleet._storage.schemes import BUCKETS, LIVE_PORTS, TENANT, URI_PREFIX_RULE, is_uri_prefix
+from zoofleet._storage.throttle import Throttle
+from zoofleet._storage.uris import redacted, shown, split
+from zoofleet._storage.web_files import WebFiles
+from zoofleet.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+    UnavailableError,
+    ZoofleetError,
+)
+
+__all__ = ["Storage"]
+
+_FOLDERS: Final = ", ".join(["file:///", *(f"{scheme}://" for scheme in BUCKETS if scheme != "memory")])
+"""What can be listed and written."""
+
+_TENANTS: Final = 256
+"""Tenants whose own storage is kept at hand."""
+
+_CONNECTIONS: Final = 64
+
+_BUFFER_BYTES: Final = 1024 * 1024
+
+_REFUSED: Final = frozenset({errno.EROFS, errno.ELOOP})
+_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_WRONG: Final = frozenset({errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTEMPTY})
+
+_Stores = tuple[LocalFiles, WebFiles, ObjectFiles, LiveSources, WebCameras]
+
+
+class Storage:
+    """Reads, lists and writes files, and connects to live sources, where URIs begin with one of an operator's prefixes.
+
+    URIs are `file:///path`, `https://host/path`, `http://host/path`, or `s3://bucket/key`, and the same with `gs`, `az`
+    and `memory`; those of live sources are `rtsp://host/path` and `rtsps://host/path`. A prefix ends at a `/`:
+    `file:///data` allows `/data/a.jpg`, not `/database`. Hosts must have public addresses, unless the prefix itself
+    names the address or `localhost`. `https://` alone allows every host, `s3://` alone every bucket. A prefix with
+    `{tenant}` in it allows nothing until `of` has put a tenant there.
+
+    All methods but `relay` block; several threads may call them at once. Beside the errors that each names, they raise:
+    PermissionDeniedError, no prefix allows the URI, or the other side refuses it; InvalidArgumentError, the URI is
+    malformed or names no file; UnavailableError, the other side cannot be reached, is too slow, or fails. Within a
+    `calls.Call`, reads and listings report their progress and can be stopped.
+
+    Args:
+        prefixes: what URIs may begin with.
+        networks: networks of private addresses in which web servers may be, such as `10.0.0.0/8`.
+        anonymous: prefixes of public buckets, which are accessed without credentials.
+        connections: the size of the connection pools; at least the number of threads that read at once.
+
+    Raises:
+        InvalidArgumentError: a prefix is malformed.
+    """
+
+    def __init__(
+        self,
+        prefixes: Sequence[str],
+        networks: Sequence[str] = (),
+        anonymous: Sequence[str] = (),
+        connections: int = _CONNECTIONS,
+    ) -> None:
+        for prefix in prefixes:
+            if not is_uri_prefix(prefix):
+                raise InvalidArgumentError(f"prefix {redacted(prefix)[:200]!r}; accepted: {URI_PREFIX_RULE}")
+        pool, throttle = Connections(connections), Throttle()  # shared by all tenants
+
+        def stores(allowed: Sequence[str]) -> _Stores:
+            return (
+                LocalFiles(allowed),
+                WebFiles(allowed, networks, pool, throttle),
+                ObjectFiles(allowed, anonymous, connections),
+                LiveSources(allowed, networks),
+                WebCameras(allowed, networks, pool),
+            )
+
+        self._stores_of = lru_cache(_TENANTS)(
+            lambda tenant: stores([each.replace(TENANT, tenant) for each in prefixes])
+        )
+        self._differs = any(TENANT in prefix for prefix in prefixes)
+        shared = [each for each in prefixes if TENANT not in each]
+        self._files, self._web, self._objects, self._live, self._cameras = stores(shared)
+
+    def of(self, tenant: str) -> Storage:
+        """Return what a tenant may read and write. The tenant must be who it says it is; empty for none."""
+        if not (tenant and self._differs):
+            return self
+        own = copy.copy(self)
+        own._differs = False
+        own._files, own._web, own._objects, own._live, own._cameras = self._stores_of(tenant)
+        return own
+
+    def check(self, uri: str) -> None:
+        """Check whether a URI is allowed, without reading anything or asking anyone."""
+        (self._live if self.is_live(uri) else self._store(uri)).check(uri)
+
+    def check_camera(self, uri: str) -> None:
+        """Check whether a live source is allowed, as `check` does. An HTTP camera's URI may have a login."""
+        (self._cameras if self.is_web(uri) else self._live).check(uri)
+
+    def check_folder(self, uri: str) -> None:
+        """Check whether files may be written under a URI, as `check` does."""
+        self._folders(uri).check(uri)
+
+    def is_live(self, uri: str) -> bool:
+        """Say whether a URI names a live source, which has no bytes to read but can be watched with `relay`."""
+        return split(uri).scheme in LIVE_PORTS
+
+    @asynccontextmanager
+    async def relay(self, uri: str, fingerprint: str = "") -> AsyncIterator[str]:
+        """Connect to a live source, and give the block the URL on this machine at which FFmpeg finds it, once.
+
+        The connection ends with the block, or where the source is silent for too long. A `fingerprint` pins the
+        certificate of an `rtsps` source.
+        """
+        with _errors(uri):
+            async with self._live.relay(uri, fingerprint) as url:
+                yield url
+
+    def watch(self, uri: str, consume: Callable[[bytes], None]) -> None:
+        """Pass the bytes of an HTTP camera to `consume` as they arrive, until the camera ends the response.
+
+        Raises:
+            InvalidMediaError: the camera refuses the request, or the URI is that of a file.
+        """
+        with _errors(uri):
+            self._cameras.watch(uri, consume)
+
+    def read(self, uri: str, max_bytes: int) -> bytes:
+        """Return the bytes of a file.
+
+        Raises:
+            NotFoundError: there is none.
+            ItemTooLargeError: it has more than `max_bytes`.
+            ThrottledError: the web server limits the request rate, and the wait would be long.
+        """
+        with _errors(uri):
+            return self._store(uri).read(uri, max_bytes)
+
+    def open(self, uri: str) -> BinaryIO:
+        """Open a file, whose reader may seek and raises the same errors. Close it, or use it in a `with` statement.
+
+        Raises:
+            NotFoundError: there is none.
+        """
+        with _errors(uri):
+            return cast(BinaryIO, io.BufferedReader(_Reader(uri, self._store(uri).open(uri)), _BUFFER_BYTES))
+
+    def real_path(self, uri: str) -> str:
+        """Return the path that a `file:` URI leads to once links are followed. It need not exist."""
+        with _errors(uri):
+            return self._files.real_path(uri)
+
+    def is_web(self, uri: str) -> bool:
+        """Return whether a URI is on a web server, and so can be passed to `download`."""
+        return split(uri).scheme in ("http", "https")
+
+    def download(self, uri: str, into: BinaryIO) -> None:
+        """Write a web server's response into a file as it arrives. Unlike `open`, this accepts endless streams.
+
+        Raises:
+            NotFoundError: there is no such file.
+        """
+        with _errors(uri):
+            self._web.download(uri, into, allow_endless=True)
+
+    def post(self, uri: str, body: bytes, headers: Mapping[str, str], seconds: float) -> None:
+        """Send a POST request to a web server, which must answer with a 2xx status within a timeout."""
+        with _errors(uri):
+            self._web.post(uri, body, headers, seconds)
+
+    def list(self, uri: str, after: str = "", *, everything: bool = False) -> Iterator[str]:
+        """List the URIs of the files under a folder, or of those that match a glob, while they are asked for.
+
+        They come in the order of their paths' code points, which stays the same while files come and go. Names that
+        begin with a dot are left out, as are files in folders that are links. A bucket's URIs are `uris.Listed`.
+
+        Args:
+            uri: ends with `/`, or has `*`, `?`, `[...]` or `**` in its path. `*` stops at a `/`, `**` does not.
+            after: a URI from an earlier listing, whose file need not exist any more; the list begins after it.
+            everything: also list names that begin with a dot, and each linked folder with `LINK_MARK` at its end.
+
+        Raises:
+            NotFoundError: there is no such folder.
+        """
+        with _errors(uri):
+            yield from self._folders(uri).list(uri, after, everything=everything)
+
+    def write(self, uri: str, data: bytes, *, root: str = "") -> None:
+        """Write a file, and the folders that it needs. Whatever happens, it is there whole, or as it was before.
+
+        Args:
+            uri: the file.
+            data: its bytes.
+            root: a folder above it that must be there, so that nothing is written below a disk that is not mounted.
+
+        Raises:
+            NotFoundError: `root` is not there.
+            ResourceExhaustedError: there is no room.
+        """
+        with _errors(uri):
+            self._folders(uri).write(uri, data, root)
+
+    def create(self, uri: str, data: bytes) -> bool:
+        """Write a file as `write` does unless it exists, and return whether it did. Of racing calls, one succeeds."""
+        with _errors(uri):
+            try:
+                self._folders(uri).write(uri, data, "", exclusive=True)
+            except FileExistsError:
+                return False
+        return True
+
+    def move(self, uri: str, target: str) -> None:
+        """Rename a file within its store. `target` is complete or as it was before, and its folder must exist.
+
+        Raises:
+            NotFoundError: there is no such file.
+        """
+        with _errors(uri):
+            self._folders(uri).move(uri, target)
+
+    def delete(self, uri: str) -> None:
+        """Delete a file. That there is none is no error."""
+        with _errors(uri):
+            self._folders(uri).delete(uri)
+
+    def _store(self, uri: str) -> LocalFiles | WebFiles | ObjectFiles:
+        scheme = split(uri).scheme
+        if scheme == "file":
+            return self._files
+        if self.is_web(uri):
+            return self._web
+        if scheme in BUCKETS:
+            return self._objects
+        raise InvalidArgumentError(f"{shown(uri)}; accepted: {_FOLDERS}, http:// and https://")
+
+    def _folders(self, uri: str) -> LocalFiles | ObjectFiles:
+        store = self._store(uri)
+        if isinstance(store, WebFiles):
+            raise InvalidArgumentError(f"{shown(uri)} can only be read; accepted: {_FOLDERS}")
+        return store
+
+
+class _Reader(io.RawIOBase):
+    """Reads an open file, and raises errors of ours where that fails."""
+
+    def __init__(self, uri: str, file: BinaryIO) -> None:
+        self._uri = uri
+        self._file = file
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._file.fileno()
+
+    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+        progress()
+        with _errors(self._uri):
+            data = self._file.read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        return self._file.seek(offset, whence)
+
+    def tell(self) -> int:
+        return self._file.tell()
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+@contextmanager
+def _errors(uri: str) -> Iterator[None]:
+    """Raise what the disk, a connection or a library of an object store raises as an error of ours."""
+    try:
+        yield
+    except (ZoofleetError, GeneratorExit):
+        raise
+    except (FileNotFoundError, NotADirectoryError):
+        raise NotFoundError(f"{shown(uri)}: no such file") from None
+    except Exception as error:  # noqa: BLE001 - the errors of these libraries have no class in common
+        number = error.errno if isinstance(error, OSError) else None
+        reason = redacted(f"{type(error).__name__}: {error}".partition("\n")[0])[:200]
+        if isinstance(error, PermissionError) or number in _REFUSED:
+            raise PermissionDeniedError(f"{shown(uri)}: access denied: {reason}") from None
+        if number in _FULL:
+            raise ResourceExhaustedError(f"{shown(uri)}: out of space: {reason}") from None
+        if number in _WRONG or isinstance(error, UnicodeError):
+            raise InvalidArgumentError(f"{shown(uri)}: {reason}") from None
+        raise UnavailableError(f"{shown(uri)}: {reason}") from None

@@ -1,0 +1,113 @@
+"""Per-host backoff: slows down all requests to a web server that has answered "too many requests"."""
+
+from __future__ import annotations
+
+import email.utils
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from zoofleet._storage.calls import sleep
+
+__all__ = ["Throttle", "retry_after"]
+
+_FIRST_INTERVAL: Final = 0.02
+_MAX_INTERVAL: Final = 10.0
+"""Seconds between requests to a host after its first refusal, and at most."""
+
+_SLOWDOWN: Final = 1.5
+"""Factor by which each further refusal lengthens the interval."""
+
+_HALF_LIFE: Final = 30.0
+"""Seconds without a refusal in which the interval halves."""
+
+_MAX_PAUSE: Final = 60.0
+"""Maximum seconds for which one response pauses the other URLs of its host, which may belong to other tenants."""
+
+_MIN_RETRY_AFTER: Final = 1.0
+_MAX_RETRY_AFTER: Final = 3600.0
+
+_HOSTS: Final = 1024
+"""Maximum hosts that are tracked. The one whose last refusal is oldest is dropped first."""
+
+
+@dataclass(slots=True)
+class _Host:
+    """A host since its last refusal. Times are `time.monotonic()`."""
+
+    refused_at: float
+    resume_at: float
+    first_interval: float
+    next_request: float
+    next_deferred: float
+
+    def interval(self, now: float) -> float:
+        return float(self.first_interval * 0.5 ** (max(now - self.resume_at, 0.0) / _HALF_LIFE))
+
+
+class Throttle:
+    """Spaces out the requests to hosts that have refused some, and speeds up again over time. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._hosts: dict[str, _Host] = {}
+        self._lock = threading.Lock()
+
+    def wait(self, name: str, patience: float) -> float | None:
+        """Wait until a request may be sent to a host, and return None.
+
+        If that would take more than `patience` seconds, return at once after how many seconds to try again.
+        """
+        give_up = time.monotonic() + patience
+        while (host := self._hosts.get(name)) is not None:
+            with self._lock:
+                now = time.monotonic()
+                turn = max(host.next_request, now)
+                if turn > give_up:
+                    # Deferred requests come back at the rate that the host accepts, not all at once.
+                    host.next_deferred = min(max(host.next_deferred, turn) + host.interval(now), turn + _MAX_PAUSE)
+                    return host.next_deferred - now
+                host.next_request = turn + host.interval(now)
+            if turn > now:
+                sleep(turn - now)
+            if self._hosts.get(name) is host:  # otherwise there was another refusal meanwhile
+                break
+        return None
+
+    def refused(self, name: str, sent_at: float, seconds: float) -> None:
+        """Pause a host for the `seconds` that it asked for in answer to a request sent at `sent_at`, and slow down."""
+        with self._lock:
+            now = time.monotonic()
+            resume_at, interval, refused_at = now + min(seconds, _MAX_PAUSE), _FIRST_INTERVAL, now
+            if (host := self._hosts.get(name)) is not None:
+                resume_at = max(resume_at, host.resume_at)
+                if sent_at < host.refused_at:  # requests that were in flight together count as one refusal
+                    interval, refused_at = host.first_interval, host.refused_at
+                else:
+                    interval = min(max(host.interval(now) * _SLOWDOWN, _FIRST_INTERVAL), _MAX_INTERVAL)
+            elif len(self._hosts) >= _HOSTS:
+                del self._hosts[min(self._hosts, key=lambda each: self._hosts[each].refused_at)]
+            resume_at = max(resume_at, now + interval)
+            self._hosts[name] = _Host(refused_at, resume_at, interval, resume_at, resume_at)
+
+
+def retry_after(status: int, headers: Mapping[str, str]) -> float | None:
+    """Return the seconds that a response asks the client to wait, or None if it does not throttle."""
+    value = headers.get("Retry-After", "").strip()
+    if status != 429 and not (status == 503 and value):
+        return None
+    seconds = _MIN_RETRY_AFTER
+    if value.replace(".", "", 1).isdecimal():
+        seconds = float(value)
+    elif (until := _timestamp(value)) is not None:
+        seconds = until - (_timestamp(headers.get("Date", "")) or time.time())  # the server's clock may differ
+    return min(max(seconds, _MIN_RETRY_AFTER), _MAX_RETRY_AFTER)
+
+
+def _timestamp(date: str) -> float | None:
+    with suppress(ValueError, OverflowError):
+        if parsed := email.utils.parsedate_tz(date):
+            return email.utils.mktime_tz(parsed)
+    return None

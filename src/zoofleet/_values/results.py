@@ -100,3 +100,11 @@ class Result(Viewable):
         version, columns = proto.source.version, values_of(proto.source)
         identity = source, version, proto.task_digest, columns, proto.model_name, proto.source.by_source
         return cls(proto.item_id, proto.model, outcome, duration, precision, *identity)
+
+    def _table(self) -> dict[str, Any]:
+        names = {"item": self.item_id, "model": self.model}
+        if self.model_name:
+            names["model_name"] = self.model_name
+        if isinstance(self.outcome, ZoofleetError):
+            return names | {"error": [str(self.outcome)]}
+        return names | self.outcome._table() | {"error": None}

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from zoofleet._media.drawing.primitives import Color
-from zoofleet.errors import ZoofleetError
+from zoofleet.errors import FailedPreconditionError, ZoofleetError
 from zoofleet.v1 import vision_pb2
 
 if TYPE_CHECKING:
@@ -46,8 +46,6 @@ class OutcomeKind:
         tasks: the kinds of task that give it, as in `KINDS`.
         keys: the keys that all of its records have, including that of its attachment.
         record: returns `task` and the fields of its record. Float32 arrays in them are written without loss.
-        table: returns the columns of its DataFrame.
-        draw: returns the image, which is upright and of any size, with the outcome drawn on it.
         summary: returns a line of text.
         encode: returns its message, in the encodings that a task asks for.
         attachment: returns the bytes of the file that `Kind.attachment` describes.
@@ -58,8 +56,6 @@ class OutcomeKind:
     tasks: tuple[str, ...]
     keys: tuple[str, ...]
     record: Callable[[Any], dict[str, Any]]
-    table: Callable[[Any], dict[str, Any]]
-    draw: Callable[[Any, Image.Image, Legend | None], Image.Image]
     summary: Callable[[Any], str]
     encode: Callable[[Any, vision_pb2.Task], Any] = field(default=lambda outcome, _: outcome.to_proto())
     attachment: Callable[[Any], bytes] | None = None
@@ -67,7 +63,7 @@ class OutcomeKind:
 
 
 class Viewable:
-    """The methods that a result and every outcome share. They import their modules late, since those import this."""
+    """The methods that a result and every outcome share."""
 
     __slots__ = ()
 
@@ -84,12 +80,12 @@ class Viewable:
             InvalidArgumentError: the image has another type or shape.
             ZoofleetError: the item failed; this is its error.
         """
-        from zoofleet._values.pictures import annotate, open_upright
+        from zoofleet._media.image.opening import open_upright  # its decoders are slow to import
 
-        outcome: Any = getattr(self, "outcome", self)
+        outcome: Viewable | ZoofleetError = getattr(self, "outcome", self)
         if isinstance(outcome, ZoofleetError):
             raise outcome
-        return annotate(outcome, open_upright(image))
+        return outcome._draw(open_upright(image), None)
 
     def to_pandas(self) -> DataFrame:
         """Return a pandas DataFrame with a row per category or object, or for optical flow per pixel.
@@ -102,9 +98,19 @@ class Viewable:
         Raises:
             FailedPreconditionError: pandas is not installed.
         """
-        from zoofleet._values.tables import data_frame
+        try:
+            import pandas as pd
+        except ModuleNotFoundError:
+            raise FailedPreconditionError("pandas is not installed: run pip install pandas") from None
+        return pd.DataFrame(self._table())
 
-        return data_frame(self)
+    def _table(self) -> dict[str, Any]:
+        """Return the columns of the DataFrame by name. A single value stands for all rows."""
+        raise NotImplementedError
+
+    def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
+        """Return an upright image of any size with the outcome drawn on it."""
+        raise NotImplementedError
 
 
 def categories_of(labels: Int64, names: Sequence[str]) -> tuple[str, ...]:

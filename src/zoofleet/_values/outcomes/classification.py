@@ -58,6 +58,17 @@ class Classification(Viewable):
             np.array(proto.embedding, dtype=np.float32) if proto.embedding else None,
         )
 
+    def _table(self) -> dict[str, Any]:
+        if self.embedding is not None and not self.categories:
+            return {"embedding": [self.embedding]}
+        columns = ranked(self)
+        if self.embedding is not None:
+            columns["embedding"] = [self.embedding] * len(self.labels)
+        return columns
+
+    def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
+        return render.draw_classification(image, self.categories, self.scores)
+
 
 def _record(outcome: Classification) -> dict[str, Any]:
     fields = {"task": "classify"} | labelled(outcome)
@@ -66,23 +77,10 @@ def _record(outcome: Classification) -> dict[str, Any]:
     return fields
 
 
-def _table(outcome: Classification) -> dict[str, Any]:
-    if outcome.embedding is not None and not outcome.categories:
-        return {"embedding": [outcome.embedding]}
-    columns = ranked(outcome)
-    if outcome.embedding is not None:
-        columns["embedding"] = [outcome.embedding] * len(outcome.labels)
-    return columns
-
-
-def _draw(outcome: Classification, image: Image.Image, legend: Legend | None) -> Image.Image:
-    return render.draw_classification(image, outcome.categories, outcome.scores)
-
-
 def _summary(outcome: Classification) -> str:
     return f"{outcome.categories[0]}, {outcome.scores[0]:.0%}" if outcome.categories else "no category"
 
 
 KIND: Final = OutcomeKind(
-    Classification, ("classify", "classify_clip"), ("labels", "categories", "scores"), _record, _table, _draw, _summary
+    Classification, ("classify", "classify_clip"), ("labels", "categories", "scores"), _record, _summary
 )

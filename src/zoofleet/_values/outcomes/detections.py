@@ -174,6 +174,43 @@ class Detections(Viewable):
             reused=proto.reused,
         )
 
+    def _table(self) -> dict[str, Any]:
+        columns = ranked(self) | dict(zip(("x0", "y0", "x1", "y1"), self.boxes.T, strict=True))
+        if self.track_ids is not None:
+            columns["track_id"] = self.track_ids
+        if self.crops is not None:
+            if all(crop.categories for crop in self.crops):  # a model may give only embeddings
+                columns["crop_category"] = np.array([crop.categories[0] for crop in self.crops], np.str_)
+                columns["crop_score"] = np.array([crop.scores[0] for crop in self.crops], np.float32)
+            if embeddings := [crop.embedding for crop in self.crops if crop.embedding is not None]:
+                columns["crop_embedding"] = embeddings
+        if self.rles is not None:
+            columns["area"] = np.array([rle.area(counts) for counts in self.rles], np.int64)
+        if self.keypoints is not None and self.keypoint_scores is not None:
+            columns |= {"keypoints": list(self.keypoints), "keypoint_scores": list(self.keypoint_scores)}
+        return columns
+
+    def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
+        if legend is not None:
+            legend.colors = colors_by_name(self.categories, legend.colors)
+        height, width = self.image_size
+        scale = np.array([image.width / max(width, 1), image.height / max(height, 1)], np.float32)
+        rles, keypoints = self.rles, None
+        if self.keypoints is not None:
+            keypoints = self.keypoints * np.append(scale, np.float32(1))
+        return render.draw_detections(
+            image,
+            self.boxes * np.tile(scale, 2),
+            self.categories,
+            self.scores,
+            (lambda index: sampled(rle.decode(rles[index], height, width), image.size)) if rles else None,
+            keypoints,
+            self.keypoint_scores,
+            self.track_ids,
+            legend.colors if legend else None,
+            [f"{crop.categories[0]} {crop.scores[0]:.0%}" for crop in self.crops or () if crop.categories],
+        )
+
 
 def _mask_rle(mask: vision_pb2.Mask, width: int, height: int) -> bytes:
     if mask.WhichOneof("encoding") == "png":
@@ -209,45 +246,6 @@ def _record(outcome: Detections) -> dict[str, Any]:
     return fields
 
 
-def _table(outcome: Detections) -> dict[str, Any]:
-    columns = ranked(outcome) | dict(zip(("x0", "y0", "x1", "y1"), outcome.boxes.T, strict=True))
-    if outcome.track_ids is not None:
-        columns["track_id"] = outcome.track_ids
-    if outcome.crops is not None:
-        if all(crop.categories for crop in outcome.crops):  # a model may give only embeddings
-            columns["crop_category"] = np.array([crop.categories[0] for crop in outcome.crops], np.str_)
-            columns["crop_score"] = np.array([crop.scores[0] for crop in outcome.crops], np.float32)
-        if embeddings := [crop.embedding for crop in outcome.crops if crop.embedding is not None]:
-            columns["crop_embedding"] = embeddings
-    if outcome.rles is not None:
-        columns["area"] = np.array([rle.area(counts) for counts in outcome.rles], np.int64)
-    if outcome.keypoints is not None and outcome.keypoint_scores is not None:
-        columns |= {"keypoints": list(outcome.keypoints), "keypoint_scores": list(outcome.keypoint_scores)}
-    return columns
-
-
-def _draw(outcome: Detections, image: Image.Image, legend: Legend | None) -> Image.Image:
-    if legend is not None:
-        legend.colors = colors_by_name(outcome.categories, legend.colors)
-    height, width = outcome.image_size
-    scale = np.array([image.width / max(width, 1), image.height / max(height, 1)], np.float32)
-    rles, keypoints = outcome.rles, None
-    if outcome.keypoints is not None:
-        keypoints = outcome.keypoints * np.append(scale, np.float32(1))
-    return render.draw_detections(
-        image,
-        outcome.boxes * np.tile(scale, 2),
-        outcome.categories,
-        outcome.scores,
-        (lambda index: sampled(rle.decode(rles[index], height, width), image.size)) if rles else None,
-        keypoints,
-        outcome.keypoint_scores,
-        outcome.track_ids,
-        legend.colors if legend else None,
-        [f"{crop.categories[0]} {crop.scores[0]:.0%}" for crop in outcome.crops or () if crop.categories],
-    )
-
-
 def _summary(outcome: Detections) -> str:
     return ", ".join(f"{count} {name}" for name, count in Counter(outcome.categories).items()) or "no object"
 
@@ -257,8 +255,6 @@ KIND: Final = OutcomeKind(
     ("detect",),
     ("image_size", "boxes", "labels", "categories", "scores"),
     _record,
-    _table,
-    _draw,
     _summary,
     encode=lambda outcome, task: outcome.to_proto(task.detect.mask_encoding),
 )

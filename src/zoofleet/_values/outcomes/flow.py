@@ -62,6 +62,18 @@ class Flow(Viewable):
             raise DataLossError(f"a flow of shape {flow.shape} is not {proto.width} x {proto.height} pixels")
         return cls(flow)
 
+    def _table(self) -> dict[str, Any]:
+        y, x = np.indices(self.flow.shape[1:], np.int32).reshape(2, -1)
+        dx, dy = self.flow.reshape(2, -1)
+        return {"x": x, "y": y, "dx": dx, "dy": dy}
+
+    def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
+        if legend is None:
+            return render.flow_to_image(self.flow)
+        flow = sampled(self.flow, image.size)
+        legend.max_norm = max(legend.max_norm, float(np.percentile(np.hypot(*flow), 99)))
+        return render.flow_to_image(flow, legend.max_norm)
+
 
 _FLOW_ENCODERS: Final = {
     vision_pb2.FLOW_ENCODING_FLOAT16: flows.encode_float16,
@@ -79,27 +91,11 @@ def _record(outcome: Flow) -> dict[str, Any]:
     }
 
 
-def _table(outcome: Flow) -> dict[str, Any]:
-    y, x = np.indices(outcome.flow.shape[1:], np.int32).reshape(2, -1)
-    dx, dy = outcome.flow.reshape(2, -1)
-    return {"x": x, "y": y, "dx": dx, "dy": dy}
-
-
-def _draw(outcome: Flow, image: Image.Image, legend: Legend | None) -> Image.Image:
-    if legend is None:
-        return render.flow_to_image(outcome.flow)
-    flow = sampled(outcome.flow, image.size)
-    legend.max_norm = max(legend.max_norm, float(np.percentile(np.hypot(*flow), 99)))
-    return render.flow_to_image(flow, legend.max_norm)
-
-
 KIND: Final = OutcomeKind(
     Flow,
     ("estimate_flow",),
     ("image_size", "mean_speed", "flow"),
     _record,
-    _table,
-    _draw,
     lambda _: "optical flow",
     encode=lambda outcome, task: outcome.to_proto(task.estimate_flow.flow_encoding),
     attachment=lambda outcome: flows.encode_flo(outcome.flow),

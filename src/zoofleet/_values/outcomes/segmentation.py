@@ -54,23 +54,21 @@ class Segmentation(Viewable):
         """
         return cls(decode_png(proto.label_map, proto.width, proto.height, mode="P"), tuple(proto.categories))
 
+    def _table(self) -> dict[str, Any]:
+        found, counts = np.unique(self.label_map, return_counts=True)
+        labels = found.astype(np.int64)
+        return {"label": labels, "category": categories_of(labels, self.categories), "pixels": counts}
+
+    def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
+        label_map, names = sampled(self.label_map, image.size), self.categories
+        return render.draw_label_map(image, label_map, names, has_background=not names or has_background(names))
+
 
 def _record(outcome: Segmentation) -> dict[str, Any]:
     labels, counts = np.unique(outcome.label_map, return_counts=True)
     names = [outcome.categories[i] if i < len(outcome.categories) else str(i) for i in labels.tolist()]
     pixels = dict(zip(names, counts.tolist(), strict=True))
     return {"task": "segment", "image_size": outcome.label_map.shape, "pixels": pixels}
-
-
-def _table(outcome: Segmentation) -> dict[str, Any]:
-    found, counts = np.unique(outcome.label_map, return_counts=True)
-    labels = found.astype(np.int64)
-    return {"label": labels, "category": categories_of(labels, outcome.categories), "pixels": counts}
-
-
-def _draw(outcome: Segmentation, image: Image.Image, legend: Legend | None) -> Image.Image:
-    label_map, names = sampled(outcome.label_map, image.size), outcome.categories
-    return render.draw_label_map(image, label_map, names, has_background=not names or has_background(names))
 
 
 def _summary(outcome: Segmentation) -> str:
@@ -83,8 +81,6 @@ KIND: Final = OutcomeKind(
     ("segment",),
     ("image_size", "pixels", "label_map"),
     _record,
-    _table,
-    _draw,
     _summary,
     attachment=lambda outcome: outcome.to_proto().label_map,
 )

@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 import numpy as np
+from PIL import Image
 
 from zoofleet._values.outcomes.base import (
     Float32,
+    Legend,
     OutcomeKind,
     Viewable,
 )
@@ -88,6 +90,12 @@ class Tensors(Viewable):
         except ValueError as error:
             raise DataLossError(f"the tensors do not fit their shapes: {error}") from None
 
+    def _table(self) -> dict[str, Any]:
+        return {"name": list(self.outputs), "tensor": list(self.outputs.values())}
+
+    def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
+        return image.convert("RGB")
+
 
 def _pair(values: Sequence[int]) -> tuple[int, int]:
     rows, columns = values
@@ -111,10 +119,6 @@ def _columns(pa: Any) -> dict[str, Any]:
     return {"image_placement": pa.struct([(key, sides) for key in _PLACEMENT]), "output_tensors": pa.list_(tensor)}
 
 
-def _table(outcome: Tensors) -> dict[str, Any]:
-    return {"name": list(outcome.outputs), "tensor": list(outcome.outputs.values())}
-
-
 def _summary(outcome: Tensors) -> str:
     return ", ".join(f"{name} {list(values.shape)}" for name, values in outcome.outputs.items())
 
@@ -124,8 +128,6 @@ KIND: Final = OutcomeKind(
     ("infer",),
     ("image_size", "image_placement", "output_tensors"),
     _record,
-    _table,
-    lambda _outcome, image, _legend: image.convert("RGB"),
     _summary,
     columns=_columns,
 )

@@ -1,0 +1,38 @@
+"""Opens an image in any form that the Python API accepts."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from zoofleet._media.image.images import decode_image
+from zoofleet._media.image.pixels import from_array, orientation_of, to_rgb, upright
+from zoofleet._media.sources import read_error
+from zoofleet.errors import InvalidArgumentError, InvalidMediaError
+
+
+def open_upright(source: object) -> Image.Image:
+    """Return a path, encoded bytes, a PIL image or an array as the upright RGB image that a worker sees."""
+    if isinstance(source, str | os.PathLike):
+        path = Path(source)
+        try:
+            source = path.read_bytes()
+        except (OSError, ValueError) as error:
+            raise read_error(path, error) from None
+    if isinstance(source, bytes):
+        return decode_image(source, sys.maxsize)
+    if isinstance(source, np.ndarray):
+        source = from_array(source)
+    if not isinstance(source, Image.Image):
+        raise InvalidArgumentError(
+            f"an image of type {type(source).__name__}; accepted: a path, bytes, a PIL image or a uint8 array"
+        )
+    try:
+        source.load()
+    except (OSError, ValueError, SyntaxError) as error:
+        raise InvalidMediaError(f"cannot load the PIL image: {error}") from None
+    return upright(to_rgb(source), orientation_of(source))

@@ -15,7 +15,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._catalog.custom import CustomConfig, Preprocessing
 from zoofleet._catalog.onnx_recipe import OnnxGraph, OnnxRecipe
 from zoofleet._values.weights import checked_spec
-from zoofleet._wire.levels import LEVEL, level_of, weights_level
+from zoofleet._wire.levels import level_of, weights_level
 from zoofleet.errors import InvalidArgumentError, InvalidWeightsError, ItemTooLargeError, UnknownWeightsError
 from zoofleet.models.detection import Limits
 from zoofleet.v1 import models_pb2, vision_pb2
@@ -240,4 +240,4 @@ def test_the_stored_config_survives_and_needs_level_4():
         replace(config, preprocessing=Preprocessing(interpolation="nearest")),
         replace(config, preprocessing=Preprocessing(resize_mode="shorter-side", stride=16)),
     ):
-        assert weights_level(new.format) == LEVEL
+        assert weights_level(new.format) == 5

@@ -20,8 +20,9 @@ if expanding and items == '0' and not chosen then
     if findings ~= '' then
       redis.call('HSET', name, 'findings', findings)
     end
-    -- Older schedulers must neither read the manifest nor write the output.
-    redis.call('HSET', name, 'level', LEVEL, 'output:staged', 0)
+    -- Schedulers below level 5 have no ranges, so they must neither read the manifest nor write the output.
+    local level = math.max(tonumber(redis.call('HGET', name, 'level')) or 0, 5)
+    redis.call('HSET', name, 'level', level, 'output:staged', 0)
     redis.call('ZADD', key('expanding'), whole(now_ms() + 1000 + expanding_offset(job, true)), job)
     if has_output_to_come(job) then
       redis.call('HDEL', name, 'output:token')

@@ -50,7 +50,7 @@ Part = Mapping[str, Any]
 """What Redis keeps of a part: its data file, whether it ended a commit, and what that kept and made obsolete."""
 
 
-class TableSink:
+class JobTable:
     """The table of one job. Its methods block, and raise what those of `Table` raise.
 
     Args:

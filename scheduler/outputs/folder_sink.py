@@ -1,0 +1,120 @@
+"""Outputs as folders of parts with a manifest."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.image_ids import ENTRY_KEY, ImageIds
+from zoofleet._outputs.registry import FORMATS
+from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._wire.names import job_name
+from zoofleet.scheduler.outputs.amend import amend_folder
+from zoofleet.scheduler.outputs.folder import MANIFEST, SET_ASIDE
+from zoofleet.scheduler.outputs.log import Slice
+from zoofleet.scheduler.outputs.parts import encode_manifest, encode_part
+from zoofleet.scheduler.outputs.salvage import can_salvage, salvage, set_aside_parts
+from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PartEntry, Sink
+from zoofleet.scheduler.queue.output_state import Ending, OutputRecord
+from zoofleet.v1 import jobs_pb2
+
+_PUBLIC_KEYS: Final = ("bytes", "sha256", "result_count", "error_count")
+
+
+class FolderSink(Sink):
+    """A folder that one job fills."""
+
+    needs_part = True  # so that readers of `part-*` find a file and its columns
+
+    async def completed(self) -> Ending | None:
+        """Return the totals in the folder's manifest, if that is this job's."""
+        return await self._in_thread(self._completed)
+
+    async def write(self, output: OutputRecord, part: Slice, frames: FramesInOrder | None) -> PartEntry:
+        """Write a part's files."""
+        is_coco = self._job.spec.output.format == jobs_pb2.Output.FORMAT_COCO
+        image_ids = ImageIds((await self._progress.parts(self._job.job_id))[: output.parts] if is_coco else ())
+        return await self._in_thread(partial(self._write_part, output, part, frames, image_ids))
+
+    async def publish(self, first: int, staged: Sequence[PartEntry]) -> list[PartEntry]:
+        """Give staged parts their numbered names."""
+        return await self._in_thread(partial(self._publish, first, staged))
+
+    async def finish(self, entries: Sequence[PartEntry]) -> Ending:
+        """Write the manifest."""
+        return await self._in_thread(partial(self._write_manifest, entries))
+
+    def _completed(self) -> Ending | None:
+        manifest = self._folder.manifest()
+        if manifest is None or manifest.get("job") != job_name(self._job.job_id):
+            return None
+        return Ending(totals=(int(manifest["part_count"]), int(manifest["result_count"])))
+
+    def _publish(self, first: int, staged: Sequence[PartEntry]) -> list[PartEntry]:
+        output_format = self._job.spec.output.format
+        if not first:
+            self._folder.take(self._job.job_id)
+
+        def publish(number: int, entry: PartEntry) -> PartEntry:
+            (name,) = FORMATS[output_format].part_names(number)
+            self._folder.set_aside(output_format, number, entry["sha256"])
+            self._staging.publish(entry, name)
+            return {"name": name} | {key: entry[key] for key in _PUBLIC_KEYS}
+
+        with ThreadPoolExecutor(PARALLEL_MOVES, "output") as threads:
+            return list(threads.map(publish, range(first, first + len(staged)), staged))
+
+    def _write_part(
+        self, output: OutputRecord, part: Slice, frames: FramesInOrder | None, image_ids: ImageIds
+    ) -> PartEntry:
+        job, folder = self._job, self._folder
+        if not output.parts:
+            folder.take(job.job_id)
+        made = encode_part(
+            job.spec.output.format,
+            output.parts,
+            output.written,
+            part.results,
+            lambda file: folder.write(file.name, file.data),
+            frames,
+            last=part.last,
+            layout=replace(Layout.of_job(job.spec), image_ids=image_ids),
+        )
+        folder.set_aside(job.spec.output.format, output.parts, made.entry["sha256"])
+        for file in reversed(made.files):  # the part itself comes last, so that it is never there without the others
+            folder.write(file.name, file.data)
+        return made.entry | image_ids.entry
+
+    def _write_manifest(self, entries: Sequence[PartEntry]) -> Ending:
+        job, folder = self._job, self._folder
+        folder.take(job.job_id)
+        folder.drop_parts(job.spec.output.format, len(entries))
+        public = [{key: value for key, value in entry.items() if key != ENTRY_KEY} for entry in entries]
+        earlier = set_aside_parts(folder)
+        if salvaged := earlier if can_salvage(job.spec) else []:
+            public = salvage(folder, job, salvaged, public)
+        folder.write(MANIFEST, encode_manifest(job.to_proto(), public))
+        for name in salvaged:
+            folder.delete(name)
+        if earlier and not salvaged and job.errors:
+            return Ending(notes=[f"the parts that were written before Redis lost results are named {SET_ASIDE}*"])
+        return Ending(totals=(len(public), sum(entry["result_count"] for entry in public)) if salvaged else ())
+
+
+class AmendmentSink(FolderSink):
+    """Another job's folder, in which requeued items replace their errors."""
+
+    needs_part = False
+
+    async def write(self, output: OutputRecord, part: Slice, frames: FramesInOrder | None) -> PartEntry:
+        """Amend the folder with a part's results."""
+        await self._in_thread(partial(amend_folder, self._folder, self._job, output.parts, part, frames))
+        return {}
+
+    async def finish(self, entries: Sequence[PartEntry]) -> Ending:
+        """Leave the manifest as it is."""
+        return Ending()

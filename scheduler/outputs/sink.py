@@ -1,0 +1,128 @@
+"""The interface through which the writer reaches a job's folder or table."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, ClassVar, Final, TypeVar
+
+from zoofleet._inputs.reading.budget import Account
+from zoofleet._outputs.range_parts import encode_range_part
+from zoofleet._serving.faults import fault
+from zoofleet._storage.storage import Storage
+from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._wire.names import job_name
+from zoofleet.errors import (
+    AlreadyExistsError,
+    DataLossError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.outputs.folder import Folder
+from zoofleet.scheduler.outputs.log import Slice
+from zoofleet.scheduler.outputs.names import inventory_name
+from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, Progress
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.staging import Staging, staged_entry
+from zoofleet.scheduler.reading.turns import budget_of
+from zoofleet.v1 import vision_pb2
+
+_log: Final = logging.getLogger(__name__)
+_T = TypeVar("_T")
+
+PERMANENT: Final = (AlreadyExistsError, DataLossError, FailedPreconditionError, InvalidArgumentError)
+"""Errors that end an output at once. Others, such as a full disk or expired credentials, are retried."""
+
+PARALLEL_MOVES: Final = 32
+
+PartEntry = Mapping[str, Any]
+"""What Redis keeps of a part."""
+
+
+class SinkError(Exception):
+    """The folder could not be written, as opposed to Redis failing."""
+
+    def __init__(self, error: ZoofleetError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class Sink(ABC):
+    """The output of one job. Its methods raise SinkError, and another scheduler may repeat any of them."""
+
+    needs_part: ClassVar[bool] = False
+    """Whether an output without results needs an empty part."""
+    fails_job: ClassVar[bool] = False
+    """Whether a permanent error also fails the job."""
+
+    def __init__(self, job: JobRecord, storage: Storage, progress: Progress, config: SchedulerConfig) -> None:
+        self._job = job
+        self._folder = Folder(storage, job.spec.output.uri)
+        self._staging = Staging(storage, job)
+        self._progress = progress
+        self._config = config
+
+    @abstractmethod
+    async def completed(self) -> Ending | None:
+        """Return how the output ended, if the storage says that it is complete."""
+
+    @abstractmethod
+    async def write(self, output: OutputRecord, part: Slice, frames: FramesInOrder | None) -> PartEntry:
+        """Write the next part of a job of items."""
+
+    async def stage(self, stage: str, part: Slice) -> PartEntry:
+        """Stage results from the log of a job of ranges, as a worker's are."""
+        return await self._in_thread(partial(self._stage, stage, part.results))
+
+    @abstractmethod
+    async def publish(self, first: int, staged: Sequence[PartEntry]) -> list[PartEntry]:
+        """Publish staged parts from the number `first` on, and return their new entries."""
+
+    @abstractmethod
+    async def finish(self, entries: Sequence[PartEntry]) -> Ending:
+        """Complete the output, which has these parts."""
+
+    async def clean(self) -> None:
+        """Delete the staged parts that were never committed. No reader sees them, so a failure is only logged."""
+        try:
+            if self._job.ranges is not None:
+                await self._in_thread(self._staging.clean)
+        except SinkError as failure:
+            _log.warning("cannot delete the uncommitted parts of %s: %s", job_name(self._job.job_id), failure)
+
+    async def delete_inventory(self) -> None:
+        """Delete the list of items that an upload stored for pruning, once the output has ended."""
+        if self._job.spec.output.prune and not self._job.spec.manifest_uri:
+            with suppress(SinkError):
+                await self._in_thread(lambda: self._folder.delete(inventory_name(self._job.job_id)))
+
+    def _stage(self, stage: str, results: Sequence[bytes]) -> PartEntry:
+        data, files = encode_range_part(self._job.to_proto(), stage, results)
+        self._staging.write(stage, data, files)
+        errors = sum(vision_pb2.Result.FromString(result).HasField("error") for result in results)
+        return staged_entry(
+            stage, len(data), hashlib.sha256(data).hexdigest(), len(results), errors, has_files=bool(files)
+        )
+
+    async def _in_thread(self, work: Callable[[], _T]) -> _T:
+        """Do work that blocks. What it reads back from the output counts against the readers' budget.
+
+        Raises:
+            SinkError: it failed.
+        """
+        account = Account(budget_of(self._config), self._job.spec.tenant)
+        try:
+            return await asyncio.to_thread(account.run, work)
+        except ZoofleetError as error:
+            raise SinkError(error) from error
+        except Exception as error:
+            raise SinkError(fault("writing an output")) from error
+        finally:
+            account.close()

@@ -1,0 +1,176 @@
+"""Outputs as Delta tables. This module can be imported without the extra `delta`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+from zoofleet._media.discovery import FileKind
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.delta.log import DataFile, require_deltalake
+from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._storage.storage import Storage
+from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet.errors import (
+    DataLossError,
+    NotFoundError,
+    UnavailableError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.outputs.log import Slice
+from zoofleet.scheduler.outputs.names import Inventory, inventory_name
+from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PERMANENT, PartEntry, Sink, SinkError
+from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, Progress
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.stats import Counts
+from zoofleet.scheduler.reading.turns import read_within_budget
+from zoofleet.v1 import jobs_pb2, vision_pb2
+
+if TYPE_CHECKING:
+    from zoofleet.scheduler.outputs.delta.job_table import JobTable
+
+_T = TypeVar("_T")
+
+
+class NamedItems(Protocol):
+    """Reads a job's manifest again, as `manifests.inventory.named_items` does."""
+
+    def __call__(
+        self,
+        job: JobRecord,
+        config: SchedulerConfig,
+        *,
+        skips_errors: bool = False,
+        on_file: Callable[[str, str], None] | None = None,
+    ) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
+        """Yield the id and source of every item."""
+
+
+class TableSink(Sink):
+    """A table that a job updates or amends."""
+
+    fails_job = True  # its results would have nowhere to go
+
+    def __init__(
+        self,
+        job: JobRecord,
+        storage: Storage,
+        progress: Progress,
+        config: SchedulerConfig,
+        counts: Counts,
+        named_items: NamedItems | None,
+    ) -> None:
+        super().__init__(job, storage, progress, config)
+        self._counts = counts
+        self._named_items = named_items
+
+    async def completed(self) -> Ending | None:
+        """Return how the output ended, if the table has the job's last transaction."""
+        return await self._in_thread(lambda: self._table().completed())
+
+    async def write(self, output: OutputRecord, part: Slice, frames: FramesInOrder | None) -> PartEntry:
+        """Write a part as a data file."""
+        earlier = (await self._progress.parts(self._job.job_id))[: output.parts]
+        return await self._in_thread(lambda: self._table().write_part(earlier, output.written, part, frames))
+
+    async def stage(self, stage: str, part: Slice) -> PartEntry:
+        """Stage only the results of items that ran, so that the others keep their rows."""
+        return await self._in_thread(partial(self._stage, stage, part.stored))
+
+    async def publish(self, first: int, staged: Sequence[PartEntry]) -> list[PartEntry]:
+        """Add staged parts to the table as data files."""
+        earlier = await self._progress.parts(self._job.job_id, 0, first) if first else []
+        return await self._in_thread(partial(self._publish, earlier, staged))
+
+    async def finish(self, entries: Sequence[PartEntry]) -> Ending:
+        """Update pass-through values, prune, and make the last commit."""
+        await self._refill()
+        inventory, warning = await self._inventory()
+        inputs = Storage(self._config.uri_prefixes).of(self._job.spec.tenant)
+        ending = await self._in_thread(lambda: self._table().finish(entries, inventory, inputs))
+        return replace(ending, prune_warning=warning or ending.prune_warning)
+
+    def _publish(self, earlier: Sequence[PartEntry], staged: Sequence[PartEntry]) -> list[PartEntry]:
+        target = self._table()
+        if not earlier:
+            target.table.ensure()
+        files = [
+            DataFile(f"part-{self._job.job_id}-{entry['sha256'][:16]}.parquet", entry["bytes"], entry["result_count"])
+            for entry in staged
+        ]
+        with ThreadPoolExecutor(PARALLEL_MOVES, "output") as threads:
+            list(threads.map(self._staging.publish, staged, [file.name for file in files]))
+        entries = list(earlier)
+        for file in files:
+            entries.append(target.add_file(entries, file))
+        return entries[len(earlier) :]
+
+    async def _refill(self) -> None:
+        """Write the pass-through values of the items that a job skipped although they had new ones."""
+        job = self._job
+        is_needed = job.skipped_counts.get(FileKind.DONE_NEW_COLUMNS)
+        if not is_needed or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
+            return
+        from zoofleet.scheduler.outputs.delta.columns import Refill
+
+        table, layout, numbers = self._table(), Layout.of_job(job.spec), count()
+        values = Refill(layout)
+        try:
+            async with aclosing(self._named_items(job, self._config, skips_errors=True)) as items:
+                async for item_id, source in items:
+                    if not values.add(item_id, source):
+                        await self._in_thread(partial(table.refill, next(numbers), values))
+                        values = Refill(layout)
+        except NotFoundError as error:  # the manifest is gone
+            raise SinkError(DataLossError(f"the pass-through values cannot be read: {error}")) from error
+        except ZoofleetError as error:
+            raise SinkError(error) from error
+        await self._in_thread(partial(table.refill, next(numbers), values))
+
+    async def _inventory(self) -> tuple[Inventory | None, str]:
+        """Return all items that a job names if it is to prune; otherwise None, and why that is unexpected."""
+        job = self._job
+        if not job.spec.output.prune or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
+            return None, ""
+        if job.errors and job.errors == job.committed and not done_count(job.skipped_counts):
+            return None, "every item has failed, so the input may be wrong"
+        try:
+            if not job.spec.manifest_uri:
+                read = partial(self._folder.read, inventory_name(job.job_id))
+                return Inventory(await read_within_budget(self._config, job.spec.tenant, read)), ""
+            inventory = Inventory()
+            async with aclosing(self._named_items(job, self._config, on_file=inventory.add_file)) as items:
+                async for item_id, source in items:
+                    inventory.add(item_id, source)
+        except UnavailableError as error:
+            raise SinkError(error) from error
+        except ZoofleetError as error:
+            if not job.spec.manifest_uri:
+                return None, "the scheduler did not receive the source of every item"
+            return None, f"the list of items is incomplete: {error}"
+        # The items of a video job are segments, which the manifest does not count.
+        items_run = 0 if job.spec.tasks[0].HasField("video") else job.item_count
+        expected = max(items_run + done_count(job.skipped_counts), 1)
+        if inventory.count < expected:
+            return None, f"the manifest shrank from {expected} to {inventory.count} items while the job ran"
+        return inventory, ""
+
+    def _table(self) -> JobTable:
+        require_deltalake(" on the scheduler")
+        from zoofleet.scheduler.outputs.delta.job_table import JobTable
+
+        return JobTable(self._folder, self._job, self._counts)
+
+    async def _in_thread(self, work: Callable[[], _T]) -> _T:
+        try:
+            return await super()._in_thread(work)
+        except SinkError as failure:
+            if isinstance(failure.error, PERMANENT):
+                failure.error.args = (f"cannot write the table: {failure.error}",)
+            raise

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import gzip
 import io
-import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, groupby, islice
 from typing import BinaryIO, Final, cast
 
+from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import is_listing, is_shard, is_tar, read_rows
 from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.embedded import ROW_POSITIONS
@@ -37,6 +37,9 @@ _MAX_SHARDS: Final = 100_000
 _SAMPLE_BYTES: Final = 32 * 1024 * 1024
 _SAMPLE_MEMBERS: Final = 4096
 """The start of a tar shard from which the number of its members is extrapolated."""
+
+WAIT_SECONDS: Final = 5.0
+"""How long the first ranges wait for an estimate of the manifest's size."""
 
 _RETRY_SECONDS: Final = 30.0
 
@@ -94,7 +97,7 @@ class Estimate:
 
     def note(self, first: int, items: Sequence[StagedItem]) -> None:
         """Take in the items that the job has got, from the index `first` on."""
-        for _, group in groupby(enumerate(items, first), lambda pair: pair[1].cursor.partition('"position"')[0]):
+        for _, group in groupby(enumerate(items, first), lambda pair: pair[1].cursor and pair[1].cursor.shard):
             run = list(group)
             (shard, start), (_, end) = (_place_of(at, item.skipped, item.cursor) for at, item in (run[0], run[-1]))
             if shard != self._shard and (sizes := self._sizes.get(hash(self._shard))):
@@ -107,9 +110,9 @@ class Estimate:
         sizes, density = self._sizes.get(hash(uri)), self._density.value * self._share.value
         return (sizes[0] * density, sizes[1] * density) if sizes else None
 
-    def move_to(self, cursor: str) -> None:
+    def move_to(self, cursor: Cursor | None) -> None:
         """Note the cursor of an item without having read the items before it."""
-        self._cursor, self._shard = cursor, _place_of(0, "", cursor)[0]
+        self._cursor, self._shard = cursor, cursor.shard if cursor else ""
 
     async def wait(self, seconds: float) -> None:
         """Start the survey, and wait up to so many seconds for its end. A second is enough once it has a figure."""
@@ -245,12 +248,11 @@ class _Ratio:
             self._sums = (self._sums[0] * 0.75 + numerator, self._sums[1] * 0.75 + denominator)
 
 
-def _place_of(index: int, skipped: str, cursor: str) -> tuple[str, int]:
+def _place_of(index: int, skipped: SkipCounts, cursor: Cursor | None) -> tuple[str, int]:
     """Return an item's shard, or "", and the index of its entry there or else in the manifest."""
-    state = json.loads(cursor or "{}")
-    if shard := state.get("shard", ""):
-        return shard, state["position"] // (1 if is_tar(shard) else ROW_POSITIONS)
-    return "", index + done_count(json.loads(skipped or "{}"))
+    if cursor and cursor.shard:
+        return cursor.shard, cursor.position // (1 if is_tar(cursor.shard) else ROW_POSITIONS)
+    return "", index + done_count(skipped.by_reason)
 
 
 @contextmanager

@@ -23,8 +23,15 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
-from zoofleet.scheduler.manifests.expansion import LEAST_PAUSE, LONGEST_HOLD, DeathGuard, Expansion, Reading
-from zoofleet.scheduler.manifests.planning import Choosing, Planning, items_reason
+from zoofleet.scheduler.manifests.expansion import Expansion
+from zoofleet.scheduler.manifests.feed import (
+    LEAST_PAUSE,
+    LONGEST_HOLD,
+    ReadError,
+    Reading,
+)
+from zoofleet.scheduler.manifests.modes import choose_mode
+from zoofleet.scheduler.manifests.planning import Planner
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
@@ -54,8 +61,17 @@ class Expander:
         storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
         self._window = Window(store, config)
         self._name = uuid.uuid4().hex
-        self._suspects = asyncio.Lock()
-        self._reading = Reading(queue, self._window, fleet, config, storage, Turns(), asyncio.Semaphore(_SURVEYS))
+        self._reading = Reading(
+            queue,
+            self._window,
+            fleet,
+            config,
+            storage,
+            Turns(),
+            asyncio.Semaphore(_SURVEYS),
+            self._name,
+            asyncio.Lock(),
+        )
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -92,17 +108,7 @@ class Expander:
         with self._store.listening(f"job {job_id}", lambda _: change.set()):
             while True:
                 try:
-                    job = await self._queue.get(job_id)
-                    if job.expanding:
-                        expansion = await self._expansion(job, change)
-                        guard = DeathGuard(self._window, job_id, self._name, self._suspects)
-                        try:
-                            failure = await expansion.run(guard)
-                        finally:
-                            expansion.close()
-                            await guard.end()
-                        if failure is not None:
-                            await self._queue.fail(job_id, failure)
+                    await self._read(await self._queue.get(job_id), change)
                     return
                 except JobNotFoundError:
                     return  # it has ended
@@ -115,9 +121,12 @@ class Expander:
                     await self._queue.fail(job_id, fault(f"reading the manifest of {job_name(job_id)}"))
                     return
 
-    async def _expansion(self, job: JobRecord, change: asyncio.Event) -> Expansion:
-        if job.spec.HasField("output") and not job.mode and not job.items:
-            if not (reason := items_reason(job.spec)):
-                return Choosing(self._reading, job, change)
-            await self._queue.choose_mode(job.job_id, "items", reason, "")
-        return (Planning if job.ranges else Expansion)(self._reading, job, change)
+    async def _read(self, job: JobRecord, change: asyncio.Event) -> None:
+        try:
+            if job.expanding and job.spec.HasField("output") and not job.mode and not job.items:
+                mode = await choose_mode(self._reading, job, change)
+                job = await self._queue.choose_mode(job.job_id, mode.name, mode.reason, mode.findings)
+            if job.expanding:
+                await (Planner if job.ranges else Expansion)(self._reading, job, change).run()
+        except ReadError as failure:
+            await self._queue.fail(job.job_id, failure.error)

@@ -8,6 +8,7 @@ from typing import Final
 
 from google.rpc import status_pb2
 
+from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._inputs.identities import Identities
 from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
@@ -16,9 +17,10 @@ from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import ManifestReader
+from zoofleet.scheduler.manifests.selection import without_skip_done
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.reading.turns import Turns
-from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.v1 import vision_pb2
 
 _PAGE_ITEMS: Final = 1024
 
@@ -39,12 +41,9 @@ async def named_items(
             items, and `skips_errors` is not set.
         ZoofleetError: the manifest cannot be read.
     """
-    spec = jobs_pb2.Job()
-    spec.CopyFrom(job.spec)
-    spec.result_folders.extend(spec.skip_done)
-    spec.ClearField("skip_done")
+    spec = without_skip_done(job.spec)
     storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(spec.tenant)
-    unread = replace(job, spec=spec, items=0, tail="", last="", skipped="", cursor="")
+    unread = replace(job, spec=spec, items=0, tail="", last="", skipped=UNCOUNTED, cursor=None)
     reader = ManifestReader(storage, unread, config, Turns())
     identities = Identities(storage)
 

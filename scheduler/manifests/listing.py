@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -12,6 +11,7 @@ from itertools import chain, dropwhile, islice
 from typing import Final
 from urllib.parse import unquote
 
+from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._inputs.formats import is_list, is_listing, is_shard, is_tar, location, read_rows
 from zoofleet._inputs.formats.choices import ChoiceError, Choices
 from zoofleet._inputs.formats.columns import positions
@@ -43,9 +43,9 @@ from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDenie
 from zoofleet.scheduler.manifests.tables import DeltaManifest, Tables
 from zoofleet.v1 import jobs_pb2
 
-_NOTHING: Final = "{}"
+_NOTHING: Final = SkipCounts({})
 
-_LISTS_CURSOR: Final = json.dumps({"shard": "", "position": 0, "damaged": []})
+_LISTS_CURSOR: Final = Cursor()
 """The cursor of every item of a list in parts, which is always read from its start."""
 
 _PART: Final = re.compile(r"^part[-_.]?\d|-\d+-of-\d+")
@@ -64,7 +64,7 @@ class Listing:
         choices: the job's options and findings; None for those of `job`.
 
     Attributes:
-        total: `Job.skipped` as JSON, once `items` has reached the end.
+        total: `Job.skipped`, once `items` has reached the end.
         has_uncommitted: whether a Spark job's uncommitted files were skipped, so that items may be missing.
         names_shards: whether the manifest asks for shards, rather than for whatever a folder has.
     """
@@ -94,7 +94,7 @@ class Listing:
         self._left_out = output_folders(self._decoded(self._root), outputs)
         self._tables = Tables(storage, self._root)
         self._is_updated = (job.skip_done or job.output.format == jobs_pb2.Output.FORMAT_DELTA) and not job.output.prune
-        self.total = ""
+        self.total = UNCOUNTED
         self.has_uncommitted = False
 
     @cached_property
@@ -108,7 +108,7 @@ class Listing:
         return shard if self._choices.table_version is None or not self._table else next(self._table.files(shard))
 
     def items(
-        self, start: int, after: str = "", skipped: str = "", skips: Callable[[str], bool] | None = None
+        self, start: int, after: str = "", skipped: SkipCounts = UNCOUNTED, skips: Callable[[str], bool] | None = None
     ) -> Iterator[ManifestItem]:
         """Yield the items, each with the counts of the files that were skipped before it.
 
@@ -127,29 +127,29 @@ class Listing:
         if self.names_shards or self._names_lists:
             yield from self._contents(start)
             return
-        counts: Counter[str] = Counter(json.loads(skipped) if after and skipped else {})
+        counts: Counter[str] = Counter(skipped.by_reason if after else {})
         # Options choose from shards and lists, so a dataset's loose images do not hide those.
         if self._choices.is_set and not any(self._parts(Counter(), lambda uri: is_shard(uri) or _is_part(uri))):
             self._choices.require_none("a folder without shards", columns=True, image=True, suffix=True)
         files = self._files(after, counts) if not self._choices.is_set else iter(())
         entries = self._pairs(files, counts) if self._takes_pairs else files
-        text, counted, line = _NOTHING, 0, start if after else 0
+        so_far, counted, line = _NOTHING, 0, start if after else 0
         for line, entry in enumerate(entries, start + 1 if after else 1):
             if skips is not None and isinstance(entry, str) and skips(entry):
                 continue
             if counted != counts.total():
-                text, counted = json.dumps(counts), counts.total()
+                so_far, counted = SkipCounts(dict(counts)), counts.total()
             if line > start:
-                yield to_item(to_row(line, entry, ""), skipped=text)
-        self.total = json.dumps(counts)
+                yield to_item(to_row(line, entry, ""), skipped=so_far)
+        self.total = SkipCounts(dict(counts))
         if not line and (counts[FileKind.SHARD] or counts[FileKind.SIDECAR] or self._choices.is_set):
             yield from self._contents(start)
 
-    def resume(self, index: int, cursor: str, skipped: str) -> Iterator[ManifestItem]:
+    def resume(self, index: int, cursor: Cursor, skipped: SkipCounts) -> Iterator[ManifestItem]:
         """Yield the items from the one on that has this index, cursor and counts."""
         if cursor == _LISTS_CURSOR:
             return self._lists(index)
-        return self.members(cursor, skipped, is_listed=self.is_list_of_shards(json.loads(cursor)["shard"]))
+        return self.members(cursor, skipped, is_listed=self.is_list_of_shards(cursor.shard))
 
     def is_list_of_shards(self, shard: str) -> bool:
         """Return whether a manifest that has this shard is a file that lists it."""
@@ -161,16 +161,18 @@ class Listing:
             return dropwhile(lambda uri: first and uri != first, self._listed_shards())
         return self._parts(counts, is_shard, first)
 
-    def files(self, cursor: str) -> Iterator[str]:
+    def files(self, cursor: Cursor | None) -> Iterator[str]:
         """Yield the shards from a cursor's on, all parts of a list, or without a cursor the files that are items."""
         if not cursor:
             return self._files("", Counter())
         if cursor == _LISTS_CURSOR:
             return self._parts(Counter(), is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri))
-        first = json.loads(cursor)["shard"]
+        first = cursor.shard
         return self.shards(Counter(), first, is_listed=self.is_list_of_shards(first))
 
-    def members(self, cursor: str = "", skipped: str = "", *, is_listed: bool = False) -> Iterator[ManifestItem]:
+    def members(
+        self, cursor: Cursor | None = None, skipped: SkipCounts = UNCOUNTED, *, is_listed: bool = False
+    ) -> Iterator[ManifestItem]:
         """Yield the items of the shards, starting with the one that has this cursor and these counts, if given.
 
         Args:
@@ -187,11 +189,11 @@ class Listing:
                 "shards cannot be used for optical flow or for the frames of videos; extract them and submit the folder"
             )
         self._find_types(self.shards(Counter(), "", is_listed=is_listed))
-        counts: Counter[str] = Counter(json.loads(skipped or _NOTHING))
-        shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor)
+        counts: Counter[str] = Counter(skipped.by_reason)
+        shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor or Cursor())
         for uri in self.shards(counts, shards.first, is_listed=is_listed):
             yield from shards.items(uri, is_named=self.names_shards)
-        self.total = json.dumps(counts)
+        self.total = SkipCounts(dict(counts))
 
     def _rows(self, table: DeltaManifest, start: int) -> Iterator[ManifestItem]:
         """Yield the items of a Delta table, and keep the job to this version."""
@@ -242,7 +244,7 @@ class Listing:
         self._find_types(self._parts(Counter(), is_part))
         for entry in read_parts(self._storage, self._parts(counts, is_part), self._root, start, self._choices):
             yield ManifestItem(entry.item_id, entry.content, _NOTHING, _LISTS_CURSOR, entry.uris, entry.columns)
-        self.total = json.dumps(counts)
+        self.total = SkipCounts(dict(counts))
 
     def _find_types(self, parts: Iterator[str]) -> None:
         """Give each pass-through column the type of the first part that has values. Reading reports any errors."""
@@ -308,7 +310,7 @@ class Listing:
 
     def describe_skipped(self) -> str:
         """Return `total` for an error message: ` (skipped 3 videos)`. Empty if nothing was skipped."""
-        counts = [describe(kind, count) for kind, count in json.loads(self.total or _NOTHING).items()]
+        counts = [describe(kind, count) for kind, count in self.total.by_reason.items()]
         return f" (skipped {', '.join(counts)})" if counts else ""
 
     def _files(self, after: str, counts: Counter[str]) -> Iterator[str]:

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
+from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import Row, location
 from zoofleet._inputs.ranges import MAX_RANGE_BYTES, RangeReader, pack, shard_of, witness_of
 from zoofleet._inputs.reading.budget import keep
-from zoofleet._inputs.shards import shard_cursor
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._media.discovery import SHARD_SUFFIXES
 from zoofleet._outputs.updates.done_items import done_count
@@ -21,6 +21,8 @@ from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.splice import bytes_field, string_field
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.listing import Listing
+from zoofleet.scheduler.manifests.paging import ListedShard, PagedReader
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.selection import done_options, earlier_outputs
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
@@ -34,8 +36,8 @@ _BUFFERED_RESULTS: Final = 50_000
 class ListReader(ManifestReader):
     """Reads a list or a folder. Unless items may be done, the reader of a range finds a plain URI's source."""
 
-    def _select(self, entries: Iterator[ManifestItem], skipped: str) -> Iterator[ManifestItem]:
-        if self._selection.done or done_count(json.loads(skipped or "{}")):
+    def _select(self, entries: Iterator[ManifestItem], skipped: SkipCounts) -> Iterator[ManifestItem]:
+        if self._selection.done or done_count(skipped.by_reason):
             yield from super()._select(entries, skipped)
             return
         for entry in entries:
@@ -51,7 +53,7 @@ class ListReader(ManifestReader):
             return super()._stage(entry)
         media = string_field(vision_pb2.Media.URI_FIELD_NUMBER, entry.uris[0])
         data = bytes_field(vision_pb2.Item.MEDIA_FIELD_NUMBER, media)
-        return StagedItem(entry.item_id, data, b"", entry.skipped, entry.cursor)
+        return StagedItem(entry.item_id, data, b"", entry.skipped, entry.cursor, unresolved_uri=entry.uris[0])
 
 
 def list_ranges(
@@ -64,8 +66,8 @@ def list_ranges(
         while len(run) > 1 and sum(len(i.item_id) + len(i.data) + len(i.status) for i in run) > MAX_RANGE_BYTES:
             run = run[: len(run) // 2]
         made, start = pack(run), start + len(run)
-        if local := next((item for item in run if not item.source_bytes and b"file:" in item.data[:11]), None):
-            witness = witness_of(storage, vision_pb2.Item.FromString(local.data).media[0].uri)
+        if local := next((item for item in run if item.unresolved_uri.startswith("file:")), None):
+            witness = witness_of(storage, local.unresolved_uri)
             if witness.version:
                 made.witness.CopyFrom(witness)
             else:  # workers may see files that the scheduler does not, and a second run must find the same sources
@@ -74,8 +76,8 @@ def list_ranges(
     return ranges
 
 
-class ShardReader(ManifestReader):
-    """Lists shards without opening them. Each item of its page is a shard, whose data is a serialized `Shard`.
+class ShardReader(PagedReader[ListedShard]):
+    """Lists shards without opening them.
 
     Args:
         is_listed: whether the manifest is a list of shards.
@@ -84,33 +86,34 @@ class ShardReader(ManifestReader):
     def __init__(
         self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns, *, is_listed: bool
     ) -> None:
-        super().__init__(storage, job, config, turns)
-        self.listing = self._listing = self._new_listing()
+        super().__init__(job, config, turns)
+        self.listing = self._listing = Listing(storage, job.spec, config.max_item_bytes, self.choices)
+        self._storage = storage
         self._spec = job.spec
         self._config = config
         self._is_listed = is_listed
         self.done_options = ""
         """`Range.done_options`, once a shard has earlier results."""
 
-    def _select(self, entries: Iterator[ManifestItem], skipped: str) -> Iterator[ManifestItem]:
-        return entries
+    def _unread(self) -> Iterator[ListedShard]:
+        return self._after(*self._place())
 
-    def _after(self, start: int, name: str, tail: str, skipped: str, cursor: str) -> Iterator[ManifestItem]:
-        counts: Counter[str] = Counter(json.loads(skipped or "{}"))
-        last = json.loads(cursor)["shard"] if cursor else ""
+    def _after(self, skipped: SkipCounts, cursor: Cursor | None) -> Iterator[ListedShard]:
+        counts: Counter[str] = Counter(skipped.by_reason)
+        last = cursor.shard if cursor else ""
         for uri in self._listing.shards(counts, last, is_listed=self._is_listed):
             if uri != last:
-                yield ManifestItem(uri, vision_pb2.Item(), json.dumps(counts), shard_cursor(uri))
-        self._listing.total = json.dumps(counts)
+                yield ListedShard(self._shard(uri), SkipCounts(dict(counts)))
+        self._listing.total = SkipCounts(dict(counts))
 
-    def _stage(self, entry: ManifestItem) -> StagedItem:
-        shard = shard_of(entry.item_id, is_named=self._listing.names_shards)
+    def _shard(self, uri: str) -> ranges_pb2.Shard:
+        shard = shard_of(uri, is_named=self._listing.names_shards)
         if self._done:
             self.done_options = self.done_options or json.dumps(done_options(self._spec, self._config))
             names = {location(shard.uri), witness_of(self._storage, shard.uri).name}
             found = (b"".join(output.get(name, b"") for name in names) for output in self._done)
             shard.done.extend(filter(None, found))
-        return StagedItem(shard.uri, shard.SerializeToString(), b"", entry.skipped, entry.cursor)
+        return shard
 
     @cached_property
     def _done(self) -> list[dict[str, bytearray]]:
@@ -140,16 +143,16 @@ class ShardReader(ManifestReader):
 
 
 def shard_ranges(
-    storage: Storage, shards: Sequence[StagedItem], counts: Sequence[int], size: int, options: str
+    storage: Storage, shards: Sequence[ranges_pb2.Shard], counts: Sequence[int], size: int, options: str
 ) -> list[ranges_pb2.Range]:
     """Return ranges of about `size` items for a `ShardReader`'s shards, which have about `counts`. This blocks."""
     ranges: list[ranges_pb2.Range] = []
     room = 0
     for shard, count in zip(shards, counts, strict=True):
-        room -= len(shard.data)
+        room -= shard.ByteSize()
         if room < 0 or ranges[-1].item_count + count > size:
-            ranges.append(ranges_pb2.Range(done_options=options, witness=witness_of(storage, shard.item_id)))
-            room = MAX_RANGE_BYTES - len(shard.data)
-        ranges[-1].shards.add().MergeFromString(shard.data)
+            ranges.append(ranges_pb2.Range(done_options=options, witness=witness_of(storage, shard.uri)))
+            room = MAX_RANGE_BYTES - shard.ByteSize()
+        ranges[-1].shards.append(shard)
         ranges[-1].item_count += count
     return ranges

@@ -41,6 +41,15 @@ def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator
     return [read(uri) for uri in job.skip_done]
 
 
+def without_skip_done(job: jobs_pb2.Job) -> jobs_pb2.Job:
+    """Return a copy of a job that skips no item as done. Its earlier outputs are still not inputs."""
+    spec = jobs_pb2.Job()
+    spec.CopyFrom(job)
+    spec.result_folders.extend(spec.skip_done)
+    spec.ClearField("skip_done")
+    return spec
+
+
 def _storage_of(job: jobs_pb2.Job, config: SchedulerConfig) -> Storage:
     prefixes = (*config.uri_prefixes, *config.output_prefixes)
     return Storage(prefixes, config.uri_networks, config.anonymous_prefixes).of(job.tenant)

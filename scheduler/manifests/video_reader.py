@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
@@ -12,6 +11,7 @@ from itertools import dropwhile
 from typing import Any, Final, cast
 
 from zoofleet._catalog import ModelName
+from zoofleet._inputs.cursors import Cursor
 from zoofleet._inputs.formats import shortened
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._storage.calls import in_thread
@@ -35,7 +35,8 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
-from zoofleet.scheduler.manifests.reader import PAGE_BYTES, ManifestReader, digest
+from zoofleet.scheduler.manifests.paging import PAGE_BYTES
+from zoofleet.scheduler.manifests.reader import ManifestReader, digest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import vision_pb2, vision_pb2_grpc
@@ -97,7 +98,7 @@ class VideoReader(ManifestReader):
     """
 
     def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns, fleet: Fleet) -> None:
-        super().__init__(storage, replace(job, cursor="") if job.cursor else job, config, turns)
+        super().__init__(storage, replace(job, cursor=None) if job.cursor else job, config, turns)
         self.cursor = job.cursor
         self._tasks = job.spec.tasks
         self._recording = self._tasks[0].video.recording
@@ -209,7 +210,7 @@ class VideoReader(ManifestReader):
         listed = self._typed(self._open(0))
         if last:
             listed = dropwhile(lambda row: _name_of(row.item_id) != name, listed)
-        skipped, cursor = (self.page[-1].skipped, self.page[-1].cursor) if self.page else (self._skipped, self.cursor)
+        skipped, cursor = self._place()
         rows = self._selection.select(listed, skipped, keep_first=bool(last))
         previous: _Video | None = None
         while (row := await self._next_row(rows)) is not None:
@@ -229,10 +230,8 @@ class VideoReader(ManifestReader):
                 request.first_frame = start
                 if start == end:  # it need not be cut again
                     video.error = DataLossError("the job has its error")
-                if cursor:
-                    request.placement.CopyFrom(
-                        vision_pb2.Placement.FromString(bytes.fromhex(json.loads(cursor)["placement"]))
-                    )
+                if cursor and cursor.placement is not None:
+                    request.placement.CopyFrom(vision_pb2.Placement.FromString(cursor.placement))
             video.started = asyncio.create_task(self._start(video, previous))
             ahead.put_nowait(video)
             previous = video
@@ -342,11 +341,7 @@ class VideoReader(ManifestReader):
             item.source.CopyFrom(source)
             item.source.partial = not is_last
         staged = StagedItem.of(item_id, item, self._max_item_bytes, source.SerializeToString())
-        cursor = ""
-        if self._recording.joined:  # every cursor has the fields of a shard's
-            cursor = json.dumps(
-                {"shard": "", "damaged": [], "placement": video.request.placement.SerializeToString().hex()}
-            )
+        cursor = Cursor(placement=video.request.placement.SerializeToString()) if self._recording.joined else None
         return replace(staged, skipped=video.row.skipped, cursor=cursor)
 
 

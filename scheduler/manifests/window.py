@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from zoofleet._inputs.cursors import UNCOUNTED, SkipCounts
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import to_status
 from zoofleet.errors import (
@@ -84,7 +85,7 @@ class Window:
         *,
         window: int,
         complete: bool,
-        skipped: str = "",
+        skipped: SkipCounts = UNCOUNTED,
         findings: str = "",
         unread: int | None = None,
     ) -> Extension:
@@ -96,7 +97,7 @@ class Window:
             items: the items; none to learn how much room there is.
             window: the maximum unfinished items of the job.
             complete: whether the manifest ends with these items.
-            skipped: `Job.skipped` at the end of the manifest, as JSON, if `complete`.
+            skipped: `Job.skipped` at the end of the manifest, if `complete`.
             findings: `Choices.findings`.
             unread: the estimated plain items from `first` on, for the autoscaler; None keeps the last estimate.
 
@@ -107,7 +108,7 @@ class Window:
         """
         config = self._config
         fields = [field for item in items for field in (item.item_id, item.data, item.status)]
-        notes = [(item.skipped, item.cursor, item.source_bytes) for item in items]
+        notes = [(item.skipped.stored, item.cursor.stored if item.cursor else "", item.source_bytes) for item in items]
         tail = digest(items[-1]) if items else ""
         outcome, *numbers = await self._store.run(
             "extend",
@@ -118,7 +119,7 @@ class Window:
             _share(config.max_tenant_bytes),
             _share(config.max_stored_bytes),
             *fields,
-            json.dumps([*notes, [skipped, findings, "" if unread is None else unread, tail]]),
+            json.dumps([*notes, [skipped.stored, findings, "" if unread is None else unread, tail]]),
         )
         name = job_name(job.job_id)
         if outcome == b"GONE":

@@ -11,6 +11,7 @@ from enum import StrEnum
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import code_pb2, status_pb2
 
+from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._inputs.staged import StagedItem as StagedItem
 from zoofleet._wire.names import job_name
 from zoofleet.scheduler.queue.output_state import OutputRecord
@@ -82,7 +83,7 @@ class JobRecord:
         paused: whether nothing of it is leased until it is resumed.
         output: how far its output is; None where it has none.
         waits_for_output: whether nothing of it is leased until more of its results are written.
-        skipped: `Job.skipped` up to its last item, as JSON; never empty if its items are from a filtered folder.
+        skipped: `Job.skipped` up to its last item.
         cursor: the `StagedItem.cursor` of that item.
         warnings: the notes on unused parts of its manifest.
         table_version: the version that it reads, if its manifest is a Delta table.
@@ -114,8 +115,8 @@ class JobRecord:
     paused: bool
     output: OutputRecord | None = None
     waits_for_output: bool = False
-    skipped: str = ""
-    cursor: str = ""
+    skipped: SkipCounts = UNCOUNTED
+    cursor: Cursor | None = None
     warnings: tuple[str, ...] = ()
     table_version: int | None = None
     mode: jobs_pb2.Job.Mode.ValueType = jobs_pb2.Job.MODE_UNSPECIFIED
@@ -157,8 +158,8 @@ class JobRecord:
             paused=fields.get(b"paused", b"output") != b"output",
             waits_for_output=fields.get(b"paused") == b"output",
             output=OutputRecord.parse(fields),
-            skipped=fields.get(b"skipped", b"").decode(),
-            cursor=fields.get(b"cursor", b"").decode(),
+            skipped=SkipCounts.parse(fields.get(b"skipped", b"").decode()),
+            cursor=Cursor.parse(fields.get(b"cursor", b"").decode()),
             warnings=tuple(findings.get("warnings", ())),
             table_version=findings.get("table_version"),
             mode=_MODES.get(fields.get(b"mode"), jobs_pb2.Job.MODE_RANGES),
@@ -211,7 +212,7 @@ class JobRecord:
     @property
     def skipped_counts(self) -> Counter[str]:
         """What its manifest's readers have left out, by reason."""
-        counts: Counter[str] = Counter(json.loads(self.skipped or "{}"))
+        counts: Counter[str] = Counter(self.skipped.by_reason)
         counts.update(self.ranges.skipped if self.ranges else ())
         return counts
 
@@ -234,7 +235,7 @@ class JobRecord:
             error=self.error,
             expanding=self.expanding,
             paused=self.paused,
-            damaged_shards=json.loads(self.cursor)["damaged"] if self.cursor else None,
+            damaged_shards=self.cursor.damaged if self.cursor else None,
             warnings=self.warnings,
             mode=self.mode,
             mode_reason=self.mode_reason,

@@ -2,7 +2,6 @@
 
 import gzip
 import io
-import json
 import random
 import tarfile
 
@@ -35,7 +34,7 @@ def read(tmp_path):
         (path := tmp_path / name).write_bytes(data)
         listing = Listing(Storage([tmp_path.as_uri()]), spec_of(path.as_uri()), limit)
         items = {each.item_id.removeprefix(path.as_uri()): each.item for each in listing.items(0)}
-        read.skipped = json.loads(listing.total)
+        read.skipped = listing.total.by_reason
         return {key: str(item) if isinstance(item, Exception) else item.media[0].data for key, item in items.items()}
 
     return read

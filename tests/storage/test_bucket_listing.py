@@ -15,6 +15,7 @@ import pytest
 from benchmarks.harness.slow_server import Site, s3_environment, serving
 from fsspec.asyn import get_loop
 
+from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._storage import object_files
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import (
@@ -60,8 +61,8 @@ def reader_of(uri: str, **settings: float) -> ManifestReader:
         items=0,
         tail="",
         last="",
-        skipped="",
-        cursor="",
+        skipped=UNCOUNTED,
+        cursor=None,
         warnings=[],
         table_version=None,
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import re
 import struct
 import zlib
 from collections import Counter
@@ -16,12 +15,13 @@ from typing import BinaryIO, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from zoofleet._inputs.cursors import Cursor, RangeCursor
 from zoofleet._inputs.formats import is_tar, location
 from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.table_rows import TableFile
 from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.selection import Selection
-from zoofleet._inputs.shards import Shards, shard_cursor
+from zoofleet._inputs.shards import Shards
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.staged import StagedItem
 from zoofleet._outputs.updates.done_items import DoneItems
@@ -175,10 +175,8 @@ class RangeReader:
         self._choices = Choices(job)
         self._skipped: Counter[str] = Counter()
         self._damaged: list[str] = []
-        if cursor and not re.fullmatch(r"\[(\d+(, \d+, \d+)?)?\]", cursor, re.ASCII):
-            raise InvalidArgumentError("the cursor is not one that a step of a range has returned", "cursor")
-        self._place: list[int] = json.loads(cursor) if cursor else []
-        """Of the last item: its number in `Range.items`, or its shard's number, its position and a checksum."""
+        self._place = RangeCursor.parse(cursor)
+        """The place of the last item."""
         self._is_splitting = False
         self._split_count = 0
         self._unopened: Sequence[ranges_pb2.Shard] = ()
@@ -225,12 +223,13 @@ class RangeReader:
     @property
     def left(self) -> int | None:
         """The items that have not been read; None for whole shards."""
-        return self._range.item_count - (self._place[0] + 1 if self._place else 0) if self._range.items else None
+        return self._range.item_count - (self._place.index + 1 if self._place else 0) if self._range.items else None
 
     def step(self) -> ranges_pb2.RangeStep:
         """Return a step that ends after the last item, with all that reading has found since the previous one."""
+        cursor = self._place.stored if self._place else "[]"
         step = ranges_pb2.RangeStep(
-            cursor="" if self.is_complete else json.dumps(self._place),
+            cursor="" if self.is_complete else cursor,
             skipped=self._skipped,
             warnings=self._choices.warnings,
             damaged_shards=self._damaged,
@@ -249,18 +248,18 @@ class RangeReader:
             raise FailedPreconditionError(f"{shown(witness.uri)} is not allowed, is missing, or is another file here")
 
     def _shards(self, uri: str, position: int, counts: Counter[str]) -> Shards:
-        cursor = shard_cursor(uri, position)
+        cursor = Cursor(uri, position)
         return Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor, is_strict=self._is_strict)
 
     def _whole_shards(self) -> Generator[RangeItem]:
         self._check_witness()
         resumed, shards = self._place, self._range.shards
-        first = resumed[0] if resumed else 0
+        first = resumed.index if resumed else 0
         for number, shard in enumerate(islice(shards, first, None), first):
             if self._is_splitting and number > first:
                 self._unopened = shards[number:]
                 return
-            reader = self._shards(shard.uri, resumed[1] if resumed else 0, self._skipped)
+            reader = self._shards(shard.uri, resumed.position if resumed else 0, self._skipped)
             reader.damaged = self._damaged
             selection = Selection(self._storage, partial(self._done_in, shard))
             selection.counts = self._skipped
@@ -269,7 +268,7 @@ class RangeReader:
                 if (last := next(entries, None)) is None or _place_of(number, last) != resumed:
                     raise _changed(shard.uri)
                 self._skipped.clear()
-                resumed = []
+                resumed = None
             for entry in entries:
                 if self._is_strict and type(entry.item) is ResourceExhaustedError:  # the memory of this machine
                     raise entry.item
@@ -297,14 +296,14 @@ class RangeReader:
         selection, statuses = Selection(self._storage), dict(packed.statuses)
         with ExitStack() as stack:
             members = _Members(stack, self._storage, shard, lambda at: self._shards(shard, at, Counter()))
-            for number in range(self._place[0] + 1 if self._place else 0, len(packed.item_ids)):
+            for number in range(self._place.index + 1 if self._place else 0, len(packed.item_ids)):
                 progress()
                 item = RangeItem(packed.item_ids[number], packed.items[number], statuses.get(number, b""), shard)
                 if shard:
                     item = item._replace(position=packed.positions[number], offset=packed.offsets[number])
                 if not self._is_splitting and not item.status:
                     item = members.read(item) if item.is_embedded else self._with_source(item, selection)
-                self._place = [number]
+                self._place = RangeCursor(number)
                 yield item
 
     def _with_source(self, item: RangeItem, selection: Selection) -> RangeItem:
@@ -346,10 +345,11 @@ class _Members:
         return item._replace(content=content)
 
 
-def _place_of(shard: int, entry: ManifestItem) -> list[int]:
+def _place_of(shard: int, entry: ManifestItem) -> RangeCursor:
     """Return the cursor of a member. Call it before the entry is selected, which changes its version."""
     version = entry.item.source.version if isinstance(entry.item, vision_pb2.Item) else ""
-    return [shard, entry.member.position if entry.member else 0, zlib.crc32(f"{entry.item_id} {version}".encode())]
+    checksum = zlib.crc32(f"{entry.item_id} {version}".encode())
+    return RangeCursor(shard, entry.member.position if entry.member else 0, checksum)
 
 
 def _changed(uri: str) -> DataLossError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import posixpath
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -10,6 +9,7 @@ from dataclasses import replace
 from functools import cached_property
 from urllib.parse import unquote
 
+from zoofleet._inputs.cursors import SkipCounts
 from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
@@ -42,19 +42,19 @@ class Selection:
         return self._read_done()
 
     def select(
-        self, entries: Iterator[ManifestItem], skipped: str, *, keep_first: bool = False
+        self, entries: Iterator[ManifestItem], skipped: SkipCounts, *, keep_first: bool = False
     ) -> Iterator[ManifestItem]:
         """Yield the entries that must run. This blocks.
 
         Args:
             entries: the manifest from some item on.
-            skipped: `Job.skipped` up to that item, as JSON.
+            skipped: `Job.skipped` up to that item.
             keep_first: whether the job has begun with the first entry, so that it is never left out.
 
         Raises:
             ZoofleetError: an earlier output cannot be read.
         """
-        before = json.loads(skipped or "{}")
+        before = skipped.by_reason
         self.counts = counts = Counter({reason: count for reason, count in before.items() if reason in DONE_REASONS})
         for place, entry in enumerate(entries):
             if self.keeps(entry, may_skip=bool(place) or not keep_first):
@@ -88,9 +88,9 @@ class Selection:
         progress()
         return True
 
-    def with_done(self, skipped: str) -> str:
-        """Add the items that were left out so far to a `Job.skipped` in JSON."""
-        return json.dumps(json.loads(skipped or "{}") | self.counts) if self.counts else skipped
+    def with_done(self, skipped: SkipCounts) -> SkipCounts:
+        """Add the items that were left out so far to the counts."""
+        return SkipCounts({**skipped.by_reason, **self.counts}) if self.counts else skipped
 
 
 def _is_listed_path(entry: ManifestItem) -> bool:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import is_tar, location, shortened
 from zoofleet._inputs.formats.choices import ChoiceError, Choices
 from zoofleet._inputs.formats.embedded import NoImagesError, read_embedded
@@ -29,11 +29,6 @@ _NAMED_DAMAGES: Final = 10
 """Maximum entries of `Job.damaged_shards`. Every damage is also an error result."""
 
 
-def shard_cursor(uri: str, position: int = 0, damaged: Sequence[str] = ()) -> str:
-    """Return the cursor of a shard's member."""
-    return json.dumps({"shard": uri, "position": position, "damaged": damaged})
-
-
 class Shards:
     """Turns shards into items, each with a cursor from which another scheduler can continue.
 
@@ -42,7 +37,7 @@ class Shards:
         choices: the job's options.
         max_item_bytes: the size above which a member is an error.
         counts: the skipped files by reason, which this adds to.
-        cursor: the cursor of the item to start with; empty for the first.
+        cursor: the cursor of the item to start with; `Cursor()` for the first.
         is_strict: whether a shard that cannot be opened raises its error, instead of becoming an item with it.
 
     Attributes:
@@ -56,7 +51,7 @@ class Shards:
         choices: Choices,
         max_item_bytes: int,
         counts: Counter[str],
-        cursor: str,
+        cursor: Cursor,
         *,
         is_strict: bool = False,
     ) -> None:
@@ -66,10 +61,9 @@ class Shards:
         self._max_item_bytes = max_item_bytes
         self._counts = counts
         self._is_strict = is_strict
-        state: Any = json.loads(cursor) if cursor else {"shard": "", "position": 0, "damaged": []}
-        self.first: str = state["shard"]
-        self._start: int = state["position"]
-        self.damaged: list[str] = state["damaged"]
+        self.first = cursor.shard
+        self._start = cursor.position
+        self.damaged = list(cursor.damaged)
 
     def items(self, uri: str, *, is_named: bool) -> Iterator[ManifestItem]:
         """Yield the items of a shard.
@@ -105,9 +99,9 @@ class Shards:
                 item.source.version = content_version(content)
             else:
                 item = self._noted(uri, content) if isinstance(content, DataLossError) else content
-            cursor = shard_cursor(uri, member.position, self.damaged)
+            cursor = Cursor(uri, member.position, tuple(self.damaged))
             item_id = shortened(member.given_id or location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
-            yield ManifestItem(item_id, item, json.dumps(self._counts), cursor, uris, columns, member)
+            yield ManifestItem(item_id, item, SkipCounts(dict(self._counts)), cursor, uris, columns, member)
 
     def _encoded(self, member: Member, *, is_json: bool) -> tuple[bytes, InvalidArgumentError | None]:
         """Return a member's pass-through values, or why they cannot be passed."""

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 import numpy as np
 from numpy.typing import NDArray
 
+from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._inputs.formats import Row, is_listing, is_shard, location, read_rows, shortened
 from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.members import Member
@@ -41,8 +42,8 @@ class ManifestItem:
     Attributes:
         item_id: its id, unique in the manifest; `line N` where the line has an error.
         content: `item`, or its row until `item` is first used. Ranges take most rows without making a message.
-        skipped: `Job.skipped` up to this item, as JSON. It may be empty if the manifest is a list.
-        cursor: for a member of a shard, where `Shards` finds it again; otherwise empty.
+        skipped: `Job.skipped` up to this item.
+        cursor: for a member of a shard, where `Shards` finds it again.
         uris: the item's URIs as they were listed.
         columns: if `item` is an error, the pass-through values of its result, from `Choices.encode`.
         member: the member of a shard that it is, if any.
@@ -50,8 +51,8 @@ class ManifestItem:
 
     item_id: str
     content: vision_pb2.Item | ZoofleetError | Row
-    skipped: str = ""
-    cursor: str = ""
+    skipped: SkipCounts = UNCOUNTED
+    cursor: Cursor | None = None
     uris: Sequence[str] = ()
     columns: bytes = b""
     member: Member | None = None
@@ -201,11 +202,11 @@ def _unique_items(rows: Iterator[Row], start: int, place: Callable[[int], str]) 
             return
 
 
-def to_item(row: Row, skipped: str = "") -> ManifestItem:
+def to_item(row: Row, skipped: SkipCounts = UNCOUNTED) -> ManifestItem:
     """Return the item of a row. It is an error if the row is one."""
     if row.error is not None:
         return ManifestItem(row.item_id, row.error, skipped, columns=row.columns)
-    return ManifestItem(row.item_id, row, skipped, "", row.uris)
+    return ManifestItem(row.item_id, row, skipped, None, row.uris)
 
 
 class _Ids:

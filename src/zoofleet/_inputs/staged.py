@@ -7,6 +7,7 @@ from typing import Final
 
 from google.rpc import status_pb2
 
+from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._wire.limits import item_too_large
 from zoofleet._wire.splice import bytes_field, find_field
 from zoofleet._wire.status import to_status
@@ -26,17 +27,24 @@ class StagedItem:
         data: the serialized `Item` without its id; empty where `status` is set.
         status: the serialized `google.rpc.Status` that stands for the item's results; empty where the item can run.
             An item's field `source` may follow it, with the source or pass-through values of these results.
-        skipped: for a manifest, `Job.skipped` up to this item, as JSON; may be empty.
-        cursor: for a member of a shard, where it is found again, as JSON; otherwise empty.
+        skipped: for a manifest, `Job.skipped` up to this item.
+        cursor: for a member of a shard, where it is found again.
         source_bytes: the size of the field `source`, with which `data` ends, or `status` if the item is too large.
+        unresolved_uri: its first URI, if the reader of its range has yet to find its source.
     """
 
     item_id: str
     data: bytes
     status: bytes = b""
-    skipped: str = ""
-    cursor: str = ""
+    skipped: SkipCounts = UNCOUNTED
+    cursor: Cursor | None = None
     source_bytes: int = 0
+    unresolved_uri: str = ""
+
+    @property
+    def size(self) -> int:
+        """The bytes of `data`."""
+        return len(self.data)
 
     @property
     def content(self) -> bytes:

@@ -38,7 +38,7 @@ from zoofleet.errors import (
     UnavailableError,
 )
 from zoofleet.scheduler import Scheduler
-from zoofleet.scheduler.manifests import expansion
+from zoofleet.scheduler.manifests import feed
 from zoofleet.scheduler.manifests import reader as manifest_reader
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.v1 import jobs_pb2
@@ -347,7 +347,7 @@ async def test_a_storage_that_is_away_for_a_while_is_waited_for(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_reader, "read_manifest", Flaky(UnavailableError("bucket away"), 20, 5))
-    monkeypatch.setattr(expansion, "_FIRST_RETRY", 0.05)
+    monkeypatch.setattr(feed, "_FIRST_RETRY", 0.05)
     await start(cluster, tmp_path)
     await cluster.start_worker("a")
     name = await create(cluster.client, write(tmp_path / "list.txt", uris(200)))

@@ -1,6 +1,5 @@
 """Folder manifests: every file is an item or is counted, whichever schedulers read them."""
 
-import json
 import random
 from collections import Counter
 from dataclasses import replace
@@ -11,6 +10,7 @@ from tests.support.scheduler.queue_steps import MODEL
 from tests.support.waiting import until
 
 from zoofleet import AsyncClient, Classify, ClassifyClip, EstimateFlow, JobState, Manifest
+from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
@@ -36,7 +36,7 @@ def spec_of(uri, task=CLASSIFY, **fields):
 
 def listed(storage, spec):
     listing = Listing(storage, spec)
-    return [item.item_id for item in listing.items(0)], json.loads(listing.total)
+    return [item.item_id for item in listing.items(0)], listing.total.by_reason
 
 
 async def rest_of(storage, spec, items, **changes):
@@ -47,7 +47,7 @@ async def rest_of(storage, spec, items, **changes):
     reader = ManifestReader(storage, replace(job, **changes), SchedulerConfig(), Turns())
     while not reader.is_complete:
         await reader.read(1000)
-    return reader.page, reader.listing and json.loads(reader.listing.total)
+    return reader.page, reader.listing and reader.listing.total.by_reason
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -99,7 +99,7 @@ async def test_a_job_that_an_older_scheduler_began_keeps_all_its_files(tmp_path)
     make(tmp_path, ["1.jpg", "1.txt", "2.jpg"])
     storage, spec = Storage([tmp_path.as_uri()]), spec_of(f"{tmp_path.as_uri()}/")
     items, _ = await rest_of(storage, spec, [])
-    rest, _ = await rest_of(storage, spec, items[:1], skipped="")
+    rest, _ = await rest_of(storage, spec, items[:1], skipped=UNCOUNTED)
     assert [item.item_id.rpartition("/")[2] for item in rest] == ["1.txt", "2.jpg"]
 
 

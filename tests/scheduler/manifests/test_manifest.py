@@ -255,7 +255,7 @@ async def rest_of(shelf: Shelf, uri: str, items: list[StagedItem]) -> list[Stage
         b"items": b"%d" % len(items),
         b"tail": digest(items[-1]).encode() if items else b"",
         b"last": items[-1].item_id.encode() if items else b"",
-        b"skipped": items[-1].skipped.encode() if items else b"",
+        b"skipped": items[-1].skipped.stored.encode() if items else b"",
     }
     reader = ManifestReader(shelf.storage, JobRecord.parse("job", fields), SchedulerConfig(), Turns())
     while not reader.is_complete:

@@ -1,7 +1,6 @@
 """Shards in memory, and the items that a scheduler reads from them."""
 
 import io
-import json
 import tarfile
 from dataclasses import replace
 
@@ -10,6 +9,7 @@ from pyarrow import parquet
 from tests.support.scheduler.queue_steps import MODEL
 
 from zoofleet import Classify
+from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._storage.storage import Storage
 from zoofleet._values.columns import Column
 from zoofleet.scheduler import SchedulerConfig
@@ -50,7 +50,8 @@ def reader_of(storage, spec, items=(), table_version=None, **settings):
     if items:
         last = items[-1]
         job = replace(job, items=len(items), tail=digest(last), last=last.item_id)
-        job = replace(job, skipped=last.skipped, cursor=last.cursor, table_version=table_version)
+        cursor = last.cursor and Cursor.parse(last.cursor.stored)
+        job = replace(job, skipped=SkipCounts.parse(last.skipped.stored), cursor=cursor, table_version=table_version)
     return ManifestReader(storage, job, SchedulerConfig(**settings), Turns())
 
 
@@ -71,7 +72,7 @@ async def finished(reader):
 async def rest_of(storage, spec, items, table_version=None):
     """The items and final counts of a scheduler that takes over a job with these items."""
     reader = await finished(reader_of(storage, spec, items, table_version))
-    return reader.page, json.loads(reader.skipped or "{}")
+    return reader.page, reader.skipped.by_reason
 
 
 class Read:
@@ -83,7 +84,7 @@ class Read:
         self.storage, self.spec = Storage([top]), spec_of(top + name)
         self.spec.MergeFrom(jobs_pb2.Job(columns=[Column.parse(each).to_proto() for each in columns], **options))
         reader = await finished(reader_of(self.storage, self.spec, **settings or {}))
-        self.page, self.skipped = reader.page, json.loads(reader.skipped or "{}")
+        self.page, self.skipped = reader.page, reader.skipped.by_reason
         self.table_version = reader.choices.table_version
         self.warnings, self.types = reader.choices.warnings, [each.type for each in reader.choices.columns]
         self.media, self.errors, self.sources = {}, {}, {}

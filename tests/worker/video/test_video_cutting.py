@@ -15,6 +15,7 @@ from tests.support.waiting import until
 
 from zoofleet import Classify, Videos
 from zoofleet._client.video_segments import SegmentItems, video_tasks
+from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.calls import typed_errors
 from zoofleet.errors import UnavailableError
@@ -56,8 +57,8 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
         items=0,
         tail="",
         last="",
-        skipped="",
-        cursor="",
+        skipped=UNCOUNTED,
+        cursor=None,
         warnings=(),
         table_version=None,
         spec=jobs_pb2.Job(tasks=TASKS, feature_level=5, manifest_uri=f"{uri}list.txt"),

@@ -1,0 +1,263 @@
+"""Supplies the pages of one job's manifest, and decides which errors are retried and which fail the job."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zoofleet._inputs.reading.budget import SETTING
+from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
+from zoofleet._storage.storage import Storage
+from zoofleet._wire.backoff import backoff
+from zoofleet._wire.names import job_name
+from zoofleet.errors import (
+    DataLossError,
+    InternalError,
+    InvalidArgumentError,
+    ResourceExhaustedError,
+    ThrottledError,
+    UnavailableError,
+    ZoofleetError,
+)
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.estimate import Estimate
+from zoofleet.scheduler.manifests.paging import PagedReader
+from zoofleet.scheduler.manifests.window import Window
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.reading.turns import Turns
+
+_log: Final = logging.getLogger(__name__)
+
+PAGE_ITEMS: Final = 1024
+"""Most items that are read and stored in one step, for which Redis serves nobody else."""
+
+LONGEST_HOLD: Final = 5.0
+"""Most seconds after which another scheduler goes on with the manifests of one that died."""
+
+_MAX_DEATHS: Final = 3
+"""Schedulers that may die while they read one place of a manifest before its job fails."""
+
+_ALONE_SECONDS: Final = 20.0
+"""How long a manifest at which a scheduler has died is read before the next such one starts."""
+
+_NOTICE_SECONDS: Final = 2.0
+"""Time without an item after which a job has a wait reason."""
+
+_YIELD_SECONDS: Final = 0.5
+"""How often a reader that waits for room checks whether others need its memory."""
+
+LEAST_PAUSE: Final = 0.05
+"""Seconds after a change of a job in which further ones are waited for, since every commit is one."""
+
+_FIRST_RETRY: Final = 0.5
+_LONGEST_RETRY: Final = 10.0
+"""Seconds between two attempts at a manifest that cannot be read at present."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """What the manifests of one scheduler share.
+
+    Attributes:
+        storage: the files that manifests may be.
+        turns: admits their reads.
+        surveys: limits the estimates that are made at once.
+        scheduler: this scheduler's name.
+        suspects: the lock that `DeathGuard`s share.
+    """
+
+    queue: Queue
+    window: Window
+    fleet: Fleet
+    config: SchedulerConfig
+    storage: Storage
+    turns: Turns
+    surveys: asyncio.Semaphore
+    scheduler: str
+    suspects: asyncio.Lock
+
+
+class DeathGuard:
+    """Counts the schedulers that die while they read a job's manifest, so that one file cannot kill them all in turn.
+
+    Args:
+        window: the steps in Redis.
+        job_id: the job.
+        scheduler: this scheduler's name.
+        suspects: held by the job that is read after such a death, so that the next one is not blamed on others.
+    """
+
+    def __init__(self, window: Window, job_id: str, scheduler: str, suspects: asyncio.Lock) -> None:
+        self._note = functools.partial(window.note_reading, job_id, scheduler)
+        self._suspects = suspects
+        self._release: asyncio.TimerHandle | None = None
+        self._is_noted = False
+
+    async def begin(self) -> int:
+        """Note that a read starts, and return the deaths so far."""
+        self._is_noted = True
+        deaths = await self._note(is_reading=True)
+        if 0 < deaths < _MAX_DEATHS and self._release is None:
+            await self._note(is_reading=False)
+            await self._suspects.acquire()
+            self._release = asyncio.get_running_loop().call_later(_ALONE_SECONDS, self._unlock)
+            await self._note(is_reading=True)
+        return deaths
+
+    async def end(self, *, has_added: bool = False) -> None:
+        """Note that the read has ended. Adding items has done so already."""
+        self._unlock()
+        is_noted, self._is_noted = self._is_noted, False
+        if is_noted and not has_added:
+            with suppress(ZoofleetError, TimeoutError):
+                async with asyncio.timeout(LONGEST_HOLD):
+                    await self._note(is_reading=False)
+
+    def _unlock(self) -> None:
+        if self._release is not None:
+            self._release.cancel()
+            self._release = None
+            self._suspects.release()
+
+
+class ReadError(Exception):
+    """The job cannot take its next page, for a reason other than Redis. `Feed.attempt` retries transient errors."""
+
+    def __init__(self, error: ZoofleetError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class Feed:
+    """Fills a reader's page on demand. Its user reads and stores each page within one `attempt`.
+
+    Args:
+        reading: what it shares with the scheduler's other manifests.
+        job: the job as the reader got it.
+        reader: reads the manifest.
+        change: set at each change of the job.
+    """
+
+    def __init__(self, reading: Reading, job: JobRecord, reader: PagedReader[Any], change: asyncio.Event) -> None:
+        self._window, self._config, self._counts = reading.window, reading.config, reading.queue.counts
+        self._job = job
+        self._reader = reader
+        self._change = change
+        self._guard = DeathGuard(reading.window, job.job_id, reading.scheduler, reading.suspects)
+        self._first = reader.first
+        self._hindered_since: float | None = None
+        self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
+        self.estimate = Estimate(reading.storage.of(job.spec.tenant), job, reading.config, reading.surveys, change.set)
+
+    async def aclose(self) -> None:
+        """Close the manifest."""
+        self._reader.rest()
+        self.estimate.stop()
+        await self._guard.end()
+
+    @asynccontextmanager
+    async def attempt(self) -> AsyncIterator[None]:
+        """Suppress a transient error of the block, and wait until it may be repeated.
+
+        Raises:
+            ReadError: the job must fail.
+        """
+        try:
+            yield
+        except ReadError as failure:
+            await self._end_read()
+            if self._is_final(error := failure.error):
+                raise
+            await self.pause(
+                error, max(next(self._pauses), error.retry_after if isinstance(error, ThrottledError) else 0)
+            )
+        except DataLossError as lost:
+            raise ReadError(lost) from lost
+        except (UnavailableError, ResourceExhaustedError) as away:
+            # Redis is away or full. The reader keeps its place, which takes long to find again in a large manifest.
+            _log.warning("cannot add items to %s: %s", job_name(self._job.job_id), away)
+            await asyncio.sleep(self._config.sweep_interval)
+        else:
+            await self._end_read()
+            self._hindered_since = None
+
+    async def read(self, most: int) -> None:
+        """Fill the reader's page with up to `most` entries, or raise ReadError."""
+        reader, self._first = self._reader, self._reader.first
+        if (deaths := await self._guard.begin()) >= _MAX_DEATHS:
+            raise ReadError(
+                InternalError(
+                    f"{deaths} schedulers have died while reading {reader.uri} after item "
+                    f"{reader.first}; check the file, and the scheduler's memory limit and {SETTING}"
+                )
+            )
+        was_complete = reader.is_complete
+        notices = asyncio.create_task(self._explain_waits())
+        try:
+            await reader.read(most)
+        except ZoofleetError as error:
+            raise ReadError(error) from error
+        finally:
+            notices.cancel()
+        done = 0
+        if reader.is_complete:
+            found = reader.skipped.by_reason
+            done = done_count(found) + done_count(self._job.spec.skipped)
+            if not was_complete:
+                self._counts.skipped.update({reason: found.get(reason, 0) for reason in DONE_REASONS})
+        if reader.is_complete and not reader.first + len(reader.page) + done:
+            skipped = reader.listing.describe_skipped() if reader.listing else ""
+            raise ReadError(InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more"))
+        self.check_count(reader.first + len(reader.page))
+
+    def check_count(self, items: int) -> None:
+        """Raise ReadError if a manifest may not have so many items."""
+        if items > (limit := self._config.max_manifest_items):
+            raise ReadError(ResourceExhaustedError(f"{self._reader.uri} lists more than {limit} items; split it"))
+
+    async def pause(self, reason: ZoofleetError, seconds: float) -> None:
+        """Give the job a wait reason, and wait."""
+        await self._end_read()
+        await self._window.hinder(self._job.job_id, reason)
+        await asyncio.sleep(seconds)
+
+    async def wait_for_change(self) -> None:
+        """Wait until the job changes. If that takes long, close the manifest and return."""
+        idle_at = time.monotonic() + self._config.stream_idle
+        while not self._change.is_set() and (left := idle_at - time.monotonic()) > 0:
+            self._reader.yield_memory()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(left, _YIELD_SECONDS) if self._reader.holds_memory else left):
+                    await self._change.wait()
+        if not self._change.is_set():
+            self._reader.rest()
+        self._change.clear()
+        await asyncio.sleep(LEAST_PAUSE)
+
+    async def _explain_waits(self) -> None:
+        said = ""
+        while True:
+            await asyncio.sleep(_NOTICE_SECONDS)
+            if (reason := self._reader.wait_reason) is not None and str(reason) != said:
+                with suppress(ZoofleetError):
+                    await self._window.hinder(self._job.job_id, reason)
+                    said = str(reason)
+
+    async def _end_read(self) -> None:
+        await self._guard.end(has_added=self._reader.first > self._first)
+
+    def _is_final(self, error: ZoofleetError) -> bool:
+        """Return whether the job ends with an error that keeps it from going on, rather than waits."""
+        may_pass = isinstance(error, UnavailableError) or getattr(error, "retry_after", None) is not None
+        if self._hindered_since is None:
+            self._hindered_since = time.monotonic()
+            self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
+        return not may_pass or time.monotonic() - self._hindered_since >= self._config.load_timeout

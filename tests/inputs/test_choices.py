@@ -11,7 +11,7 @@ from zoofleet._media.braces import expand
 from zoofleet._media.discovery import FileKind, discover
 from zoofleet.errors import InvalidArgumentError
 
-INPUTS = Path(__file__).parents[2] / "data/inputs"
+INPUTS = Path(__file__).parents[1] / "data/inputs"
 SHARDS = INPUTS / "shards"
 JPEG = b"\xff\xd8\xff"
 

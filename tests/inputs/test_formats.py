@@ -23,7 +23,7 @@ from zoofleet._inputs.formats import read_rows
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError
 
-INPUTS = Path(__file__).parents[2] / "data" / "inputs"
+INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 FRAMES = [f"frames/{number}.jpg" for number in range(1, 5)]
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
 

@@ -234,7 +234,8 @@ def run(arguments: argparse.Namespace, results: list[dict[str, Any]]) -> None:
         shutil.copy(arguments.yolo, cache / f"{YOLO}.onnx")
     elif rows.pop("yolo-web", None):
         print(
-            f"warning: no YOLO11n row without {arguments.yolo}, which scripts/bench onnx-speed exports", file=sys.stderr
+            f"warning: no YOLO11n row without {arguments.yolo}, which scripts/bench onnx-agreement exports",
+            file=sys.stderr,
         )
     photos = {key: photos_of(row, arguments, cache) for key, row in rows.items()}
     for model in sorted({row.model for row in rows.values()} - {EMPTY, YOLO}):

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+import psutil
 import torch
 from benchmarks.harness.cluster import cluster
 from benchmarks.onnx_models.exports import exported, parser, spread
-from benchmarks.onnx_models.speed import cpu_seconds
 
 from zoofleet import AsyncClient, Classify, Detect, PlanState, Precision, Preprocessing
 from zoofleet.ops import box_iou
@@ -36,6 +36,12 @@ MODELS: Final = {
 CONFIDENT, FOUND, SAME_IOU = 0.7, 0.5, 0.7
 """A confident box is kept if the other precision has one of its class with at least that score and overlap."""
 PART: Final = 50
+
+
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and its descendants."""
+    own = psutil.Process()
+    return float(sum(sum(each.cpu_times()[:2]) for each in (own, *own.children(recursive=True))))
 
 
 def agreement(pairs: list[tuple[Any, Any]]) -> tuple[str, bool]:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 import onnxruntime
+from benchmarks.headline.peers.yolo import find_objects
 from benchmarks.headline.protocol import CORES, DETECTOR, YOLO, Record, serve_peer
-from benchmarks.onnx_models import speed_peer
 from PIL import Image
 
 RESIZE, CROP = {"mobilenet_v3_large": 232, "resnet18": 256, "resnet50": 232}, 224  # of the default weights
@@ -52,7 +52,7 @@ def detect(load: Load, weights: Path, path: Path) -> Record:
 
 
 def yolo(load: Load, weights: Path, path: Path) -> Record:
-    found = sorted(speed_peer.detect(path, load(weights)), key=lambda each: -each[1])
+    found = sorted(find_objects(path, load(weights)), key=lambda each: -each[1])
     return {"path": str(path)} | {
         key: [each[at] for each in found] for at, key in enumerate(("boxes", "scores", "labels"))
     }

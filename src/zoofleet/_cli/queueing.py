@@ -1,16 +1,22 @@
-"""How the jobs of `zoofleet submit` reach the cluster: uploaded, or read in place."""
+"""How the jobs of `zoofleet submit` reach the cluster: uploaded, read in place, or listed in a manifest."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
+from zoofleet import Client, Job, Videos
 from zoofleet._cli.console import Bar, progress, stderr, warn
+from zoofleet._cli.inputs import Upload, is_larger, new_manifest_path, write_manifest
+from zoofleet._cli.options import to_uri
 from zoofleet._cli.reports import print_failures, queueing_notice
+from zoofleet._cli.submission import Submission
+from zoofleet._client.items import PendingManifest
 from zoofleet._portable import WINDOWS
 from zoofleet.errors import (
     NotFoundError,
@@ -19,10 +25,6 @@ from zoofleet.errors import (
     UnimplementedError,
     ZoofleetError,
 )
-
-if TYPE_CHECKING:
-    from zoofleet import Client, Job, Task, Videos, VideoTask
-    from zoofleet._cli.inputs import Selection
 
 _UPLOAD_BYTES: Final = 8 << 20
 """Above this size, a cluster that can read the files in place does so. An upload can cost more than the model."""
@@ -50,54 +52,79 @@ class Run:
     manifest: Path | None = None
 
 
-def queue_jobs(
-    client: Client,
-    found: Selection,
-    tasks: list[Task],
-    video_tasks: list[VideoTask],
-    options: dict[str, Any],
-    *,
-    detach: bool,
-) -> list[Run]:
-    """Queue a job for the items and one for the videos: both or neither."""
+class _Route(Enum):
+    """How the inputs of a job reach the cluster."""
+
+    MANIFEST = auto()
+    IN_PLACE = auto()
+    UPLOAD = auto()
+    VIDEO_SEGMENTS = auto()
+
+
+def queue_jobs(client: Client, submission: Submission) -> list[Run]:
+    """Queue all jobs of a submission, or none."""
     runs: list[Run] = []
     try:
-        if found.items:
-            in_place = _queue_in_place(client, found, tasks, options, detach=detach)
-            runs.append(in_place or _upload(client, found, tasks, options))
-        if found.videos:
-            output = options["output"]
-            # A folder of parts holds one job's output; dataset readers ignore names with `_`.
-            if runs and output is not None and output.format.name != "DELTA":
-                options = options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
-            runs.append(_upload_videos(client, found.videos, video_tasks, options))
+        for route in _choose_routes(client, submission):
+            match route:
+                case _Route.MANIFEST:
+                    runs.append(_queue_manifest(client, submission))
+                case _Route.IN_PLACE:
+                    runs.append(_queue_in_place(client, submission) or _upload(client, submission))
+                case _Route.UPLOAD:
+                    runs.append(_upload(client, submission))
+                case _Route.VIDEO_SEGMENTS:
+                    runs.append(_upload_videos(client, submission))
     except BaseException:
         for run in runs:
             with suppress(ZoofleetError):
                 client.cancel_job(run.job.name)
         raise
-    return [replace(runs[0], unsent=[*found.failures, *runs[0].unsent]), *runs[1:]]
+    return [replace(runs[0], unsent=[*submission.files.failures, *runs[0].unsent]), *runs[1:]]
 
 
-def _queue_in_place(
-    client: Client, found: Selection, tasks: list[Task], options: dict[str, Any], *, detach: bool
-) -> Run | None:
-    """Queue a large job from a manifest of the files. None if the job is small or the cluster cannot read them."""
-    from zoofleet._cli.inputs import is_larger, new_manifest_path, write_manifest
-    from zoofleet._client.items import PendingManifest
+def _choose_routes(client: Client, submission: Submission) -> list[_Route]:
+    """Return the route of each job. Local items and videos run as separate jobs."""
+    if submission.manifest is not None:
+        return [_Route.MANIFEST]
+    routes = []
+    if submission.files.items:
+        limit = _DETACHED_UPLOAD_BYTES if submission.detach else _UPLOAD_BYTES
+        in_place = not WINDOWS and is_larger(submission.files.items, limit) and _reads_local_files(client)
+        routes.append(_Route.IN_PLACE if in_place else _Route.UPLOAD)
+    if submission.files.videos:
+        routes.append(_Route.VIDEO_SEGMENTS)
+    return routes
 
-    if WINDOWS or not is_larger(found.items, _DETACHED_UPLOAD_BYTES if detach else _UPLOAD_BYTES):
-        return None
+
+def _reads_local_files(client: Client) -> bool:
     try:
-        if not client.get_upload_limits().reads_local_files:
-            return None
-        manifest = new_manifest_path()
+        return client.get_upload_limits().reads_local_files
     except (UnimplementedError, OSError):
+        return False
+
+
+def _queue_manifest(client: Client, submission: Submission) -> Run:
+    manifest = submission.manifest
+    assert manifest is not None  # noqa: S101 - the route implies it
+    if manifest.uri.startswith("file:") or submission.merges:
+        # Not earlier: until the folder exists, `to_uri` takes a name such as `out[1]` for a pattern.
+        manifest = replace(manifest, result_folders=(to_uri(f"{submission.destination.folder}/"),))
+    tasks = submission.video_tasks if submission.files.manifest_has_videos else submission.tasks
+    with queueing_notice():
+        return Run(submission.options.create_job(client, manifest, tasks))
+
+
+def _queue_in_place(client: Client, submission: Submission) -> Run | None:
+    """Queue a job from a manifest of the files. None if that cannot be written, or the cluster cannot read it."""
+    try:
+        manifest = new_manifest_path()
+    except OSError:
         return None
     try:
-        listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, found.items))
+        listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, submission.files.items))
         with queueing_notice():
-            job = client.create_job(listed, tasks, **options)
+            job = submission.options.create_job(client, listed, submission.tasks)
     except ZoofleetError as error:
         manifest.unlink(missing_ok=True)
         if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
@@ -109,14 +136,12 @@ def _queue_in_place(
     return Run(job, manifest=manifest)
 
 
-def _upload(client: Client, found: Selection, tasks: list[Task], options: dict[str, Any]) -> Run:
-    from zoofleet._cli.inputs import Upload
-
+def _upload(client: Client, submission: Submission) -> Run:
     with progress() as bars, queueing_notice(lambda: sum(task.completed for task in bars.tasks)):
-        bar = Bar(bars, "Sending", len(found.items), "items")
-        upload = Upload(found.items, lambda count, errors: bar.show(count, errors=errors))
+        bar = Bar(bars, "Sending", len(submission.files.items), "items")
+        upload = Upload(submission.files.items, lambda count, errors: bar.show(count, errors=errors))
         try:
-            return Run(client.create_job(upload, tasks, **options), upload.failures)
+            return Run(submission.options.create_job(client, upload, submission.tasks), upload.failures)
         except ResourceExhaustedError:
             stderr().print("If the cluster can read the files, pass their folder or bucket with --manifest instead.")
             raise
@@ -125,13 +150,16 @@ def _upload(client: Client, found: Selection, tasks: list[Task], options: dict[s
             raise
 
 
-def _upload_videos(client: Client, paths: list[str], tasks: list[VideoTask], options: dict[str, Any]) -> Run:
-    from zoofleet import Videos
-
+def _upload_videos(client: Client, submission: Submission) -> Run:
+    paths, options = submission.files.videos, submission.options
+    # A folder of parts holds one job's output; dataset readers ignore names with `_`.
+    if submission.files.items and options.output is not None and not submission.destination.is_table:
+        output = replace(options.output, uri=f"{options.output.uri.rstrip('/')}/_videos")
+        options = replace(options, output=output)
     videos = Videos(paths)
     with progress() as bars:
         bar = Bar(bars, "Sending", len(paths), "videos")
-        job = client.create_job(videos, tasks, **options)
+        job = options.create_job(client, videos, submission.video_tasks)
         bar.show(len(paths))
     for warning in videos.warnings[:_MAX_WARNINGS]:
         warn(warning)

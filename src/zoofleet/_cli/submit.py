@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -22,17 +20,11 @@ from zoofleet._cli.options import (
     to_uri,
     warn_unused,
 )
-from zoofleet._cli.queueing import Run, queue_jobs
-from zoofleet._cli.reports import WaitNotices, cancelled_on_interrupt, interruptible, print_failures, queueing_notice
 from zoofleet._cli.results.video_jobs import recording_of
 from zoofleet._cli.tasks import given_of, in_videos, takes_task_options, tasks_of
 from zoofleet._portable import path_of
 from zoofleet._wire.address import DEFAULT_ADDRESS
 from zoofleet._wire.task_options import TASK_OPTIONS, VIDEO_OPTIONS
-
-if TYPE_CHECKING:
-    from zoofleet import Client, VideoTask
-    from zoofleet._cli.results.output import ResultWriter
 
 
 class _OutputFormat(Enum):
@@ -209,11 +201,12 @@ def submit(
     Ctrl-C, which leaves the job running on any other cluster.
     """
     from zoofleet import Manifest
-    from zoofleet._cli.delta_output import in_turn, with_prune_scope
+    from zoofleet._cli.delta_output import with_prune_scope
     from zoofleet._cli.inputs import are_clips, choose
     from zoofleet._cli.results.copies import can_write
     from zoofleet._cli.results.destination import Destination
-    from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
+    from zoofleet._cli.running import run_submission
+    from zoofleet._cli.submission import JobOptions, Submission
     from zoofleet._client.skip_done import AnnotatedOutput, local_outputs
     from zoofleet._outputs.updates.merged_results import is_among
 
@@ -227,99 +220,59 @@ def submit(
     tasks = tasks_of(model_names(context, model, options), options)
     if not can_write(destination.copy, tasks):
         destination = replace(destination, copy=None)
-    job_options: dict[str, Any] = {
-        "tenant": tenant,
-        "priority": priority,
-        "output": destination.output,
-        "deadline": deadline_at(deadline) if deadline else None,
-        "max_error_share": max_error_share,
-        "max_item_retries": retries,
-        "skip_done": skip_done or (),
-    }
+    ends_at = deadline_at(deadline) if deadline else None
     earlier = [path for each in skip_done or () for path in local_outputs(str(_local_path(each)))]
+    merges = is_among(folder, earlier)
     outputs = [folder, *earlier, *([_local_path(output_uri)] if output_uri else [])]
     found = choose(paths or (), manifest, tasks, outputs, sampled=bool(recording or given_of(options, VIDEO_OPTIONS)))
     if found.manifest_has_videos and annotate:
         raise typer.BadParameter("--annotate is for videos on this machine")
-    video_tasks = [replace(task, recording=recording) for task in in_videos(tasks, options)]
-    if (since or until) and (destination.is_table or is_among(folder, earlier)):
+    video_tasks = tuple(replace(task, recording=recording) for task in in_videos(tasks, options))
+    if (since or until) and (destination.is_table or merges):
         warn(
             "each video in the time range replaces all of its earlier results in the output, also those outside the "
             "range; to keep them, use another output"
         )
-    if (prune or prune_all) and paths:
-        job_options["output"] = with_prune_scope(job_options["output"], paths, found)
+    output = destination.output
+    if output is not None and (prune or prune_all) and paths:
+        output = with_prune_scope(output, paths, found)
 
-    def picture_of(item_id: str) -> Path | None:
-        return Path(found.items[item_id][0]) if item_id in found.items else None
+    by_default = annotate_limit is not None or not options["embed"]
+    draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
+    done: list[str | AnnotatedOutput] = [*(skip_done or ())]
+    if destination.is_written_here:
+        if not draws or manifest:
+            warn_unused(context, "when no images are annotated", "annotate_limit")
+        elif annotate and annotate_limit is None and merges:
+            done.append(AnnotatedOutput(folder))
 
-    def queue() -> list[Run]:
-        if not manifest:
-            return queue_jobs(client, found, tasks, video_tasks, job_options, detach=detach)
-        uri = to_uri(manifest)
-        result_folders = (to_uri(f"{folder}/"),) if uri.startswith("file:") or is_among(folder, earlier) else ()
-        listed = Manifest(uri, result_folders, columns or (), image_column, member_suffix)
-        with queueing_notice():
-            return [Run(client.create_job(listed, video_tasks if found.manifest_has_videos else tasks, **job_options))]
-
+    submission = Submission(
+        files=found,
+        manifest=Manifest(to_uri(manifest), (), columns or (), image_column, member_suffix) if manifest else None,
+        tasks=tuple(tasks),
+        video_tasks=video_tasks,
+        options=JobOptions(
+            tenant=tenant,
+            priority=priority,
+            output=output,
+            deadline=ends_at,
+            max_error_share=max_error_share,
+            max_item_retries=retries,
+            skip_done=tuple(done),
+        ),
+        destination=destination,
+        merges=merges,
+        annotates_images=draws,
+        annotates_videos=bool(annotate),
+        annotate_limit=annotate_limit,
+        detach=detach,
+    )
     with connect(reach(context), pool=pool) as client:
-        with ExitStack() as stack:
-            writer = None
-            if destination.is_written_here:  # locked first, so that a second run queues nothing
-                by_default = annotate_limit is not None or not options["embed"]
-                draws = (by_default if annotate is None else annotate) and not are_clips(tasks)
-                if not draws or manifest:
-                    warn_unused(context, "when no images are annotated", "annotate_limit")
-                pictures, merges = picture_of if draws else None, is_among(folder, earlier)
-                writer = ResultWriter(folder, pictures, found.items, merges=merges, picture_limit=annotate_limit)
-                stack.enter_context(closed_on_sigterm(writer))
-                if annotate and annotate_limit is None and draws and writer.file.merges and not manifest:
-                    job_options["skip_done"] = [*job_options["skip_done"], AnnotatedOutput(folder)]
-            try:
-                runs = in_turn(client, queue) if destination.is_table and not detach else queue()
-            except KeyboardInterrupt:
-                stderr().print("\n[yellow]Upload interrupted.[/] A job that was not uploaded completely does not run.")
-                raise typer.Exit(130) from None
-            jobs = [run.job for run in runs]
-            names = (job.name for job in jobs)
-            with cancelled_on_interrupt(client, jobs) if is_temporary(context) else interruptible(*names):
-                succeeded = [
-                    _detach(run) if detach else _follow(client, run, writer, video_tasks, annotate=bool(annotate))
-                    for run in runs
-                ]
-        if not detach and (all(succeeded) or destination.is_written_here):
-            destination.finish(client, tasks, tenant)
+        succeeded = run_submission(client, submission, is_temporary=is_temporary(context))
     for line in found.skipped:
         (stderr() if detach else stdout()).print(escape(line), soft_wrap=True)
-    raise typer.Exit(0 if all(succeeded) else 1)
+    raise typer.Exit(0 if succeeded else 1)
 
 
 def _local_path(text: str) -> Path:
     return Path(path_of(text)).expanduser()
-
-
-def _detach(run: Run) -> bool:
-    """Print a job's name, and return whether all of its items were queued."""
-    stdout().print(run.job.name)
-    stderr().print(f"Queued. Collect it with [bold]zoofleet jobs results {run.job.name} --follow --out DIR[/].")
-    WaitNotices().show(run.job)
-    print_failures(run.unsent)
-    return not run.unsent
-
-
-def _follow(
-    client: Client, run: Run, writer: ResultWriter | None, tasks: Sequence[VideoTask], *, annotate: bool
-) -> bool:
-    """Follow a job to its end, and return whether everything succeeded. Without a writer, the job has an output."""
-    from zoofleet._cli.results.collect import await_output, collect, collect_videos
-
-    if writer is None:
-        seconds = sum(run.videos.seconds.values()) * len(run.job.tasks) if run.videos else 0.0
-        is_whole = await_output(client, run.job, run.unsent, seconds)
-    elif run.job.of_videos:
-        is_whole = collect_videos(client, run.job, writer.file, run.videos, run.unsent, annotate=annotate, tasks=tasks)
-    else:
-        is_whole = collect(client, run.job, writer, run.unsent)
-    if run.manifest is not None:
-        run.manifest.unlink(missing_ok=True)
-    return is_whole

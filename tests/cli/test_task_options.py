@@ -31,7 +31,6 @@ TEXTS = {"categories": "person", "crop_task": "resnet18", "lines": "door=0,0,1,1
 TEXTS["ignored_regions"] = "clock=0,0,1,0,1,1"
 COMMANDS = ("submit", "video", "add", "apply", "evaluate", "bench")
 REQUESTS = {
-    "RunJobs": jobs_pb2.RunJobsRequest,
     "CreateJob": jobs_pb2.CreateJobRequest,
     "AnalyzeVideo": vision_pb2.AnalyzeVideoRequest,
     "CreateStream": streams_pb2.CreateStreamRequest,

@@ -258,11 +258,6 @@ class ItemReader:
                 await self._changed.wait()
         return True
 
-    async def read_all(self, most: int) -> bool:
-        """Read ahead, before any call of `wait`, and return whether all are ready now: at most `most`, below 2 MiB."""
-        await self._fill(most + 1)
-        return self._is_exhausted
-
     async def close(self) -> None:
         """Read no more."""
         self._is_closed = True

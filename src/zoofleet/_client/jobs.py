@@ -18,7 +18,6 @@ from zoofleet._client.connection import Connection, responses, taken
 from zoofleet._client.items import ItemReader, ItemSource, Manifest, PendingManifest, add_manifest_options, taken_from
 from zoofleet._client.resumption import OtherItemsError, Resumption
 from zoofleet._client.retry import Backoff
-from zoofleet._client.short_jobs import ShortJobs
 from zoofleet._client.skip_done import Skipper, read_done, split_outputs
 from zoofleet._client.video_segments import SegmentItems, Videos, video_tasks
 from zoofleet._portable import check_cluster_uri
@@ -63,12 +62,6 @@ class JobsCalls(Connection):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._jobs: jobs_pb2_grpc.JobsAsyncStub = jobs_pb2_grpc.JobsStub(self._channel)
-        self._short_jobs = ShortJobs(self._jobs)
-
-    async def close(self) -> None:
-        """End all calls and close the connection."""
-        await self._short_jobs.close()
-        await super().close()
 
     async def create_job(
         self,
@@ -268,13 +261,6 @@ class JobsCalls(Connection):
         skipper.restart()
         reader = ItemReader(items, limit, skipper)
         is_short = isinstance(items, Sized) and len(items) <= _FEW_ITEMS and not resumption.may_find
-        if is_short and skipper.done is None and await reader.read_all(_FEW_ITEMS):
-            batch = vision_pb2.ItemBatch(items=taken_from(reader))
-            # Metadata, which take a trace along, are those of a call and not of a job.
-            job = None if metadata else await self._short_jobs.create(spec, batch)
-            if job is not None:
-                return job
-            reader = ItemReader(batch.items)
         call = self._jobs.CreateJob(metadata=metadata)
         # Where the server does not know batches, this ends with the call.
         answered = asyncio.ensure_future(call.initial_metadata())
@@ -445,7 +431,6 @@ class JobsCalls(Connection):
                 `wait_output` waits for that.
             UnavailableError: the server cannot be reached.
         """
-        self._short_jobs.forget(name)
         await self._call(self._jobs.DeleteJob, jobs_pb2.DeleteJobRequest(name=name))
 
     async def watch_job(self, name: str) -> AsyncGenerator[Job]:
@@ -533,10 +518,6 @@ class JobsCalls(Connection):
             FailedPreconditionError: the job has videos: `read_video_results` gives the results of their frames.
             UnavailableError: the server cannot be reached.
         """
-        if follow and (early := await self._short_jobs.results(name)):
-            for result in early:
-                yield Result.from_proto(result)
-            return
         async with aclosing(self._read(name, follow=follow)) as results:
             async for result in results:
                 yield Result.from_proto(result)

@@ -1,4 +1,4 @@
-"""Short jobs over one call of `RunJobs`, and the client that uses it for them."""
+"""Short jobs over one call of `RunJobs`, as clients up to 0.5 send them, and over `CreateJob`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from tests.support.scheduler.cluster import Cluster, job_of
 from tests.support.scheduler.queue_steps import MODEL
 
 from zoofleet import AsyncClient, Classify
-from zoofleet._client import short_jobs
 from zoofleet._wire.status import from_status
 from zoofleet.errors import InvalidArgumentError, JobNotFoundError, UnknownModelError
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -76,10 +75,7 @@ async def test_a_job_outlives_its_call_and_its_client(cluster: Cluster) -> None:
     assert len(await cluster.client.results(name)) == 1
 
 
-async def test_a_client_gets_results_once_and_lets_old_calls_end(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(short_jobs, "_AGE_SECONDS", 0.2)
+async def test_a_client_gets_results_once_and_keeps_no_call_open(cluster: Cluster) -> None:
     scheduler = await cluster.start(shutdown_grace=120.0)
     await cluster.start_worker("w")
     async with AsyncClient(cluster.address) as client:
@@ -92,15 +88,14 @@ async def test_a_client_gets_results_once_and_lets_old_calls_end(
         assert await asyncio.gather(*(run(bytes([number])) for number in range(30))) == [1] * 30
         job = await client.create_job([b"x"], TASKS)
         assert (await client.wait_job(job.name)).finished
-        for _ in range(2):  # the first time they are at hand
+        for _ in range(2):
             assert len([result async for result in client.read_results(job.name)]) == 1
         deleted = await client.create_job([b"x"], TASKS)
         await client.wait_job(deleted.name)
         await client.delete_job(deleted.name)
         with pytest.raises(JobNotFoundError):
             await anext(client.read_results(deleted.name))
-        await asyncio.sleep(0.3)
-        # The scheduler need not wait for a call that nobody uses, and the next job goes to another one.
+        # The scheduler need not wait for an idle client, and the next job goes to another one.
         async with asyncio.timeout(30):
             await cluster.stop(scheduler)
         await cluster.start(address=scheduler.address)

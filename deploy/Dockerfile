@@ -69,11 +69,6 @@ USER 65532:65532
 RUN ["python", "/packages/check-image", "worker"]
 
 FROM worker-base AS worker
-# AOTInductor compiles plans for `precision: FAST` on the worker, if OpenVINO cannot be used on its CPU.
-# hadolint ignore=DL3008
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends g++ \
-    && rm -rf /var/lib/apt/lists/*
 COPY --from=worker-packages /packages /packages
 USER 65532:65532
 RUN ["python", "/packages/check-image", "worker"]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +13,7 @@ import torch
 
 from zoofleet.worker.runtime.device.openvino_cpu import installed_version
 
-__all__ = ["DTYPES", "FLOAT32", "Rung", "compiler", "hardware", "has_openvino", "ladder"]
+__all__ = ["DTYPES", "FLOAT32", "Rung", "hardware", "has_openvino", "ladder"]
 
 DTYPES: Final[Mapping[str, torch.dtype]] = MappingProxyType(
     {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16, "int8": torch.float32}
@@ -28,7 +26,7 @@ class Rung:
     """A plan that can be tried.
 
     Attributes:
-        name: what operators read, such as `compiled bfloat16`.
+        name: what operators read, such as `eager bfloat16`.
         dtype: name of the type that the model computes in.
         engines: the engines that may run it. Each region gets the fastest; the first one wins a tie.
         tf32: whether a GPU may multiply float32 in TF32.
@@ -59,13 +57,12 @@ OPENVINO: Final = Rung("openvino bfloat16", "float32", ("openvino",))
 """It takes float32 weights and arguments, and converts them itself."""
 
 
-def ladder(device: torch.device, *, int8: bool = False, is_clip: bool = False) -> tuple[Rung, ...]:
+def ladder(device: torch.device, *, int8: bool = False) -> tuple[Rung, ...]:
     """Return the plans to try beside EXACT on a device. In all, batch norms are folded into convolutions.
 
     Args:
         device: the device.
         int8: whether the model may be run in INT8, and has such a form; only on a CPU.
-        is_clip: whether the model classifies clips. In float32, AOTInductor is fastest only for 3D convolutions.
     """
     if device.type == "cuda":
         on_cuda = partial(Rung, tf32=True, channels_last=True)
@@ -76,17 +73,13 @@ def ladder(device: torch.device, *, int8: bool = False, is_clip: bool = False) -
             # These come last, since a capture that fails may leave the process of no use.
             *(on_cuda(f"graphed {dtype}", dtype, ("graphed",)) for dtype in halves),
         )
-    rungs, compiled = [FLOAT32], ["float32"] if is_clip else []
+    rungs = [FLOAT32]
     if _has_bfloat16():
         rungs.append(Rung("eager bfloat16", "bfloat16"))
-        compiled.append("bfloat16")
     if has_openvino():
         rungs.append(OPENVINO)
-        compiled.clear()  # it is as fast as AOTInductor, which takes minutes
     if int8:
         rungs.append(Rung("INT8", "int8", ("int8",)))
-    if compiler() is not None:
-        rungs += [Rung(f"compiled {dtype}", dtype, ("compiled",)) for dtype in compiled]
     return tuple(rungs)
 
 
@@ -98,11 +91,6 @@ def has_openvino() -> bool:
 def _has_bfloat16() -> bool:
     """Elsewhere each product in bfloat16 would be converted to float32 and back."""
     return bool(torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported())
-
-
-def compiler() -> str | None:
-    """Return the path of the C++ compiler that AOTInductor would use for a CPU. None where there is none."""
-    return shutil.which(os.environ.get("CXX", "g++"))
 
 
 def hardware(device: torch.device) -> str:

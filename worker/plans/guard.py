@@ -10,7 +10,7 @@ __all__ = ["end_with_parent"]
 
 
 def end_with_parent() -> None:
-    """Have this process, and its compilers, killed once its standard input closes, which the worker holds open."""
+    """Have this process, and its children, killed once its standard input closes, which the worker holds open."""
     threading.Thread(target=_wait, name="guard", daemon=True).start()
 
 

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from zoofleet._catalog import ModelName
 from zoofleet._serving.faults import fault
 from zoofleet._values.tasks import Precision
-from zoofleet._wire.kinds import TaskKind, kind_of
+from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import (
     FailedPreconditionError,
     InternalError,
@@ -374,8 +374,7 @@ class Planner:
         """Return all that a search's result depends on."""
         device = runner.device
         int8 = self._int8 and int8_builder(runner.name) is not None
-        is_clip = kind_of(runner.name) is TaskKind.CLASSIFY_CLIP
-        rungs = ladder(device, int8=int8, is_clip=is_clip) if wish.precision is Precision.FAST else (FLOAT32,)
+        rungs = ladder(device, int8=int8) if wish.precision is Precision.FAST else (FLOAT32,)
         on_gpu = {"batch_size": self._config.batch_size(kind_of(runner.name).field)} if device.type == "cuda" else {}
         return {
             **on_gpu,
@@ -484,7 +483,7 @@ class Planner:
         if (serving := runner.exact_plans.get(shape_class)) and serving.plan.name == trial.plan_name:
             form = runner.forms.get(serving.plan)
         if form is None:
-            rung = next(rung for rung in ladder(runner.device, int8=True, is_clip=True) if rung.name == trial.name)
+            rung = next(rung for rung in ladder(runner.device, int8=True) if rung.name == trial.name)
             try:
                 form = assemble(runner.module, rung, trial.parts, folder, threads)
             except Exception as error:  # engines raise types of their own

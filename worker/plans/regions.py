@@ -122,11 +122,7 @@ class Region:
 
 
 def arranged(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return arguments of a region with the channels last in memory, where they have channels.
-
-    What is compiled computes addresses from the strides that it was exported with, and checks none: it must be given
-    the same memory format.
-    """
+    """Return arguments of a region with the channels last in memory, where they have channels."""
     formats = {4: torch.channels_last, 5: torch.channels_last_3d}
     same: tuple[Any, ...] = pytree.tree_map_only(
         Tensor, lambda x: x.contiguous(memory_format=formats.get(x.ndim, torch.contiguous_format)), arguments
@@ -232,8 +228,7 @@ def _exportable(module: nn.Module) -> nn.Module:
 class _SelfAttention(nn.Module):
     """The self-attention of `nn.MultiheadAttention`, with its projections over all tokens of the batch as one matrix.
 
-    That one transposes its input, whose projection inductor then takes for a product of matrices for each token, each
-    with a copy of the weights: ViT-B/16 took 24 times as long compiled as it did eager.
+    That one transposes its input, so an engine may run its projection as one matrix product per token.
     """
 
     def __init__(self, attention: nn.MultiheadAttention) -> None:

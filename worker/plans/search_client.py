@@ -167,7 +167,7 @@ def _output_of(child: subprocess.Popen[bytes], timeout: float) -> bytes:
         step = min(left, 1.0)
         with contextlib.suppress(subprocess.TimeoutExpired):
             return child.communicate(timeout=step)[0]
-        with contextlib.suppress(psutil.NoSuchProcess):  # a compiler that has just ended
+        with contextlib.suppress(psutil.NoSuchProcess):  # a process that has just ended
             family = [first := psutil.Process(child.pid), *first.children(recursive=True)]
             used = sum(sum(each.cpu_times()[:4]) for each in family)  # its own, and that of its ended children
             if any(each.status() == psutil.STATUS_RUNNING for each in family):
@@ -178,6 +178,6 @@ def _output_of(child: subprocess.Popen[bytes], timeout: float) -> bytes:
 
 
 def _kill(child: subprocess.Popen[bytes]) -> None:
-    """End a process and its compilers."""
+    """End a process and its children."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child.pid, signal.SIGKILL)

@@ -2,7 +2,7 @@
 
 It writes a line of JSON to its standard output before each rung, `{"begins": NAME}`, and one after it, a `Trial`. Its
 standard input is a pipe that nothing is written to: when that closes, whoever asked is gone, and it ends itself and its
-compilers.
+children.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def _climb(request: Request, report: Callable[[Any], None]) -> None:
     if not request.is_urgent:
         os.nice(_NICENESS)
     builder = _Builder(runner, request)
-    for rung in ladder(device, int8=True, is_clip=True):
+    for rung in ladder(device, int8=True):
         if rung.name in request.rungs and builder.differs(rung):
             report({"begins": rung.name})
             report(dataclasses.asdict(builder.trial(rung)))
@@ -143,7 +143,7 @@ class _Builder:
         size = max(min(_BATCH, items[0].max_batch, len(items), fitting), 1)
         full = self._full_batch(items) if self._is_on_gpu else items[:size]
         self._timed = [full[:count] for count in sorted({1, len(full)})]
-        items, size = items[: 2 * size], max(size, 2)  # compiled code may be right for one item, and wrong for several
+        items, size = items[: 2 * size], max(size, 2)  # an export may be right for one item, and wrong for several
         self._compared = [*(items[start : start + size] for start in range(0, len(items), size)), upright]
         self._reference = Reference(self._kind, runner.module, self._raw, has_sigmoid=runner.name.has_sigmoid)
 
@@ -169,7 +169,7 @@ class _Builder:
         start = time.monotonic()
         try:
             return self._trial(rung, start)
-        except Exception as error:  # noqa: BLE001 - a compiler may raise anything, and the next rung may do
+        except Exception as error:  # noqa: BLE001 - an engine may raise anything, and the next rung may do
             return dataclasses.replace(_failed(rung.name, error), seconds=time.monotonic() - start)
         finally:
             self._runner.forms.pop(_TRIED, None)
@@ -252,8 +252,6 @@ class _Builder:
             region,
             part_of(self._runner.module, part, rung),
             DTYPES[rung.dtype],
-            request.threads,
-            len(self._regions),
             self._calibration,
         )
         ENGINES[engine].build(source, Path(request.folder, package))

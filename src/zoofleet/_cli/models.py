@@ -157,7 +157,7 @@ def _described_custom(weights: CustomWeights) -> dict[str, Any]:
 
 
 def _plan(plan: Plan) -> str:
-    """Return what serves FAST in words, such as `compiled bfloat16, 11.2 ms (67.7), deviation 3e-05`."""
+    """Return what serves FAST in words, such as `openvino bfloat16, 11.2 ms (67.7), deviation 3e-05`."""
     from zoofleet import PlanState
 
     frames = f"{plan.shape_class[0]} frames: " if plan.shape_class else ""

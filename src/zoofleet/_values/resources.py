@@ -387,7 +387,7 @@ class Plan:
     """What serves `Precision.FAST` of a loaded model.
 
     Attributes:
-        name: what it does, such as `compiled bfloat16`; `eager float32` if nothing faster was found.
+        name: what it does, such as `openvino bfloat16`; `eager float32` if nothing faster was found.
         precision: what its results say that they ran at.
         state: how far the search for the fastest plan is.
         shape_class: the inputs that it serves: the number of frames of clips. Empty if it serves all.

@@ -235,7 +235,7 @@ class Plan(message.Message):
     DEVIATION_FIELD_NUMBER: builtins.int
     MESSAGE_FIELD_NUMBER: builtins.int
     name: builtins.str
-    """Such as `compiled bfloat16`; `eager float32` if that is the fastest, and until another one is ready."""
+    """Such as `openvino bfloat16`; `eager float32` if that is the fastest, and until another one is ready."""
     precision: vision_pb2.Precision.ValueType
     """What its results say."""
     state: Plan.State.ValueType

@@ -73,8 +73,6 @@ def main() -> None:
             return trial(builder, rung)
 
         child._Builder.trial = crashing
-    if FAULT == "compiles":  # one rung, since each takes a minute
-        child.ladder = lambda *_, **__: (Rung("compiled float32", "float32", ("compiled",)),)
     if FAULT == "openvino":
         child.ladder = lambda *_, **__: (OPENVINO,)
     if FAULT in ("strays", "slow", "eager"):  # without the export to ONNX, which takes ten seconds

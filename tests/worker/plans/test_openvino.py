@@ -48,11 +48,10 @@ def always_wins(monkeypatch):
     monkeypatch.setattr(onnx_plan, "_CLEARLY_FASTER", math.inf)
 
 
-def test_it_replaces_aotinductor_only_if_it_is_installed(monkeypatch):
-    monkeypatch.setattr(candidates, "compiler", lambda: "g++")
+def test_it_is_tried_only_if_it_is_installed(monkeypatch):
     assert [rung.name for rung in ladder(CPU)] == [FLOAT32.name, "eager bfloat16", OPENVINO.name]
     monkeypatch.setattr(candidates, "installed_version", lambda: None)
-    assert [rung.name for rung in ladder(CPU)] == [FLOAT32.name, "eager bfloat16", "compiled bfloat16"]
+    assert [rung.name for rung in ladder(CPU)] == [FLOAT32.name, "eager bfloat16"]
 
 
 @pytest.mark.parametrize("shape", ["N, 3, 4, 4", "N, 3, H, W"])

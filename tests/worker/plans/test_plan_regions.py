@@ -18,7 +18,6 @@ from zoofleet.models.vision_transformer import VisionTransformer
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import Folds, Part, part_of
 from zoofleet.worker.plans.candidates import OPENVINO, Rung
-from zoofleet.worker.plans.engines.compiled import CompiledCode
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
@@ -86,15 +85,6 @@ def test_a_detector_in_openvino_is_within_tolerance(tmp_path: Path) -> None:
     assert trial.is_valid, trial.message
     assert {part.path for part in trial.parts} == set(region_paths(kind_of(runner.name), runner.module))
     assert all((tmp_path / str(part.package)).is_dir() for part in trial.parts)
-
-
-def test_code_that_calls_operators_of_others_is_left_to_torchs_loader(tmp_path: Path) -> None:
-    folder = tmp_path / "data" / "aotinductor" / "model"
-    folder.mkdir(parents=True)
-    (folder / "code.wrapper.so").touch()
-    assert CompiledCode.can_load(tmp_path)
-    (folder / "code.wrapper.json").touch()  # the calls that only the loader can make
-    assert not CompiledCode.can_load(tmp_path)
 
 
 def test_frozen_norms_are_folded_as_published_detectors_have_them() -> None:

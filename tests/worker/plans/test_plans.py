@@ -6,7 +6,6 @@ import queue
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
@@ -33,12 +32,13 @@ from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.plans import planner as planner_module
 from zoofleet.worker.plans import search_client
-from zoofleet.worker.plans.assembly import Part, assemble
+from zoofleet.worker.plans.assembly import Part
 from zoofleet.worker.plans.cache import Entry as Found
 from zoofleet.worker.plans.cache import PlanCache
-from zoofleet.worker.plans.candidates import FLOAT32, Rung
+from zoofleet.worker.plans.candidates import FLOAT32
 from zoofleet.worker.plans.examples import examples
 from zoofleet.worker.plans.planner import Planner
+from zoofleet.worker.plans.trial import Trial
 from zoofleet.worker.runtime.cache.loading import make_runner
 from zoofleet.worker.runtime.device.transfer import transfer_for
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
@@ -362,44 +362,28 @@ def test_a_model_that_leaves_meanwhile_leaves(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.slow
-def test_a_compiled_model_is_loaded_without_the_compiler(
-    search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_compiled_plan_of_release_0_5_is_searched_again(
+    runner: Runner[Any], search: Callable[..., PlanStatus], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        planner_module, "ladder", lambda *_, **__: (Rung("compiled float32", "float32", ("compiled",)),)
-    )
-    name = ModelName.parse("squeezenet1_1@random")  # has few kernels to compile
-    runner: Runner[Any] = make_runner(name, torch.device("cpu"), WorkerConfig())
-    faulty(monkeypatch, "compiles")
+    faulty(monkeypatch, "eager")
     search(runner)
-    content = json.loads(entry_file(tmp_path).read_text())
-    (trial,) = content["trials"]
-    assert trial["is_valid"] and trial["deviation"] < 1e-6, trial["message"]
-    packages = [part["package"] for part in trial["parts"]]
-    if content["chosen"] is None:  # a busy machine found it slower, and dropped it
-        pytest.skip(f"compiled was slower: {trial['shares']}")
-    loaded = set(sys.modules)
-    laid_out = set(Path(tempfile.gettempdir()).glob("aotinductor_*"))
-    form = assemble(
-        runner.module,
-        Rung("compiled float32", "float32", ("compiled",)),
-        [Part.from_json(part) for part in trial["parts"]],
-        entry_file(tmp_path).parent,
-    )
-    assert set(Path(tempfile.gettempdir()).glob("aotinductor_*")) == laid_out  # a killed worker would leave them
-    assert packages
-    assert not {name for name in set(sys.modules) - loaded if name.startswith(("torch._dynamo", "torch._inductor"))}
-    with torch.inference_mode():
-        for count in (1, 2, 3, 16):
-            batch = runner.collate(prepared(runner, count)).contiguous()
-            exact = runner.module(batch.contiguous(memory_format=torch.channels_last))
-            for actual, expected in zip(form(batch), exact, strict=True):
-                torch.testing.assert_close(actual, expected, rtol=0, atol=1e-4 * float(expected.abs().max()))
-    never(monkeypatch)
-    again = make_runner(name, torch.device("cpu"), WorkerConfig())
-    start = time.monotonic()
-    assert search(again).plan.name == "compiled float32"
-    print(f"from the cache in {time.monotonic() - start:.2f} s")
+    current = entry_file(tmp_path)
+    key = json.loads(current.read_text())["key"]
+    current.unlink()
+    # The key of 0.5 differs only in its candidates.
+    old_key = {**key, "rungs": [*key["rungs"], "compiled float32"]}
+    part = Part("", (), engine="compiled", package="0-compiled-float32")
+    trial = Trial("compiled float32", parts=(part,), is_valid=True, shares=(0.5,))
+    cache = PlanCache(str(tmp_path / "cache"))
+    with cache.staged() as folder:
+        (folder / "0-compiled-float32").mkdir()
+        cache.write(old_key, Found((trial,), trial.name, "", time.time()), folder)
+
+    status = search(make_runner(ModelName.parse(NAME), torch.device("cpu"), WorkerConfig()))
+
+    assert status.state is PlanState.READY and "compiled" not in status.plan.name + status.message
+    assert current.exists()
+    assert cache.read(old_key) is not None  # workers of 0.5 may share the cache
 
 
 @pytest.fixture

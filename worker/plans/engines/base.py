@@ -29,8 +29,6 @@ class Source:
         region: the region, with example arguments.
         module: its submodule, with batch norms folded and tensors converted to `dtype`.
         dtype: the type of the region's arguments.
-        threads: CPU threads of a forward pass.
-        region_count: the number of regions that are built in this process.
         calibration: returns batches of preprocessed images, each float32 (N, 3, H, W).
     """
 
@@ -38,8 +36,6 @@ class Source:
     region: Region
     module: nn.Module
     dtype: torch.dtype
-    threads: int
-    region_count: int
     calibration: Callable[[], Sequence[Tensor]]
 
 

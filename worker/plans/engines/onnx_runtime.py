@@ -1,4 +1,4 @@
-"""ONNX Runtime on the CPU. It needs no compiler, and gains most on models made of depthwise and 1x1 convolutions."""
+"""ONNX Runtime on the CPU. It gains most on models made of depthwise and 1x1 convolutions."""
 
 from __future__ import annotations
 

@@ -10,7 +10,6 @@ from typing import Final
 from torch import nn
 
 from zoofleet.worker.plans.engines.base import Engine, Run
-from zoofleet.worker.plans.engines.compiled import CompiledEngine
 from zoofleet.worker.plans.engines.graphs import GraphEngine
 from zoofleet.worker.plans.engines.int8 import Int8Engine
 from zoofleet.worker.plans.engines.onnx_runtime import OnnxEngine
@@ -31,7 +30,6 @@ ENGINES: Final[Mapping[str, Engine]] = MappingProxyType(
         "winograd": WinogradEngine(),
         "onnx": OnnxEngine(),
         "openvino": OpenVinoEngine(),
-        "compiled": CompiledEngine(),
         "graphed": GraphEngine(),
         "int8": Int8Engine(),
     }

@@ -37,7 +37,6 @@ from zoofleet.scheduler.jobs.dead_letters import DeadLetters
 from zoofleet.scheduler.maintenance.archiver import Archive
 from zoofleet.scheduler.maintenance.reconciler import keep_mended
 from zoofleet.scheduler.manifests.expander import Expander
-from zoofleet.scheduler.manifests.inventory import named_items
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
 from zoofleet.scheduler.outputs.writer import PARALLEL, OutputWriter
 from zoofleet.scheduler.queue.blobs import Blobs
@@ -109,7 +108,7 @@ class Scheduler:
         self._queue = queue
         self._archive = Archive(queue, self._blobs, self._store, config)
         self._dispatcher = Dispatcher(queue, self._fleet, self._store, config)
-        self._outputs = OutputWriter(queue, self._store, config, named_items)
+        self._outputs = OutputWriter(queue, self._store, config)
         self._expander = Expander(queue, self._fleet, self._store, config)
         self._jobs = JobsService(queue, self._fleet, self._store, config)
         self._letters = DeadLetters(queue, self._store, config)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Final
 
+from zoofleet._serving.server.lifecycle import together
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, JobNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.queue.blobs import Blobs
@@ -106,7 +106,7 @@ class Archive:
         """Move the results of all jobs that have a full segment or more."""
         while taken := await self._store.run("take", "due", _JOBS, _BACK_MS, 0):
             chores = list(zip(taken[::2], taken[1::2], strict=True))
-            await _all(self._archive_job(job_id.decode(), score) for job_id, score in chores)
+            await together(*(self._archive_job(job_id.decode(), score) for job_id, score in chores))
 
     async def _archive_job(self, job_id: str, score: bytes) -> None:
         with suppress(JobNotFoundError):
@@ -171,7 +171,7 @@ class Archive:
         """
         grace = round(self._config.lease * 1000)
         while taken := await self._store.run("take", "trash", _FILES, _BACK_MS, grace):
-            await _all(self._blobs.delete(name.decode()) for name in taken[::2])
+            await together(*(self._blobs.delete(name.decode()) for name in taken[::2]))
             await self._store.run("done", "trash", *taken)
 
     async def _sweep(self) -> None:
@@ -194,10 +194,3 @@ def _existence(folder: str) -> tuple[str, ...]:
     """Return the command that says whether anything refers to a folder of the blob store."""
     kind, _, job_id = folder.partition("/")
     return ("EXISTS", keys.job(job_id)) if kind == "results" else ("HEXISTS", keys.BLOBS_HELD, folder)
-
-
-async def _all(steps: Iterable[Awaitable[None]]) -> None:
-    """Take steps at once, all of them to their end, and raise the first error."""
-    for outcome in await asyncio.gather(*steps, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome

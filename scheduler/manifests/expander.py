@@ -16,32 +16,19 @@ from typing import Final
 from zoofleet._serving.faults import fault
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.names import job_name
-from zoofleet.errors import (
-    AbortedError,
-    JobNotFoundError,
-    ZoofleetError,
-)
+from zoofleet.errors import AbortedError, JobNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.manifests.expansion import Expansion
-from zoofleet.scheduler.manifests.feed import (
-    LEAST_PAUSE,
-    LONGEST_HOLD,
-    ReadError,
-    Reading,
-)
+from zoofleet.scheduler.manifests.feed import LEAST_PAUSE, LONGEST_HOLD, ReadError, Reading
 from zoofleet.scheduler.manifests.modes import choose_mode
 from zoofleet.scheduler.manifests.planning import Planner
 from zoofleet.scheduler.manifests.window import Window
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
-from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.scheduler.store.store import Store
 
 _log: Final = logging.getLogger(__name__)
-
-_SURVEYS: Final = 4
-"""Manifests whose size is surveyed at once."""
 
 
 class Expander:
@@ -61,17 +48,7 @@ class Expander:
         storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
         self._window = Window(store, config)
         self._name = uuid.uuid4().hex
-        self._reading = Reading(
-            queue,
-            self._window,
-            fleet,
-            config,
-            storage,
-            Turns(),
-            asyncio.Semaphore(_SURVEYS),
-            self._name,
-            asyncio.Lock(),
-        )
+        self._reading = Reading(queue, self._window, fleet, config, storage, self._name)
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:

@@ -8,12 +8,7 @@ from contextlib import aclosing
 from typing import Final
 
 from zoofleet._inputs.cursors import UNCOUNTED
-from zoofleet.scheduler.manifests.feed import (
-    PAGE_ITEMS,
-    Feed,
-    ReadError,
-    Reading,
-)
+from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, ReadError, Reading
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.video_reader import VideoReader
 from zoofleet.scheduler.manifests.window import Extension

@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zoofleet._inputs.reading.budget import SETTING
@@ -42,6 +42,9 @@ PAGE_ITEMS: Final = 1024
 LONGEST_HOLD: Final = 5.0
 """Most seconds after which another scheduler goes on with the manifests of one that died."""
 
+_SURVEYS: Final = 4
+"""Manifests whose size is surveyed at once."""
+
 _MAX_DEATHS: Final = 3
 """Schedulers that may die while they read one place of a manifest before its job fails."""
 
@@ -71,7 +74,7 @@ class Reading:
         turns: admits their reads.
         surveys: limits the estimates that are made at once.
         scheduler: this scheduler's name.
-        suspects: the lock that `DeathGuard`s share.
+        suspects: held by a job that is read after a scheduler's death, so that the next one is not blamed on others.
     """
 
     queue: Queue
@@ -79,25 +82,18 @@ class Reading:
     fleet: Fleet
     config: SchedulerConfig
     storage: Storage
-    turns: Turns
-    surveys: asyncio.Semaphore
     scheduler: str
-    suspects: asyncio.Lock
+    turns: Turns = field(default_factory=Turns)
+    surveys: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_SURVEYS))
+    suspects: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class DeathGuard:
-    """Counts the schedulers that die while they read a job's manifest, so that one file cannot kill them all in turn.
+    """Counts the schedulers that die while they read a manifest, so that one file cannot kill them all in turn."""
 
-    Args:
-        window: the steps in Redis.
-        job_id: the job.
-        scheduler: this scheduler's name.
-        suspects: held by the job that is read after such a death, so that the next one is not blamed on others.
-    """
-
-    def __init__(self, window: Window, job_id: str, scheduler: str, suspects: asyncio.Lock) -> None:
-        self._note = functools.partial(window.note_reading, job_id, scheduler)
-        self._suspects = suspects
+    def __init__(self, reading: Reading, job_id: str) -> None:
+        self._note = functools.partial(reading.window.note_reading, job_id, reading.scheduler)
+        self._suspects = reading.suspects
         self._release: asyncio.TimerHandle | None = None
         self._is_noted = False
 
@@ -151,7 +147,7 @@ class Feed:
         self._job = job
         self._reader = reader
         self._change = change
-        self._guard = DeathGuard(reading.window, job.job_id, reading.scheduler, reading.suspects)
+        self._guard = DeathGuard(reading, job.job_id)
         self._first = reader.first
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)

@@ -20,11 +20,7 @@ from zoofleet._wire.status import from_rpc_error
 from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.estimate import WAIT_SECONDS, Estimate
-from zoofleet.scheduler.manifests.feed import (
-    PAGE_ITEMS,
-    Feed,
-    Reading,
-)
+from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, Reading
 from zoofleet.scheduler.manifests.range_sources import list_ranges, shard_ranges
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.selection import without_skip_done

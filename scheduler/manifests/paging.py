@@ -16,12 +16,7 @@ from zoofleet._inputs.reading.budget import SETTING, Account
 from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import Call, progress
 from zoofleet._storage.uris import shown
-from zoofleet.errors import (
-    DeadlineExceededError,
-    ResourceExhaustedError,
-    UnavailableError,
-    ZoofleetError,
-)
+from zoofleet.errors import DeadlineExceededError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem

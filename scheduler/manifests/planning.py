@@ -14,11 +14,7 @@ from zoofleet._storage.calls import in_thread
 from zoofleet.errors import AbortedError, ResourceExhaustedError, UnavailableError
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.manifests.estimate import WAIT_SECONDS
-from zoofleet.scheduler.manifests.feed import (
-    PAGE_ITEMS,
-    Feed,
-    Reading,
-)
+from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, Reading
 from zoofleet.scheduler.manifests.range_sources import ListReader, ShardReader, list_ranges, shard_ranges
 from zoofleet.scheduler.manifests.reader import digest
 from zoofleet.scheduler.queue.range_state import range_items

@@ -20,12 +20,7 @@ from zoofleet._inputs.source import ManifestItem, ShardListError, read_manifest
 from zoofleet._media.braces import expand
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._storage.storage import Storage
-from zoofleet.errors import (
-    DataLossError,
-    ResourceExhaustedError,
-    UnavailableError,
-    ZoofleetError,
-)
+from zoofleet.errors import DataLossError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
 from zoofleet.scheduler.manifests.paging import PagedReader

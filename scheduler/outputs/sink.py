@@ -31,6 +31,7 @@ from zoofleet.scheduler.outputs.names import inventory_name
 from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, Progress
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.staging import Staging, staged_entry
+from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.scheduler.reading.turns import budget_of
 from zoofleet.v1 import vision_pb2
 
@@ -62,12 +63,15 @@ class Sink(ABC):
     fails_job: ClassVar[bool] = False
     """Whether a permanent error also fails the job."""
 
-    def __init__(self, job: JobRecord, storage: Storage, progress: Progress, config: SchedulerConfig) -> None:
+    def __init__(
+        self, job: JobRecord, storage: Storage, progress: Progress, config: SchedulerConfig, counts: Counts
+    ) -> None:
         self._job = job
         self._folder = Folder(storage, job.spec.output.uri)
         self._staging = Staging(storage, job)
         self._progress = progress
         self._config = config
+        self._counts = counts
 
     @abstractmethod
     async def completed(self) -> Ending | None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from zoofleet._media.discovery import FileKind
 from zoofleet._outputs.base import Layout
@@ -16,21 +16,14 @@ from zoofleet._outputs.delta.log import DataFile, require_deltalake
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
-from zoofleet.errors import (
-    DataLossError,
-    NotFoundError,
-    UnavailableError,
-    ZoofleetError,
-)
-from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.errors import DataLossError, NotFoundError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.manifests.inventory import named_items
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import Inventory, inventory_name
 from zoofleet.scheduler.outputs.sink import PARALLEL_MOVES, PERMANENT, PartEntry, Sink, SinkError
-from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, Progress
-from zoofleet.scheduler.queue.records import JobRecord
-from zoofleet.scheduler.queue.stats import Counts
+from zoofleet.scheduler.queue.output_state import Ending, OutputRecord
 from zoofleet.scheduler.reading.turns import read_within_budget
-from zoofleet.v1 import jobs_pb2, vision_pb2
+from zoofleet.v1 import jobs_pb2
 
 if TYPE_CHECKING:
     from zoofleet.scheduler.outputs.delta.job_table import JobTable
@@ -38,37 +31,10 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-class NamedItems(Protocol):
-    """Reads a job's manifest again, as `manifests.inventory.named_items` does."""
-
-    def __call__(
-        self,
-        job: JobRecord,
-        config: SchedulerConfig,
-        *,
-        skips_errors: bool = False,
-        on_file: Callable[[str, str], None] | None = None,
-    ) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
-        """Yield the id and source of every item."""
-
-
 class TableSink(Sink):
     """A table that a job updates or amends."""
 
     fails_job = True  # its results would have nowhere to go
-
-    def __init__(
-        self,
-        job: JobRecord,
-        storage: Storage,
-        progress: Progress,
-        config: SchedulerConfig,
-        counts: Counts,
-        named_items: NamedItems | None,
-    ) -> None:
-        super().__init__(job, storage, progress, config)
-        self._counts = counts
-        self._named_items = named_items
 
     async def completed(self) -> Ending | None:
         """Return how the output ended, if the table has the job's last transaction."""
@@ -115,14 +81,14 @@ class TableSink(Sink):
         """Write the pass-through values of the items that a job skipped although they had new ones."""
         job = self._job
         is_needed = job.skipped_counts.get(FileKind.DONE_NEW_COLUMNS)
-        if not is_needed or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
+        if not is_needed or job.state != jobs_pb2.Job.STATE_SUCCEEDED:
             return
         from zoofleet.scheduler.outputs.delta.columns import Refill
 
         table, layout, numbers = self._table(), Layout.of_job(job.spec), count()
         values = Refill(layout)
         try:
-            async with aclosing(self._named_items(job, self._config, skips_errors=True)) as items:
+            async with aclosing(named_items(job, self._config, skips_errors=True)) as items:
                 async for item_id, source in items:
                     if not values.add(item_id, source):
                         await self._in_thread(partial(table.refill, next(numbers), values))
@@ -136,7 +102,7 @@ class TableSink(Sink):
     async def _inventory(self) -> tuple[Inventory | None, str]:
         """Return all items that a job names if it is to prune; otherwise None, and why that is unexpected."""
         job = self._job
-        if not job.spec.output.prune or job.state != jobs_pb2.Job.STATE_SUCCEEDED or self._named_items is None:
+        if not job.spec.output.prune or job.state != jobs_pb2.Job.STATE_SUCCEEDED:
             return None, ""
         if job.errors and job.errors == job.committed and not done_count(job.skipped_counts):
             return None, "every item has failed, so the input may be wrong"
@@ -145,7 +111,7 @@ class TableSink(Sink):
                 read = partial(self._folder.read, inventory_name(job.job_id))
                 return Inventory(await read_within_budget(self._config, job.spec.tenant, read)), ""
             inventory = Inventory()
-            async with aclosing(self._named_items(job, self._config, on_file=inventory.add_file)) as items:
+            async with aclosing(named_items(job, self._config, on_file=inventory.add_file)) as items:
                 async for item_id, source in items:
                     inventory.add(item_id, source)
         except UnavailableError as error:

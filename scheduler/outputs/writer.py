@@ -12,16 +12,13 @@ from typing import Final
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
-from zoofleet.errors import (
-    JobNotFoundError,
-    ZoofleetError,
-)
+from zoofleet.errors import JobNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.checks import DELTA
 from zoofleet.scheduler.outputs.folder_sink import AmendmentSink, FolderSink
 from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
-from zoofleet.scheduler.outputs.table_sink import NamedItems, TableSink
+from zoofleet.scheduler.outputs.table_sink import TableSink
 from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
@@ -50,14 +47,10 @@ class OutputWriter:
         queue: the queue that results are read from.
         store: the connection to Redis.
         config: the scheduler's limits and times.
-        named_items: reads a job's manifest, for `Output.prune` and for new pass-through values.
     """
 
-    def __init__(
-        self, queue: Queue, store: Store, config: SchedulerConfig, named_items: NamedItems | None = None
-    ) -> None:
+    def __init__(self, queue: Queue, store: Store, config: SchedulerConfig) -> None:
         self._config = config
-        self._named_items = named_items
         self._queue = queue
         self._storage = Storage(config.output_prefixes)
         self._videos = FollowedJobs(queue)
@@ -164,9 +157,9 @@ class OutputWriter:
         _log.warning("%s %s: %s", job_name(claim.job_id), what, error)
 
     def _sink(self, job: JobRecord) -> Sink:
-        arguments = (job, self._storage.of(job.spec.tenant), self._progress, self._config)
+        arguments = (job, self._storage.of(job.spec.tenant), self._progress, self._config, self._queue.counts)
         if job.spec.output.format == DELTA:
-            return TableSink(*arguments, self._queue.counts, self._named_items)
+            return TableSink(*arguments)
         return AmendmentSink(*arguments) if job.spec.output.amends else FolderSink(*arguments)
 
     @asynccontextmanager

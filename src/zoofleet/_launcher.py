@@ -27,7 +27,7 @@ _INHERITED: Final = (
 
 TORCH_VARIABLES: Final = (
     *("CUDA_", "CUDNN_", "CUBLAS_", "NVIDIA_", "PYTORCH_", "TORCH_", "ATEN_", "OMP_", "MKL_", "ONEDNN_", "DNNL_"),
-    *("CXX", "ZOOFLEET_OPS_LIBRARY"),
+    "ZOOFLEET_OPS_LIBRARY",
 )
 """The variables of a child that must compute as its worker does."""
 

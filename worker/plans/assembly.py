@@ -25,7 +25,7 @@ from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import Shape, arranged
 from zoofleet.worker.runtime.device import overflow
 
-__all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "shell", "submodule", "with_regions"]
+__all__ = ["Folds", "Part", "assemble", "load_part", "memory_bytes", "shell", "with_regions"]
 
 _NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, FrozenBatchNorm2d)
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
@@ -106,19 +106,14 @@ class Folds(TorchFunctionMode):
             self._pairs[self._makers[given[0]], name] += 1
 
 
-def submodule(module: nn.Module, path: str) -> nn.Module:
-    """Return the submodule at a path; the module itself for an empty one."""
-    return module.get_submodule(path) if path else module
-
-
 def part_of(module: nn.Module, part: Part, rung: Rung) -> nn.Module:
     """Return a copy of a region with its batch norms folded, in the rung's type. What does not change is shared."""
-    region = shell(submodule(module, part.path))
+    region = shell(module.get_submodule(part.path))
     for conv, norm in part.folds:
         both: Any = region.get_submodule(conv), region.get_submodule(norm)
         fused: nn.Module = fuse_conv_bn_eval(*both)
-        _replace(region, conv, fused.requires_grad_(False))
-        _replace(region, norm, nn.Identity())
+        region.set_submodule(conv, fused.requires_grad_(False))
+        region.set_submodule(norm, nn.Identity())
     return region if rung.dtype == "float32" and not rung.channels_last else _converted(region, rung)
 
 
@@ -144,14 +139,14 @@ def with_regions(module: nn.Module, forms: Mapping[str, nn.Module]) -> nn.Module
         return forms[""]
     whole = shell(module)
     for path, form in forms.items():
-        _replace(whole, path, form)
+        whole.set_submodule(path, form)
     return whole
 
 
 def load_part(module: nn.Module, rung: Rung, part: Part, folder: Path, threads: int) -> nn.Module:
     """Return what runs in the place of one region; the arguments are those of `assemble`."""
     run = ENGINES[part.engine].load(partial(part_of, module, part, rung), folder / (part.package or ""), threads)
-    return _Form(run if part.package is None else _Bounded(run, part.shapes, submodule(module, part.path)), rung)
+    return _Form(run if part.package is None else _Bounded(run, part.shapes, module.get_submodule(part.path)), rung)
 
 
 def memory_bytes(form: nn.Module, module: nn.Module, packages: Iterable[Path]) -> int:
@@ -245,8 +240,3 @@ def _converted(module: nn.Module, rung: Rung) -> nn.Module:
         for name, buffer in child.named_buffers(recurse=False):
             setattr(child, name, _for_rung(buffer, rung))
     return module
-
-
-def _replace(module: nn.Module, path: str, child: nn.Module) -> None:
-    parent, _, name = path.rpartition(".")
-    setattr(module.get_submodule(parent) if parent else module, name, child)

@@ -19,7 +19,7 @@ from zoofleet._catalog.custom import Ranges
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
 from zoofleet.worker.plans import regions
-from zoofleet.worker.plans.assembly import Folds, Part, part_of, submodule
+from zoofleet.worker.plans.assembly import Folds, Part, part_of
 from zoofleet.worker.plans.candidates import Rung
 from zoofleet.worker.plans.engines import onnx_int8
 from zoofleet.worker.plans.engines.onnx_runtime import export, import_onnxruntime
@@ -68,7 +68,7 @@ class Exported:
             self._regions = regions.regions(kind_of(runner.name), runner.module, lambda: runner.outputs(example, EXACT))
         for region in self._regions:
             module = part_of(runner.module, Part(region.path, folds.within(region.path)), RUNG)
-            export(region, module, torch.float32, self._package(region, "float32"))
+            export(region, module, self._package(region, "float32"))
 
     def calibrate(self, items: Iterable[Prepared]) -> dict[str, Ranges]:
         """Run the model on items, and return the activation ranges of each region."""
@@ -80,7 +80,7 @@ class Exported:
 
         with ExitStack() as hooks, torch.inference_mode():
             for path in calibrators:
-                hook = submodule(self._runner.module, path).register_forward_pre_hook(partial(observe, path))
+                hook = self._runner.module.get_submodule(path).register_forward_pre_hook(partial(observe, path))
                 hooks.enter_context(hook)
             for item in items:
                 self._runner.outputs([item], EXACT)

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from zoofleet._wire.kinds import TaskKind
-from zoofleet.worker.plans.assembly import Folds, Part, load_part, memory_bytes, shell, submodule, with_regions
+from zoofleet.worker.plans.assembly import Folds, Part, load_part, memory_bytes, shell, with_regions
 from zoofleet.worker.plans.candidates import FLOAT32
 from zoofleet.worker.plans.deviation import rounding
 from zoofleet.worker.plans.regions import is_resized, region_paths
@@ -92,7 +92,7 @@ def validated(kind: TaskKind, module: nn.Module, form: nn.Module, validation: Va
     """Return a form of a model, as `assemble` makes it, whose regions run only once they are validated."""
 
     def build(path: str, arguments: _Arguments) -> tuple[nn.Module, Any]:
-        return submodule(form, path), submodule(module, path)(*arguments)
+        return form.get_submodule(path), module.get_submodule(path)(*arguments)
 
     return _guarded(kind, module, build, validation)
 
@@ -115,7 +115,7 @@ def built_on_first_batch(
     """
 
     def build(path: str, arguments: _Arguments) -> tuple[nn.Module, Any]:
-        region = shell(submodule(module, path))  # other threads must not meet the hooks
+        region = shell(module.get_submodule(path))  # other threads must not meet the hooks
         with Folds(region) as folds:
             expected = region(*arguments)
         form = load_part(module, FLOAT32, Part(path, folds.within(""), engine=engines[path]), Path(), 1)
@@ -131,7 +131,7 @@ def _guarded(
 ) -> nn.Module:
     paths, crops = region_paths(kind, module), is_resized(kind, module)
     guards = {
-        path: _Guard(path, submodule(module, path), partial(build, path), validation, crops, path == paths[0])
+        path: _Guard(path, module.get_submodule(path), partial(build, path), validation, crops, path == paths[0])
         for path in paths
     }
     return with_regions(module, guards)

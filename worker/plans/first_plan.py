@@ -9,7 +9,6 @@ from typing import Any, Final
 from torch import nn
 
 from zoofleet._wire.kinds import kind_of
-from zoofleet.worker.plans.assembly import submodule
 from zoofleet.worker.plans.engines.registry import ENGINES
 from zoofleet.worker.plans.regions import region_paths
 from zoofleet.worker.runtime.runners.runner import Runner
@@ -55,7 +54,7 @@ def prospect_of(runner: Runner[Any], learned: Mapping[str, str]) -> Prospect:
         if path in learned and not ENGINES[learned[path]].has_package:
             engines[path] = learned[path]
         else:
-            engines[path] = "winograd" if ENGINES["winograd"].applies(submodule(runner.module, path)) else "eager"
+            engines[path] = "winograd" if ENGINES["winograd"].applies(runner.module.get_submodule(path)) else "eager"
     if learned:
         return Prospect(engines, 0.0 if engines == learned else _LIKELY_GAIN)
     if "winograd" not in engines.values():

@@ -4,12 +4,11 @@ A classifier, also of clips, and a segmenter is one region. Of a detector the re
 RAFT its encoders, its update and what upsamples the flow: all that has weights. What lies between them makes as many
 boxes as there are, or is an operator of our own, and stays as it is.
 
-Letters in shapes: N items of a batch, C channels, H and W pixels or cells, L tokens.
+Letters in shapes: N items of a batch, C channels, H and W pixels or cells.
 """
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +17,6 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
-from torch.nn import functional
 from torch.utils import _pytree as pytree
 
 from zoofleet._wire.kinds import TaskKind
@@ -100,12 +98,11 @@ class Region:
             for leaf, axes in zip(pytree.tree_leaves(self.arguments), self.dynamic, strict=True)
         )
 
-    def export(self, module: nn.Module, dtype: torch.dtype) -> ExportedProgram:
+    def export(self, module: nn.Module) -> ExportedProgram:
         """Export what stands for the submodule, for `arranged` arguments of any length in the dynamic dimensions.
 
         Args:
-            module: the submodule, or a copy of it whose norms are folded and whose tensors are converted.
-            dtype: of the arguments.
+            module: the submodule, or a copy of it whose norms are folded.
 
         Raises:
             RuntimeError: torch.export's own errors among its subclasses: the module cannot be exported so.
@@ -113,11 +110,11 @@ class Region:
         leaves, tree = pytree.tree_flatten(self.arguments)
         # Export takes a length of 1, unlike one of 2, for one that never changes.
         examples = [leaf if leaf.shape[0] > 1 else torch.cat([leaf, leaf]) for leaf in leaves]
-        arguments = arranged(pytree.tree_unflatten([example.to(dtype) for example in examples], tree))
+        arguments = arranged(pytree.tree_unflatten(examples, tree))
         shapes = [{axis: Dim.DYNAMIC(min=low, max=high) for axis, (low, high) in axes.items()} for axes in self.dynamic]
         with torch.no_grad():
             return torch.export.export(
-                _exportable(module), arguments, dynamic_shapes=pytree.tree_unflatten(shapes, tree), strict=False
+                module, arguments, dynamic_shapes=pytree.tree_unflatten(shapes, tree), strict=False
             )
 
 
@@ -211,38 +208,3 @@ def _pooled(features: Tensor, size: tuple[int, int]) -> Tensor:
         torch.linspace(0, features.shape[2] - height, 2).long(), torch.linspace(0, features.shape[3] - width, 2).long()
     )  # (4, 2)
     return torch.stack([features[0, :, y : y + height, x : x + width] for y, x in corners.tolist()])
-
-
-def _exportable(module: nn.Module) -> nn.Module:
-    """Return a module that exports well, with the same tensors."""
-    if not any(isinstance(child, nn.MultiheadAttention) for child in module.modules()):
-        return module
-    made = copy.deepcopy(module, {id(tensor): tensor for tensor in (*module.parameters(), *module.buffers())})
-    for path, child in list(made.named_modules()):
-        if isinstance(child, nn.MultiheadAttention):
-            parent, _, name = path.rpartition(".")
-            setattr(made.get_submodule(parent), name, _SelfAttention(child))
-    return made
-
-
-class _SelfAttention(nn.Module):
-    """The self-attention of `nn.MultiheadAttention`, with its projections over all tokens of the batch as one matrix.
-
-    That one transposes its input, so an engine may run its projection as one matrix product per token.
-    """
-
-    def __init__(self, attention: nn.MultiheadAttention) -> None:
-        super().__init__()
-        self.in_proj_weight, self.in_proj_bias = attention.in_proj_weight, attention.in_proj_bias
-        self.out_proj = attention.out_proj
-        self.num_heads = attention.num_heads
-
-    def forward(self, x: Tensor, _key: Tensor, _value: Tensor, *, need_weights: bool) -> tuple[Tensor, None]:
-        """Return what x (N, L, C), given three times, attends to, (N, L, C), and no weights."""
-        count, length, channels = x.shape
-        projected = functional.linear(x.reshape(-1, channels), self.in_proj_weight, self.in_proj_bias)  # (N * L, 3 * C)
-        parts = projected.reshape(count, length, 3, self.num_heads, -1).permute(2, 0, 3, 1, 4)  # (3, N, heads, L, c)
-        query, key, value = parts.unbind()
-        mixed = functional.scaled_dot_product_attention(query, key, value)  # (N, heads, L, c)
-        out: Tensor = self.out_proj(mixed.transpose(1, 2).reshape(-1, channels))
-        return out.reshape(count, length, channels), None

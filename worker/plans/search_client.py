@@ -127,9 +127,7 @@ class SearchProcesses:
     @contextlib.contextmanager
     def _child_of(self, request: Request, folder: Path, log: Any) -> Iterator[subprocess.Popen[bytes]]:
         """Start the process that builds. It ends with this one, since it holds the other end of a pipe."""
-        environment = _launcher.environment(
-            *_launcher.TORCH_VARIABLES, TORCHINDUCTOR_CACHE_DIR=str(folder / "inductor"), TMPDIR=str(folder)
-        )
+        environment = _launcher.environment(*_launcher.TORCH_VARIABLES, TMPDIR=str(folder))
         reader, writer = os.pipe()
         try:
             with self._lock:

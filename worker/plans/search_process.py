@@ -29,9 +29,9 @@ from zoofleet._serving.server.allocator import reuse_large_blocks
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.worker.config import WorkerConfig
-from zoofleet.worker.plans.assembly import Folds, Part, assemble, load_part, part_of, submodule
+from zoofleet.worker.plans.assembly import Folds, Part, assemble, load_part, part_of
 from zoofleet.worker.plans.calibrated import Exported
-from zoofleet.worker.plans.candidates import DTYPES, Rung, ladder
+from zoofleet.worker.plans.candidates import Rung, ladder
 from zoofleet.worker.plans.deviation import Reference
 from zoofleet.worker.plans.engines.base import Source
 from zoofleet.worker.plans.engines.graphs import GRAPH_SIZES, Graphed
@@ -215,7 +215,7 @@ class _Builder:
         runs: dict[Part, Callable[[], object]] = {}
         learned = request.engines.get(region.path)
         for name in rung.engines:
-            if not ENGINES[name].applies(submodule(module, region.path)):
+            if not ENGINES[name].applies(module.get_submodule(region.path)):
                 continue
             if ENGINES[name].has_package and learned not in (None, name):  # an export that has lost before
                 continue
@@ -247,13 +247,7 @@ class _Builder:
         built = dataclasses.replace(part, package=package, shapes=region.shapes)
         if package in self._packages:
             return built
-        source = Source(
-            self._runner.name,
-            region,
-            part_of(self._runner.module, part, rung),
-            DTYPES[rung.dtype],
-            self._calibration,
-        )
+        source = Source(self._runner.name, region, part_of(self._runner.module, part, rung), self._calibration)
         ENGINES[engine].build(source, Path(request.folder, package))
         self._packages.add(package)
         return built

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple
 from typing import Any
 
@@ -41,13 +41,11 @@ from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import HashSet, Inventory
 from zoofleet.scheduler.outputs.parts import read_records
+from zoofleet.scheduler.outputs.sink import PartEntry
 from zoofleet.scheduler.queue.output_state import Ending
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.stats import Counts
 from zoofleet.v1 import jobs_pb2
-
-Part = Mapping[str, Any]
-"""What Redis keeps of a part: its data file, whether it ended a commit, and what that kept and made obsolete."""
 
 
 class JobTable:
@@ -76,7 +74,9 @@ class JobTable:
         self.table.check()
         return None
 
-    def write_part(self, earlier: Sequence[Part], first: int, part: Slice, frames: FramesInOrder | None) -> Part:
+    def write_part(
+        self, earlier: Sequence[PartEntry], first: int, part: Slice, frames: FramesInOrder | None
+    ) -> PartEntry:
         """Write a part's data file, and commit the waiting files if they are enough.
 
         Args:
@@ -98,7 +98,7 @@ class JobTable:
             return {"file": astuple(file), "committed": True}
         return self.add_file(earlier, file, waits=bool(frames) or part.last)
 
-    def add_file(self, earlier: Sequence[Part], file: DataFile, *, waits: bool = False) -> Part:
+    def add_file(self, earlier: Sequence[PartEntry], file: DataFile, *, waits: bool = False) -> PartEntry:
         """Take a data file with the job's columns as the next part, and commit unless it `waits` for `finish`."""
         waiting = [*_uncommitted(earlier), file]
         # A commit reads all keys, so commits get rarer as the job grows. Videos are replaced whole, at the end.
@@ -113,7 +113,7 @@ class JobTable:
         name = f"zoofleet/{job_name(self._job.job_id)}/columns-{number}"
         self._commit(name, lambda now, change: values.plan(self.table, now, change, self._newer(now)))
 
-    def finish(self, parts: Sequence[Part], inventory: Inventory | None, inputs: Storage) -> Ending:
+    def finish(self, parts: Sequence[PartEntry], inventory: Inventory | None, inputs: Storage) -> Ending:
         """Commit what is left of a job that has finished."""
         if self._job.spec.output.amends or not (parts or self._succeeded):
             return Ending()
@@ -363,6 +363,6 @@ def _failed(rows: Any) -> Mask:
     return mask_of(rows["error"].is_valid())
 
 
-def _uncommitted(parts: Sequence[Part]) -> list[DataFile]:
+def _uncommitted(parts: Sequence[PartEntry]) -> list[DataFile]:
     start = max((place + 1 for place, part in enumerate(parts) if part["committed"]), default=0)
     return [DataFile(*part["file"]) for part in parts[start:]]

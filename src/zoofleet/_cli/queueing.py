@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from zoofleet import Client, Job, Videos
+from zoofleet import Client, Job, Manifest, Videos
 from zoofleet._cli.console import Bar, progress, stderr, warn
 from zoofleet._cli.inputs import Upload, is_larger, new_manifest_path, write_manifest
 from zoofleet._cli.options import to_uri
@@ -52,29 +51,12 @@ class Run:
     manifest: Path | None = None
 
 
-class _Route(Enum):
-    """How the inputs of a job reach the cluster."""
-
-    MANIFEST = auto()
-    IN_PLACE = auto()
-    UPLOAD = auto()
-    VIDEO_SEGMENTS = auto()
-
-
 def queue_jobs(client: Client, submission: Submission) -> list[Run]:
     """Queue all jobs of a submission, or none."""
     runs: list[Run] = []
     try:
-        for route in _choose_routes(client, submission):
-            match route:
-                case _Route.MANIFEST:
-                    runs.append(_queue_manifest(client, submission))
-                case _Route.IN_PLACE:
-                    runs.append(_queue_in_place(client, submission) or _upload(client, submission))
-                case _Route.UPLOAD:
-                    runs.append(_upload(client, submission))
-                case _Route.VIDEO_SEGMENTS:
-                    runs.append(_upload_videos(client, submission))
+        for run in _queue_by_route(client, submission):
+            runs.append(run)  # noqa: PERF402 - a later one may fail
     except BaseException:
         for run in runs:
             with suppress(ZoofleetError):
@@ -83,18 +65,17 @@ def queue_jobs(client: Client, submission: Submission) -> list[Run]:
     return [replace(runs[0], unsent=[*submission.files.failures, *runs[0].unsent]), *runs[1:]]
 
 
-def _choose_routes(client: Client, submission: Submission) -> list[_Route]:
-    """Return the route of each job. Local items and videos run as separate jobs."""
+def _queue_by_route(client: Client, submission: Submission) -> Iterator[Run]:
+    """Choose the route of each job, and queue it. Local items and videos run as separate jobs."""
     if submission.manifest is not None:
-        return [_Route.MANIFEST]
-    routes = []
+        yield _queue_manifest(client, submission, submission.manifest)
     if submission.files.items:
         limit = _DETACHED_UPLOAD_BYTES if submission.detach else _UPLOAD_BYTES
         in_place = not WINDOWS and is_larger(submission.files.items, limit) and _reads_local_files(client)
-        routes.append(_Route.IN_PLACE if in_place else _Route.UPLOAD)
+        run = _queue_in_place(client, submission) if in_place else None
+        yield run or _upload(client, submission)
     if submission.files.videos:
-        routes.append(_Route.VIDEO_SEGMENTS)
-    return routes
+        yield _upload_videos(client, submission)
 
 
 def _reads_local_files(client: Client) -> bool:
@@ -104,15 +85,13 @@ def _reads_local_files(client: Client) -> bool:
         return False
 
 
-def _queue_manifest(client: Client, submission: Submission) -> Run:
-    manifest = submission.manifest
-    assert manifest is not None  # noqa: S101 - the route implies it
+def _queue_manifest(client: Client, submission: Submission, manifest: Manifest) -> Run:
     if manifest.uri.startswith("file:") or submission.merges:
         # Not earlier: until the folder exists, `to_uri` takes a name such as `out[1]` for a pattern.
         manifest = replace(manifest, result_folders=(to_uri(f"{submission.destination.folder}/"),))
     tasks = submission.video_tasks if submission.files.manifest_has_videos else submission.tasks
     with queueing_notice():
-        return Run(submission.options.create_job(client, manifest, tasks))
+        return Run(client.create_job(manifest, tasks, **submission.options))
 
 
 def _queue_in_place(client: Client, submission: Submission) -> Run | None:
@@ -124,7 +103,7 @@ def _queue_in_place(client: Client, submission: Submission) -> Run | None:
     try:
         listed = PendingManifest(manifest.as_uri(), write=partial(write_manifest, manifest, submission.files.items))
         with queueing_notice():
-            job = submission.options.create_job(client, listed, submission.tasks)
+            job = client.create_job(listed, submission.tasks, **submission.options)
     except ZoofleetError as error:
         manifest.unlink(missing_ok=True)
         if isinstance(error, NotFoundError | PermissionDeniedError):  # another machine, behind a tunnel
@@ -141,7 +120,7 @@ def _upload(client: Client, submission: Submission) -> Run:
         bar = Bar(bars, "Sending", len(submission.files.items), "items")
         upload = Upload(submission.files.items, lambda count, errors: bar.show(count, errors=errors))
         try:
-            return Run(submission.options.create_job(client, upload, submission.tasks), upload.failures)
+            return Run(client.create_job(upload, submission.tasks, **submission.options), upload.failures)
         except ResourceExhaustedError:
             stderr().print("If the cluster can read the files, pass their folder or bucket with --manifest instead.")
             raise
@@ -153,13 +132,12 @@ def _upload(client: Client, submission: Submission) -> Run:
 def _upload_videos(client: Client, submission: Submission) -> Run:
     paths, options = submission.files.videos, submission.options
     # A folder of parts holds one job's output; dataset readers ignore names with `_`.
-    if submission.files.items and options.output is not None and not submission.destination.is_table:
-        output = replace(options.output, uri=f"{options.output.uri.rstrip('/')}/_videos")
-        options = replace(options, output=output)
+    if submission.files.items and (output := options["output"]) is not None and not submission.destination.is_table:
+        options = options | {"output": replace(output, uri=f"{output.uri.rstrip('/')}/_videos")}
     videos = Videos(paths)
     with progress() as bars:
         bar = Bar(bars, "Sending", len(paths), "videos")
-        job = options.create_job(client, videos, submission.video_tasks)
+        job = client.create_job(videos, submission.video_tasks, **options)
         bar.show(len(paths))
     for warning in videos.warnings[:_MAX_WARNINGS]:
         warn(warning)

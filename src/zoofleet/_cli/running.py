@@ -33,7 +33,7 @@ def run_submission(client: Client, submission: Submission, *, is_temporary: bool
                 _detach(run) if submission.detach else _follow(client, run, writer, submission) for run in runs
             ]
     if not submission.detach and (all(succeeded) or destination.is_written_here):
-        destination.finish(client, submission.tasks, submission.options.tenant)
+        destination.finish(client, submission.tasks, submission.options["tenant"])
     return all(succeeded)
 
 

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from typing import TypedDict
 
-from zoofleet import Client, Item, Job, Manifest, Output, Task, Videos, VideoTask
+from zoofleet import Manifest, Output, Task, VideoTask
 from zoofleet._cli.inputs import Selection
 from zoofleet._cli.results.destination import Destination
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobOptions:
+class JobOptions(TypedDict):
     """The options of a submission's jobs, as in `Client.create_job`."""
 
     tenant: str
@@ -23,22 +22,6 @@ class JobOptions:
     max_error_share: float | None
     max_item_retries: int | None
     skip_done: tuple[str | os.PathLike[str], ...]
-
-    def create_job(
-        self, client: Client, items: Iterable[Item] | Manifest | Videos, tasks: Iterable[Task | VideoTask]
-    ) -> Job:
-        """Queue a job with these options."""
-        return client.create_job(
-            items,
-            tasks,
-            tenant=self.tenant,
-            priority=self.priority,
-            output=self.output,
-            deadline=self.deadline,
-            max_error_share=self.max_error_share,
-            max_item_retries=self.max_item_retries,
-            skip_done=self.skip_done,
-        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

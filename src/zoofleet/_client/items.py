@@ -36,9 +36,6 @@ _Path = TypeVar("_Path", str, Path)
 _MAX_MEDIA_BYTES: Final = 1 << 30
 """A protobuf message holds 2 GiB at most; servers accept far less."""
 
-_AT_HAND: Final = 8
-"""Most items of a list that are looked at before one is read, to see whether it takes a thread to read them."""
-
 
 @dataclass(frozen=True, slots=True)
 class Uri:
@@ -224,7 +221,6 @@ class ItemReader:
         self._position = 0
         self._is_closed = False
         self._is_exhausted = False
-        self._is_at_hand = isinstance(sources, list) and len(sources) <= _AT_HAND and all(map(_is_at_hand, sources))
         self._filling: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._is_waking = False
@@ -268,8 +264,6 @@ class ItemReader:
     async def _fill(self, most: int) -> None:
         if isinstance(self._source, AsyncIterator):
             await self._read_async(self._source, most)
-        elif self._is_at_hand:
-            self._read(self._source, most)
         else:
             await asyncio.to_thread(self._read, self._source, most)
 

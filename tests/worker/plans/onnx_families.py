@@ -52,7 +52,7 @@ def check(builder: str, folder: Path) -> dict[str, float]:
     errors = {}
     for index, region in enumerate(found):
         part = Part(region.path, folds.within(region.path), str(index), "onnx", region.shapes)
-        source = Source(name, region, part_of(runner.module, part, FLOAT32), torch.float32, list)
+        source = Source(name, region, part_of(runner.module, part, FLOAT32), list)
         ENGINES["onnx"].build(source, folder / str(index))
         errors[region.path or "model"] = reference.rounding(
             region.path, load_part(runner.module, FLOAT32, part, folder, 1)

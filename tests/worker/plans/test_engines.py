@@ -30,7 +30,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:`isinstance:FutureWarning")
 
 
 def onnx_form(model, region, folder):
-    source = Source(ModelName.parse("resnet18@random"), region, model, torch.float32, list)
+    source = Source(ModelName.parse("resnet18@random"), region, model, list)
     ENGINES["onnx"].build(source, folder / "package")
     return assemble(model, FLOAT32, [Part("", package="package", engine="onnx", shapes=region.shapes)], folder)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import onnx
 import pytest
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from zoofleet.models.vision_transformer import VisionTransformer
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.plans.assembly import Folds, Part, part_of
 from zoofleet.worker.plans.candidates import OPENVINO, Rung
+from zoofleet.worker.plans.engines.onnx_runtime import MODEL_FILE, export
 from zoofleet.worker.plans.regions import Region, arranged, region_paths, regions
 from zoofleet.worker.plans.search_process import _Builder
 from zoofleet.worker.plans.trial import Request
@@ -42,20 +44,23 @@ def test_regions_have_all_weights(name: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:`isinstance:FutureWarning")  # torch's decompositions, of torch's own trees
-def test_attention_multiplies_by_its_weights_as_they_are() -> None:
+@pytest.mark.slow
+def test_attention_multiplies_by_its_weights_as_they_are(tmp_path: Path) -> None:
     model = VisionTransformer(
         image_size=32, patch_size=8, num_layers=2, num_heads=4, hidden_dim=64, mlp_dim=128, num_classes=10
     ).eval()
     nn.init.normal_(model.get_parameter("heads.head.weight"))
     pictures = torch.randn(3, 3, 32, 32)
     (region,) = regions(TaskKind.CLASSIFY, model, lambda: model(pictures[:1]))
-    program = region.export(model, torch.float32)
+    program = region.export(model)
     torch.testing.assert_close(program.module()(*arranged((pictures,))), model(pictures), rtol=1e-4, atol=1e-5)
-    nodes = program.run_decompositions().graph.nodes
-    products = [node.args for node in nodes if node.target is torch.ops.aten.addmm.default]
+    export(region, model, tmp_path / "package")
+    graph = onnx.load(tmp_path / "package" / MODEL_FILE).graph
+    ranks = {value.name: len(value.type.tensor_type.shape.dim) for value in graph.value_info}
+    products = [node for node in graph.node if node.op_type in ("Gemm", "MatMul") and ranks[node.input[1]] == 2]
     assert len(products) == 2 * 4 + 1  # in each layer two projections and the MLP; and the head
     # Nothing but attention itself multiplies matrices for each item.
-    assert sum(node.target is torch.ops.aten.bmm.default for node in nodes) == 2 * 2
+    assert sum(node.op_type == "MatMul" and node not in products for node in graph.node) == 2 * 2
 
 
 class _Branches(nn.Module):
@@ -67,7 +72,7 @@ def test_a_region_takes_lists_and_any_length_of_what_varies() -> None:
     x = torch.rand(1, 4, 6, 8)
     axes = {0: (1, 64), 2: (1, 64), 3: (1, 64)}
     region = Region("", ([x, x[:, :, ::2, ::2]], x[:, 0]), (axes, axes, {0: (1, 64), 1: (1, 64), 2: (1, 64)}))
-    program = region.export(_Branches(), torch.float32)
+    program = region.export(_Branches())
     wide = torch.rand(3, 4, 10, 12)
     given = arranged(([wide, wide[:, :, ::2, ::2]], wide[:, 0]))
     torch.testing.assert_close(program.module()(*given), _Branches()(*given))

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, TypeAlias
 
-import torch
 from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
@@ -27,15 +26,13 @@ class Source:
     Attributes:
         model: the model that the region belongs to.
         region: the region, with example arguments.
-        module: its submodule, with batch norms folded and tensors converted to `dtype`.
-        dtype: the type of the region's arguments.
+        module: its submodule, with batch norms folded.
         calibration: returns batches of preprocessed images, each float32 (N, 3, H, W).
     """
 
     model: ModelName
     region: Region
     module: nn.Module
-    dtype: torch.dtype
     calibration: Callable[[], Sequence[Tensor]]
 
 

@@ -42,7 +42,7 @@ class OnnxEngine(Engine):
 
     def build(self, source: Source, package: Path) -> None:
         """Export the region to ONNX."""
-        export(source.region, source.module, source.dtype, package)
+        export(source.region, source.module, package)
 
     def load(self, module: Callable[[], nn.Module], package: Path, threads: int) -> Run:
         """Open a session."""
@@ -50,11 +50,11 @@ class OnnxEngine(Engine):
         return exported_run(package, lambda arguments: session.run(None, feed(session, arguments)))
 
 
-def export(region: Region, module: nn.Module, dtype: torch.dtype, package: Path) -> None:
+def export(region: Region, module: nn.Module, package: Path) -> None:
     """Write the package of a region, whose submodule is `module`."""
     import_onnxruntime()
     with _ExportRewrites():
-        program = region.export(module, dtype)
+        program = region.export(module)
     exported = torch.onnx.export(program, dynamo=True, verbose=False)
     assert exported is not None  # noqa: S101 - only the TorchScript exporter returns nothing
     package.mkdir()

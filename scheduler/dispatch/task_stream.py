@@ -7,7 +7,7 @@ import itertools
 import logging
 import time
 import uuid
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -169,7 +169,7 @@ class TaskStream:
     Args:
         channel: the channel to the worker.
         first: the lease of the first chunk, whose task all others have.
-        on_result: called with the chunk for each result that a chunk gets.
+        on_result: called with each chunk for which a message has results.
         on_end: called once when the stream has ended, unless it was cancelled.
     """
 
@@ -302,8 +302,7 @@ class TaskStream:
         try:
             async for response in self._call:
                 self._takes_batches |= response.HasField("batch")
-                for wire_id, result in joiner.take(response):
-                    self._settle(wire_id, result)
+                self._settle(joiner.take(response))
             end = StreamEnd(None)
         except grpc.aio.AioRpcError as raised:
             end = StreamEnd.of(self._ending.restore(raised)) if self._fault is None else StreamEnd(self._fault)
@@ -321,14 +320,20 @@ class TaskStream:
         self._writer.cancel()
         self._on_end(self, end)
 
-    def _settle(self, wire_id: str, result: vision_pb2.Result | ItemTooLargeError) -> None:
-        if isinstance(result, ItemTooLargeError):
-            result = error_result(wire_id, self.task.model, result)
-        expected = self._expected.pop(wire_id, None)
-        if expected is None:
-            return  # of a chunk that was given up
-        chunk, item = expected
-        chunk.settle(item, result)
-        if not chunk.waiting:
-            self.forget(chunk)
-        self._on_result(chunk)
+    def _settle(self, results: Sequence[tuple[str, vision_pb2.Result | ItemTooLargeError]]) -> None:
+        """Give a message's results to their chunks."""
+        by_chunk: dict[Chunk, list[tuple[LeasedItem, vision_pb2.Result]]] = defaultdict(list)
+        for wire_id, result in results:
+            if (expected := self._expected.pop(wire_id, None)) is None:
+                continue  # of a chunk that was given up
+            chunk, item = expected
+            if isinstance(result, ItemTooLargeError):
+                by_chunk[chunk].append((item, error_result(wire_id, self.task.model, result)))
+            else:
+                by_chunk[chunk].append((item, result))
+        for chunk, answered in by_chunk.items():
+            for item, result in answered:
+                chunk.settle(item, result)
+            if not chunk.waiting:
+                self.forget(chunk)
+            self._on_result(chunk)

@@ -433,7 +433,8 @@ class WorkerLink:
             self._spawn(self._backoff.report_success(chunk.model), chunk)
         if not chunk.waiting or chunk.ready_bytes >= _COMMIT_BYTES:
             self._spawn(self._commit(chunk), chunk)
-        self._wake.set()
+        if self not in self._idle and self.room:  # a wake-up costs more than the check
+            self._wake.set()
 
     def _on_end(self, stream: TaskStream, end: StreamEnd) -> None:
         for key, open_stream in list(self._streams.items()):

@@ -21,6 +21,9 @@ _THREAD_SECONDS_PER_GFLOP: Final = 0.03
 _LEAST_CHUNK: Final = 16
 """Items of a chunk while nothing is known of its model's cost, and for workers with small windows."""
 
+_UNMEASURED_ITEMS: Final = 256
+"""Items of unknown cost at which any worker is busy. With more, it could keep a slow job from other workers."""
+
 _CHUNKS: Final = 4
 """Chunks into which a window is divided, so that a worker has the next one while it answers the last."""
 
@@ -63,7 +66,7 @@ class Pace:
         """
         cheapest = min(self._item_seconds.values(), default=0.0)
         if not cheapest:
-            return window
+            return min(window, _UNMEASURED_ITEMS)
         return max(window, min(round(_CHUNKS * self._chunk_seconds / cheapest), _CHUNKS * self._chunk_items))
 
     def chunk(self, window: int) -> int:
@@ -85,7 +88,9 @@ class Pace:
         """
         seconds = sum(self._item_seconds.get(model, 0.0) * count for model, count in waiting.items())
         unknown = sum(count for model, count in waiting.items() if model not in self._item_seconds)
-        return unknown >= window or (seconds > self._chunk_seconds and sum(waiting.values()) >= 3)
+        if unknown >= min(window, _UNMEASURED_ITEMS):
+            return True
+        return seconds > self._chunk_seconds and sum(waiting.values()) >= 3
 
 
 def expected_item_seconds(

@@ -9,11 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from tests.support.client.outcomes import message
 
-from zoofleet._cli.results import output
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._media.image.images import decode_image
-from zoofleet._values.results import Result, Segmentation
+from zoofleet._outputs import folder_rows
+from zoofleet._values.results import Segmentation
 
 INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 
@@ -21,7 +22,7 @@ INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 def annotate(path, folder):
     """Write a result that draws nothing on the image, and return its record."""
     writer = ResultWriter(folder, lambda _: path)
-    writer.write(Result("item", "model@random", Segmentation(np.zeros((240, 320), np.uint8), ("background",))))
+    writer.write(message("item", "model@random", Segmentation(np.zeros((240, 320), np.uint8), ("background",))))
     writer.close()
     return json.loads((folder / "results.jsonl").read_text())
 
@@ -47,10 +48,10 @@ def test_a_large_photo_is_drawn_from_a_scaled_decode(tmp_path):
 
 def test_writing_does_not_wait_for_drawing_and_keeps_the_order(tmp_path, monkeypatch):
     proceed = threading.Event()
-    monkeypatch.setattr(output, "annotate", lambda _, image: proceed.wait(60) and image)
+    monkeypatch.setattr(folder_rows, "annotate", lambda _, image: proceed.wait(60) and image)
     writer = ResultWriter(tmp_path, lambda item_id: INPUTS / "scene.jpg" if item_id == "drawn" else None)
     for item_id in ("drawn", "plain"):
-        writer.write(Result(item_id, "model@random", Segmentation(np.zeros((2, 2), np.uint8), ("background",))))
+        writer.write(message(item_id, "model@random", Segmentation(np.zeros((2, 2), np.uint8), ("background",))))
     assert writer.picture_count == 0
     proceed.set()
     writer.close()

@@ -14,7 +14,7 @@ from google.protobuf import duration_pb2
 from PIL import Image
 from pycocotools import mask as coco
 from tests.support.client.cli import zoofleet
-from tests.support.client.outcomes import OUTCOMES, detections
+from tests.support.client.outcomes import OUTCOMES, detections, message
 from tests.support.client.server import Server
 from tests.support.odd_media import clip_with_latin1_tags, odd_images
 from typer.testing import CliRunner
@@ -94,9 +94,9 @@ def test_the_writer_writes_every_kind_of_result(tmp_path: Path) -> None:
     Image.new("RGB", (6, 4)).save(tmp_path / "in.png")
     writer = ResultWriter(tmp_path / "out", lambda _: tmp_path / "in.png")
     for outcome in OUTCOMES[:5]:
-        writer.write(Result("../../etc/passwd", "m@random", outcome))
-    writer.write(Result("../../etc/passwd", "m@random", InvalidMediaError("no image")))
-    writer.write(Result("flow", "raft@random", Flow(np.ones((2, 4, 6), dtype=np.float32))))
+        writer.write(message("../../etc/passwd", "m@random", outcome))
+    writer.write(message("../../etc/passwd", "m@random", InvalidMediaError("no image")))
+    writer.write(message("flow", "raft@random", Flow(np.ones((2, 4, 6), dtype=np.float32))))
     writer.close()
     records = [json.loads(line) for line in writer.file.path.read_text().splitlines()]
     assert len(records) == 7

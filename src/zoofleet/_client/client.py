@@ -18,6 +18,7 @@ from zoofleet._portable import WINDOWS
 from zoofleet._values.video import FrameResults, VideoInfo, VideoSummary
 from zoofleet._wire.credentials import Credentials
 from zoofleet.errors import FailedPreconditionError
+from zoofleet.v1 import vision_pb2
 
 __all__ = ["Client", "VideoAnalysis"]
 
@@ -282,6 +283,11 @@ class Client:
 
     list_workers = _blocking(AsyncClient.list_workers)
     drain_worker = _blocking(AsyncClient.drain_worker)
+
+
+def result_batches(client: Client, name: str, *, follow: bool) -> Iterator[list[vision_pb2.Result]]:
+    """Return the messages behind `Client.read_results` in batches, which saves two thread switches per result."""
+    return _iterate(client._client._read_batches(name, follow=follow))
 
 
 class VideoAnalysis:

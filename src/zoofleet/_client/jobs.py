@@ -574,7 +574,13 @@ class JobsCalls(Connection):
         return counts.history()
 
     async def _read(self, name: str, *, follow: bool) -> AsyncGenerator[vision_pb2.Result]:
-        """Yield the results of a job, and resume if the connection breaks."""
+        async with aclosing(self._read_batches(name, follow=follow)) as batches:
+            async for results in batches:
+                for result in results:
+                    yield result
+
+    async def _read_batches(self, name: str, *, follow: bool) -> AsyncGenerator[list[vision_pb2.Result]]:
+        """Yield the results of a job by message, and resume if the connection breaks."""
         backoff = Backoff(self._retry_timeout)
         cursor = ""
         while True:
@@ -584,8 +590,8 @@ class JobsCalls(Connection):
                 async for response in responses(self._jobs.ReadResults(request)):
                     backoff.progress()
                     cursor = response.cursor or cursor
-                    for result in taken(joiner, response):
-                        yield result
+                    if results := taken(joiner, response):
+                        yield results
                 return
             except UnavailableError as error:
                 await backoff.pause(error)

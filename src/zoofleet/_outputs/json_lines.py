@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, BinaryIO, Final
 
+import numpy as np
+import orjson
+
 from zoofleet._outputs.base import Format, Layout, Record
 from zoofleet._outputs.delta.log_copy import Opener
-from zoofleet._outputs.records import rfc3339
+from zoofleet._outputs.records import lossless, rfc3339
 from zoofleet._outputs.updates.identity import Entry, unversioned
 from zoofleet.errors import InvalidArgumentError
 
@@ -33,15 +37,43 @@ _LINE: Final = {
 _RAW_IN_JSON: Final = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Characters that `json` leaves unescaped although they control terminals, end lines, or are not valid UTF-8."""
 
-_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=rfc3339).encode
+
+def _plain(value: Any) -> Any:
+    return lossless(value).tolist() if isinstance(value, np.ndarray) else rfc3339(value)
+
+
+_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_plain).encode
 
 
 def json_line(record: object) -> str:
-    """Return a record as one line of JSON, with times in RFC 3339 and its line end. It is safe to print."""
+    """Return a record as one line of JSON, with times in RFC 3339 and its line end. It is safe to print.
+
+    Its bytes must not change: schedulers of two releases may write the same part, whose hash only one of them records.
+    """
     text = _encode(record)
     if not text.isascii() or "\x7f" in text:
-        text = _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+        text = _escaped(text)
     return text + "\n"
+
+
+def result_line(record: Record) -> bytes:
+    """Return an item's `array_record` as `json_line` does, but faster. `1e-05` may be spelled `0.00001`."""
+    try:
+        line = orjson.dumps(record, _formatted, orjson.OPT_APPEND_NEWLINE)
+    except orjson.JSONEncodeError:  # surrogates, integers beyond 64 bits, or deep nesting
+        return json_line(record).encode()
+    for value in record.values():
+        if type(value) is float and not math.isfinite(value):  # orjson writes null; nested numbers are always finite
+            return json_line(record).encode()
+    return line if line.isascii() and b"\x7f" not in line else _escaped(line.decode()).encode()
+
+
+def _formatted(array: Any) -> orjson.Fragment:
+    return orjson.Fragment(orjson.dumps(lossless(array), option=orjson.OPT_SERIALIZE_NUMPY))
+
+
+def _escaped(text: str) -> str:
+    return _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 class JsonLines(Format):
@@ -69,15 +101,20 @@ class JsonLines(Format):
                 return
 
     def decode(self, opener: Opener, name: str) -> Iterator[Record]:
-        """Yield the records. Frames that do not name their video, as those of `zoofleet video`, get the file's name."""
-        video = name.rpartition("/")[2].removesuffix(".jsonl")
+        """Yield the records."""
         with opener(name) as file:
-            yield from (each for line in read_lines(file) for each in _results(line, video))
+            yield from decode_lines(file, name)
 
 
-def read_lines(file: BinaryIO) -> Iterator[Record]:
+def decode_lines(file: BinaryIO, name: str, first_number: int = 1) -> Iterator[Record]:
+    """Yield a record per result. Frames that do not name their video, as in `zoofleet video`, get the file's name."""
+    video = name.rpartition("/")[2].removesuffix(".jsonl")
+    return (each for line in read_lines(file, first_number) for each in _results(line, video))
+
+
+def read_lines(file: BinaryIO, first_number: int = 1) -> Iterator[Record]:
     """Yield the lines of a file of results, or raise ValueError for one that is no result."""
-    for number, line in enumerate(file, 1):
+    for number, line in enumerate(file, first_number):
         try:
             record = json.loads(line)
         except ValueError:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import re
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import date, datetime
 from itertools import islice
 from typing import Any, Final
@@ -19,7 +20,8 @@ from pyarrow import parquet as pq
 from zoofleet._outputs.base import Layout, Record
 from zoofleet._outputs.delta.log import has_table, read_snapshot
 from zoofleet._outputs.delta.log_copy import Lister, Opener
-from zoofleet._outputs.json_lines import read_lines, with_times
+from zoofleet._outputs.json_blocks import read_blocks
+from zoofleet._outputs.json_lines import JsonLines, decode_lines, read_lines, with_times
 from zoofleet._outputs.parquet import Parquet, schema_of
 from zoofleet._outputs.records import TYPES_KEY, hints_in
 from zoofleet._outputs.registry import format_of
@@ -74,24 +76,47 @@ class OutputReader:
         """Return the results in one JSON Lines or Parquet file."""
         return self._joined(self._file(name))
 
+    def pieces(self, name: str) -> Iterator[pa.Table]:
+        """Yield the results in a JSON Lines file as tables of bounded size, whose schemas may differ."""
+        schema = schema_of(Layout())
+        with _damage(name), self._open(name) as file:
+            yield self._wanted(_empty(schema))
+            for block in read_blocks(file):
+                if (table := block.table(schema)) is None:
+                    yield from self._tables(decode_lines(io.BytesIO(block.data), name, block.first_number), schema)
+                    continue
+                for key in table.column_names[len(schema) :]:
+                    if table[key].null_count < table.num_rows:
+                        self._text_types[key].add("")
+                yield self._wanted(table)
+
+    def unified(self, tables: Iterable[pa.Table]) -> tuple[pa.Schema, Iterator[pa.Table]]:
+        """Return the common schema of tables that this reader has read, and the tables in that schema.
+
+        Those of earlier releases lack columns, and JSON leaves the types of some open. `tables` is iterated repeatedly.
+        """
+        schemas = [self._wanted(_empty(schema_of(Layout()))).schema]
+        for table in tables:
+            if table.schema not in schemas:
+                schemas.append(table.schema)
+        mixed = _mixed_columns(schemas)
+        empty = pa.concat_tables([_with_text(_empty(each), mixed) for each in schemas], promote_options="permissive")
+        kinds = {
+            name: kind
+            for name, (kind, *others) in self._text_types.items()
+            if kind in _PARSERS and not others and all(_can_parse(table, name, kind) for table in tables)
+        }
+
+        def convert(table: pa.Table) -> pa.Table:
+            table = pa.concat_tables([_empty(empty.schema), _with_text(table, mixed)], promote_options="permissive")
+            for name, kind in kinds.items():
+                table = table.set_column(table.column_names.index(name), name, _parsed(table, name, kind))
+            return table
+
+        return convert(empty).schema, map(convert, tables)
+
     def _joined(self, tables: Sequence[pa.Table]) -> pa.Table:
-        """Join tables. Those of earlier releases lack columns, and JSON leaves the types of some open."""
-        tables = [self._wanted(schema_of(Layout()).empty_table()), *tables]
-        types = defaultdict(list)
-        for field in (field for table in tables for field in table.schema):
-            types[field.name].append(pa.schema([field]))
-        for name, schemas in types.items():
-            try:
-                pa.unify_schemas(schemas, promote_options="permissive")
-            except pa.ArrowException:
-                tables = [_with_text(table, name) for table in tables]
-        table = pa.concat_tables(tables, promote_options="permissive")
-        for name, (kind, *others) in self._text_types.items():
-            if kind in _PARSERS and not others:
-                with suppress(ValueError, TypeError):  # a column that another tool has changed stays text
-                    values = [None if text is None else _PARSERS[kind](text) for text in table[name].to_pylist()]
-                    array = pa.array(values, Column(name, kind).arrow_type())
-                    table = table.set_column(table.column_names.index(name), name, array)
+        table = pa.concat_tables(self.unified(tables)[1])
         return table if self._columns is None else table.select(self._checked(table.column_names))
 
     def _checked(self, names: Sequence[str]) -> Sequence[str]:
@@ -140,6 +165,8 @@ class OutputReader:
             if _CAMERA_FILE.fullmatch(name):
                 with self._open(name) as file:
                     return self._tables(map(with_times, read_lines(file)), schema_of(Layout(of_camera=True)))
+            if isinstance(form, JsonLines):
+                return list(self.pieces(name))
             return self._tables(form.decode(self._open, name), schema_of(Layout()))
 
     def _tables(self, records: Iterator[Record], schema: pa.Schema) -> list[pa.Table]:
@@ -176,10 +203,43 @@ def _as_text(values: Iterable[Any]) -> pa.Array:
     return pa.array(texts, pa.string())
 
 
-def _with_text(table: pa.Table, name: str) -> pa.Table:
-    if name not in table.column_names:
-        return table
-    return table.set_column(table.column_names.index(name), name, _as_text(table[name].to_pylist()))
+def _empty(schema: pa.Schema) -> pa.Table:
+    return pa.Table.from_batches([], schema)  # `Schema.empty_table` imports pandas, which is slow
+
+
+def _mixed_columns(schemas: Iterable[pa.Schema]) -> list[str]:
+    """Return the columns whose types have no common type."""
+    types, mixed = defaultdict(list), []
+    for field in (field for schema in schemas for field in schema):
+        types[field.name].append(pa.schema([field]))
+    for name, found in types.items():
+        try:
+            pa.unify_schemas(found, promote_options="permissive")
+        except pa.ArrowException:
+            mixed.append(name)
+    return mixed
+
+
+def _with_text(table: pa.Table, names: Iterable[str]) -> pa.Table:
+    for name in names:
+        if name in table.column_names:
+            table = table.set_column(table.column_names.index(name), name, _as_text(table[name].to_pylist()))
+    return table
+
+
+def _parsed(table: pa.Table, name: str, kind: str) -> pa.Array:
+    values = [None if text is None else _PARSERS[kind](text) for text in table[name].to_pylist()]
+    return pa.array(values, Column(name, kind).arrow_type())
+
+
+def _can_parse(table: pa.Table, name: str, kind: str) -> bool:
+    """Return whether a column's texts stand for values of a type. Another tool may have changed them."""
+    try:
+        if name in table.column_names:
+            _parsed(_with_text(table, [name]), name, kind)
+    except (ValueError, TypeError):
+        return False
+    return True
 
 
 @contextmanager

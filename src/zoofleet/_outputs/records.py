@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from datetime import datetime
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
 import numpy as np
@@ -50,13 +50,28 @@ def record_of(result: Result, *, arrays: bool = False) -> dict[str, Any]:
     if not isinstance(outcome, ZoofleetError):
         fields = OUTCOME_KINDS[outcome.field].record(outcome)
         fields = fields if arrays else _plain(fields)
-        record |= {"task": fields.pop("task"), "duration": round(result.duration, 4)} | fields
-    if result.columns:
-        keys, values = column_keys(tuple(result.columns)), result.columns.values()
-        record |= zip(keys, values if arrays else map(json_value, values), strict=True)
-        if not arrays and any(hints := list(map(json_hint, values))):
-            record[TYPES_KEY] = {key: hint for key, hint in zip(keys, hints, strict=True) if hint}
+        record["task"], record["duration"] = fields["task"], round(result.duration, 4)
+        record |= fields
+    if result.columns and arrays:
+        record |= zip(column_keys(tuple(result.columns)), result.columns.values(), strict=True)
+    elif result.columns:
+        record |= _json_columns(result.columns)
     return record
+
+
+def array_record(result: Result) -> dict[str, Any]:
+    """Return the JSON record of a result, but leave its float32 arrays for `result_line` to format."""
+    record = record_of(result, arrays=True)
+    return record | _json_columns(result.columns) if result.columns else record
+
+
+def _json_columns(columns: Mapping[str, Any]) -> dict[str, Any]:
+    values, hints = {}, {}
+    for key, value in zip(column_keys(tuple(columns)), columns.values(), strict=True):
+        values[key] = json_value(value)
+        if hint := json_hint(value):
+            hints[key] = hint
+    return values | {TYPES_KEY: hints} if hints else values
 
 
 def values_in(record: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
@@ -144,29 +159,35 @@ def rfc3339(time: datetime) -> str:
 def _plain(value: Any) -> Any:
     """Return a record's value with lists in place of its arrays."""
     if isinstance(value, np.ndarray):
-        return _lossless(value)
+        return lossless(value).tolist()
     if isinstance(value, dict):
         return {key: _plain(each) for key, each in value.items()}
     has_arrays = isinstance(value, list) and value and isinstance(value[0], np.ndarray | dict)
     return list(map(_plain, value)) if has_arrays else value
 
 
-def _lossless(array: np.ndarray[Any, np.dtype[np.float32]]) -> Any:
+def lossless(array: np.ndarray[Any, np.dtype[np.float32]]) -> Any:
     """Return numbers with the 9 significant digits that identify a float32, not the 17 of its double."""
     values = np.nan_to_num(array.astype(np.float64), posinf=1e39, neginf=-1e39)  # infinite again as float32
     scale = 10.0 ** (8 - np.floor(np.log10(np.abs(values), out=np.zeros_like(values), where=values != 0)))
-    return (np.rint(values * scale) / scale).tolist()
+    return np.rint(values * scale) / scale
 
 
 def attachment_of(outcome: Outcome | ZoofleetError) -> tuple[str, str, bytes] | None:
     """Return the file that belongs to an outcome: its key in the record, its path with NAME, and its bytes."""
     if isinstance(outcome, ZoofleetError):
         return None
-    kind = OUTCOME_KINDS[outcome.field]
-    if kind.attachment is None or (described := KINDS[kind.tasks[0]].attachment) is None:
+    encode, name = OUTCOME_KINDS[outcome.field].attachment, attachment_name(outcome.field)
+    return None if encode is None or name is None else (*name, encode(outcome))
+
+
+@cache
+def attachment_name(field: str) -> tuple[str, str] | None:
+    """Return the key and the path of `attachment_of`, for a field of the message `Result`."""
+    if field not in OUTCOME_KINDS or (described := KINDS[OUTCOME_KINDS[field].tasks[0]].attachment) is None:
         return None
     key, folder, suffix = described
-    return key, f"{folder}/NAME.{suffix}", kind.attachment(outcome)
+    return key, f"{folder}/NAME.{suffix}"
 
 
 def harmless_name(item_id: str, *, ascii_only: bool = True) -> str:

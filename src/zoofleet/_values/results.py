@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from functools import cache
+from typing import Any, Final
 
 from zoofleet._values.columns import values_of
 from zoofleet._values.outcomes import OUTCOME_KINDS, Outcome
@@ -32,6 +33,8 @@ __all__ = [
     "UInt8",
     "categories_of",
 ]
+
+_precision_name: Final = cache(vision_pb2.Precision.Name)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -89,16 +92,16 @@ class Result(Viewable):
         outcome: Outcome | ZoofleetError
         message = getattr(proto, field)
         outcome = from_status(message) if field == "error" else OUTCOME_KINDS[field].type.from_proto(message)
-        duration = proto.duration.ToNanoseconds() / 1e9
-        precision = vision_pb2.Precision.Name(proto.precision)
+        elapsed, origin, digest = proto.duration, proto.source, proto.task_digest  # each access makes an object
+        duration = (elapsed.seconds * 10**9 + elapsed.nanos) / 1e9
+        precision = _precision_name(proto.precision)
+        source, version = origin.name, origin.version
+        columns = values_of(origin) if origin.columns else {}
         # The error of an item that was never queued has pass-through values, but no source.
-        has_source = proto.HasField("source") and (
-            proto.source.version or proto.task_digest or not proto.source.columns
-        )
-        is_inner_frame = proto.source.partial and field != "error"
-        source = proto.source.name or (proto.item_id if has_source and not is_inner_frame else "")
-        version, columns = proto.source.version, values_of(proto.source)
-        identity = source, version, proto.task_digest, columns, proto.model_name, proto.source.by_source
+        if not source and proto.HasField("source") and (version or digest or not columns):
+            is_inner_frame = origin.partial and field != "error"
+            source = "" if is_inner_frame else proto.item_id
+        identity = source, version, digest, columns, proto.model_name, origin.by_source
         return cls(proto.item_id, proto.model, outcome, duration, precision, *identity)
 
     def _table(self) -> dict[str, Any]:

@@ -8,6 +8,17 @@ import numpy as np
 
 from zoofleet._media.rle import encode
 from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation
+from zoofleet._wire.status import error_result
+from zoofleet.errors import ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+
+def message(item_id: str, model: str, outcome: Outcome | ZoofleetError) -> vision_pb2.Result:
+    """Return a result as a scheduler sends it."""
+    if isinstance(outcome, ZoofleetError):
+        return error_result(item_id, model, outcome)
+    fields: dict[str, Any] = {outcome.field: outcome.to_proto()}
+    return vision_pb2.Result(item_id=item_id, model=model, **fields)
 
 
 def detections(**changes: Any) -> Detections:

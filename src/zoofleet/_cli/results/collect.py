@@ -22,11 +22,13 @@ from zoofleet._cli.reports import (
     result_noun,
     wait_for_output,
 )
-from zoofleet._cli.results.output import located, name_in_record
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
+from zoofleet._client.client import result_batches
+from zoofleet._outputs.folder_rows import located, name_in_record
 from zoofleet._outputs.records import frame_record
 from zoofleet._portable import WINDOWS
 from zoofleet._wire.sources import LocalSources, uri_name
+from zoofleet._wire.status import from_status
 
 if TYPE_CHECKING:
     from zoofleet import Client, Job, Videos, VideoTask
@@ -57,13 +59,17 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     is_whole = follow or job.finished
     with progress() as bars, JobMonitor(client, job) as monitor:
         bar = Bar(bars, "Results", job.result_count or None, "results")
-        for count, result in enumerate(client.read_results(job.name, follow=follow), 1):
-            if result.error is not None:
-                failures.append((result.item_id, str(result.error)))
-                if count == 1:
-                    is_written = not _is_failed_start(client, job, writer.file)
-            if is_written:
-                writer.write(result, manifest)
+        for results in result_batches(client, job.name, follow=follow):
+            writer.expect(monitor.job.result_count, sum(job.skipped.values()))
+            for result in results:
+                count += 1
+                if result.HasField("error"):
+                    failures.append((result.item_id, str(from_status(result.error))))
+                    if count == 1:
+                        is_written = not _is_failed_start(client, job, writer.file)
+                if is_written:
+                    writer.write(result, manifest)
+            writer.flush(wait=False)
             bar.show(count, total=max(count, monitor.job.result_count), errors=len(failures))
     writer.flush()
     seconds = time.monotonic() - started

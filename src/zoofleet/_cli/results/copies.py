@@ -39,7 +39,7 @@ def can_write(form: OutputFormat | None, tasks: Sequence[Task]) -> bool:
 
 
 def update(folder: Path, form: OutputFormat | None, client: Client, tasks: Sequence[Task], tenant: str) -> None:
-    """Convert a folder's results in memory, once they are merged and closed. Warn about copies in other formats.
+    """Convert a folder's results once they are merged and closed. Warn about copies in other formats.
 
     Raises:
         FailedPreconditionError: another run has begun to write the results.
@@ -78,22 +78,20 @@ def _write_coco(folder: Path, client: Client, model: str, tenant: str) -> None:
 
 def _write_parquet(folder: Path) -> None:
     import pyarrow as pa
-    from pyarrow import parquet
 
-    from zoofleet._outputs.output_tables import OutputReader
+    from zoofleet._outputs.parquet_copy import write_copy
 
     target, partial = folder / PARQUET_FILE, folder / f".{PARQUET_FILE}.part"
     with ResultFile(folder / RESULTS_FILE), naming(target):
-        table = OutputReader(lambda name: (folder / name).open("rb"), lambda _: (), None).file(RESULTS_FILE)
         try:
             with partial.open("wb") as file:
-                parquet.write_table(table, file)
+                count = write_copy(folder / RESULTS_FILE, file)
             partial.replace(target)
         except pa.ArrowException as error:
             raise InvalidArgumentError(f"cannot write {target}: {error}; use --output-uri instead of --out") from None
         finally:
             partial.unlink(missing_ok=True)
-    stdout().print(escape(f"{counted(table.num_rows, 'row')} → {target}"), soft_wrap=True)
+    stdout().print(escape(f"{counted(count, 'row')} → {target}"), soft_wrap=True)
 
 
 def warn_if_outdated(folder: Path, updated: OutputFormat | None = None) -> None:

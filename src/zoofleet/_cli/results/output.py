@@ -3,46 +3,24 @@
 from __future__ import annotations
 
 import math
-import os
 import signal
-import sys
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, Final
 
 from zoofleet._cli.console import notice, stderr
-from zoofleet._media.image.images import decode_image
-from zoofleet._outputs.records import attachment_of, record_of
-from zoofleet._outputs.updates.identity import needs_by_source
+from zoofleet._cli.results.renderer import Renderer
+from zoofleet._outputs.folder_rows import Lines, Row
+from zoofleet._outputs.records import attachment_name
 from zoofleet._outputs.updates.merged_results import FolderResults
-from zoofleet._outputs.updates.result_file import naming
-from zoofleet._values.pictures import annotate
-from zoofleet._values.results import Classification, Outcome, Result
-from zoofleet._wire.sources import LocalSources
-from zoofleet.errors import ZoofleetError
-
-_MAX_PICTURE_SIDE: Final = 1600
-"""Annotated pictures have no longer side, in pixels: they are for looking at."""
-
-_MIN_PICTURE_SIDE: Final = 720
-"""Large JPEGs are decoded at a reduced scale for drawing, down to this shorter side in pixels."""
-
-_MIN_THUMBNAIL_SIDE: Final = 160
-"""The same for classifications, which mark nothing in the image, and whose models can cost less than drawing."""
-
-_DRAWING_THREADS: Final = min(os.cpu_count() or 1, 4)
+from zoofleet.v1 import vision_pb2
 
 
 class ResultWriter:
     """Writes results under a folder: `results.jsonl`, `label_maps/`, `flows/`, `annotated/`.
 
-    Images are drawn in the background, at a low CPU priority, so that they do not slow workers on the same machine.
-    Records keep their order, and each is written once its image is.
+    Records are written in batches. They keep their order, and each is written after its image.
 
     Args:
         folder: the folder, which is created if it is missing.
@@ -69,14 +47,17 @@ class ResultWriter:
         self._pictures_left = math.inf if picture_limit is None else picture_limit
         self._picture_of = picture_of
         self._files = files or {}
-        self._sources = LocalSources()
         self.file = FolderResults(folder, merges=merges, notify=notice)
         self.picture_count = 0
         self.undrawn_count = 0
-        self._drawing = ThreadPoolExecutor(_DRAWING_THREADS, "draw", _lower_priority)
-        self._waiting: deque[tuple[dict[str, Any], Future[dict[str, str]] | None]] = deque()
+        self._renderer = Renderer(self._write_lines)
 
-    def write(self, result: Result, manifest: str = "") -> None:
+    def expect(self, count: int, skipped: int = 0) -> None:
+        """Note the job's known results and skipped files, so that a large job uses all cores from its start."""
+        count = max(count, len(self._files) - skipped)
+        self._renderer.expected_count = int(min(count, self._pictures_left))
+
+    def write(self, result: vision_pb2.Result, manifest: str = "") -> None:
         """Write one result, with the files and the annotated image that belong to it.
 
         Args:
@@ -84,28 +65,18 @@ class ResultWriter:
             manifest: the job's manifest, which an error without a source names instead.
         """
         self.file.begin()
-        files = self._files.get(result.item_id, ())
-        result = located(result, result.item_id, files, self._sources)
-        record = record_of(result)
-        if len(files) > 1:
-            record["files"] = files
-        outcome, drawn = result.outcome, None
-        if isinstance(outcome, ZoofleetError):
-            if manifest and not result.source:
-                record["manifest"] = manifest
-        else:
-            attachment = attachment_of(outcome)
-            picture = self._next_picture(result.item_id)
+        item_id, field = result.item_id, result.WhichOneof("outcome")
+        row = Row(result.SerializeToString(), self._files.get(item_id, ()), manifest)
+        attachment = attachment_name(field)
+        picture = None if field == "error" else self._next_picture(item_id)
+        if attachment or picture:
             patterns = ([attachment[1]] if attachment else []) + (["annotated/NAME.jpg"] if picture else [])
-            paths = self.file.new_files(result.item_id, result.model, *patterns) if patterns else []
-            if attachment is not None:
-                with naming(paths[0]):
-                    paths[0].write_bytes(attachment[2])
-                record[attachment[0]] = name_in_record(paths[0])
-            if picture is not None:
-                drawn = self._drawing.submit(_annotated, picture, outcome, paths[-1])
-        self._waiting.append((record, drawn))
-        self.flush(keep=2 * _DRAWING_THREADS)
+            paths = self.file.new_files(item_id, result.model, *patterns)
+            if attachment:
+                row = row._replace(attachment=str(paths[0]))
+            if picture:
+                row = row._replace(image=str(picture), annotated=str(paths[-1]))
+        self._renderer.add(row)
 
     def _next_picture(self, item_id: str) -> Path | None:
         """Return the image to draw a result on, and count it against the limit."""
@@ -118,39 +89,20 @@ class ResultWriter:
         self._pictures_left -= 1
         return picture
 
-    def flush(self, keep: int = 0) -> None:
-        """Write the records that are ready, and wait for images until at most `keep` records remain."""
-        while self._waiting:
-            record, drawn = self._waiting[0]
-            if drawn is not None and not drawn.done() and len(self._waiting) <= keep:
-                return
-            fields = {} if drawn is None else drawn.result()
-            self._waiting.popleft()
-            self.picture_count += "annotated" in fields
-            self.file.write(record | fields)
+    def flush(self, *, wait: bool = True) -> None:
+        """End the current batch and write all records, or without `wait` only those that are ready."""
+        self._renderer.flush(wait=wait)
+
+    def _write_lines(self, lines: Lines) -> None:
+        self.file.write_lines(lines.data)
+        self.picture_count += lines.picture_count
 
     def close(self) -> None:
         """Write the remaining records, and close `results.jsonl`."""
-        with self.file, self._drawing:
-            self.flush()
+        with self.file:
+            self._renderer.close()
         if self.file.warning:
             stderr().print(f"[yellow]warning:[/] {self.file.warning}", soft_wrap=True)
-
-
-def located(result: Result, item_id: str, paths: Sequence[str], sources: LocalSources) -> Result:
-    """Return a result with the identity of its local files, which errors lack if the item never reached a worker."""
-    if not paths or not (result.source or result.error):
-        return result
-    source = result.source or " ".join(map(sources.uri, paths))
-    by_source = needs_by_source(item_id, source)
-    if (source, by_source) == (result.source, result.by_source):
-        return result
-    return replace(result, source=source, by_source=by_source)
-
-
-def name_in_record(path: Path) -> str:
-    """Return how a record names one of its files."""
-    return f"{path.parent.name}/{path.name}"
 
 
 @contextmanager
@@ -176,23 +128,3 @@ def closed_on_sigterm(writer: ResultWriter) -> Iterator[ResultWriter]:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if is_terminated:
             signal.raise_signal(signal.SIGTERM)
-
-
-def _annotated(path: Path, outcome: Outcome, target: Path) -> dict[str, str]:
-    side = _MIN_THUMBNAIL_SIDE if isinstance(outcome, Classification) else _MIN_PICTURE_SIDE
-    try:
-        # No pixel limit: a worker has accepted the image.
-        image = decode_image(path.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2, min_side=side)
-        picture = annotate(outcome, image)
-    except (OSError, ValueError, ZoofleetError) as error:
-        return {"annotation_error": str(error)}
-    picture.thumbnail((_MAX_PICTURE_SIDE, _MAX_PICTURE_SIDE))
-    with naming(target):
-        picture.save(target, quality=90)
-    return {"annotated": name_in_record(target)}
-
-
-def _lower_priority() -> None:
-    if sys.platform == "linux":  # elsewhere this would apply to the whole process, not to the thread
-        with suppress(OSError):
-            os.nice(10)

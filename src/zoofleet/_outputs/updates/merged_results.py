@@ -30,6 +30,7 @@ from zoofleet._portable import legal_name
 _JOURNAL: Final = f".{RESULTS_FILE}.journal"
 _MERGED: Final = f".{RESULTS_FILE}.part"
 _CHECKED_BYTES: Final = 4096
+_BUFFER_BYTES: Final = 1 << 20
 
 
 def is_among(out: Path, earlier: Iterable[Path]) -> bool:
@@ -57,6 +58,7 @@ class FolderResults(ResultFile):
         self._job = ""
         self._journal: BinaryIO | None = None
         self._names: FileNames | None = None
+        self._patterns: set[str] = set()  # those whose folder exists
         self._ignores_case = (folder / RESULTS_FILE.upper()).exists()
         self._preferred = FileNames(ignore_case=self._ignores_case)
         try:
@@ -111,8 +113,9 @@ class FolderResults(ResultFile):
         self._log({"files": files})
         if self.merges:
             self._run.files |= files
-        for file in files:
-            (self._folder / file).parent.mkdir(exist_ok=True)
+        for pattern in set(patterns) - self._patterns:
+            (self._folder / pattern).parent.mkdir(exist_ok=True)
+            self._patterns.add(pattern)
         return [self._folder / file for file in files]
 
     def close(self) -> None:
@@ -189,7 +192,11 @@ class FolderResults(ResultFile):
     def _commit(self, run: Run) -> None:
         merged = self._folder / _MERGED
         try:
-            with naming(merged), self.path.open("rb") as file, merged.open("wb") as target:
+            with (
+                naming(merged),
+                self.path.open("rb", _BUFFER_BYTES) as file,
+                merged.open("wb", _BUFFER_BYTES) as target,
+            ):
                 renames, stale = merge(file, target, run)
                 target.flush()
                 os.fsync(target.fileno())

@@ -212,7 +212,8 @@ def _without(line: bytes, gone: list[bool]) -> bytes:
 def _files(line: bytes) -> list[str]:
     """Return the files that a line names, and any other text that looks like one."""
     # Tools such as pandas and jq may have rewritten the file with escapes.
-    text = json_line(_record(line)).encode() if b"\\/" in line or b"\\u" in line else line
+    has_escapes = b"\\" in line and (b"\\/" in line or b"\\u" in line)  # one byte is found many times faster
+    text = json_line(_record(line)).encode() if has_escapes else line
     return [name.decode(errors="replace") for name in _FILE.findall(text)]
 
 

@@ -75,9 +75,13 @@ class ResultFile:
         Raises:
             OSError: the write failed, for example on a full disk. The message names the file.
         """
+        self.write_lines(json_line(record).encode())
+
+    def write_lines(self, lines: bytes) -> None:
+        """Write encoded records, and raise as `write` does."""
         with naming(self.path):
             self.begin()
-            self._file.write(json_line(record).encode())
+            self._file.write(lines)
             if self._append:
                 self._file.flush()
 

@@ -18,6 +18,7 @@ from zoofleet._values.outcomes.base import (
     labelled,
     ranked,
 )
+from zoofleet._wire.splice import find_field
 from zoofleet.v1 import vision_pb2
 
 
@@ -52,10 +53,10 @@ class Classification(Viewable):
     def from_proto(cls, proto: vision_pb2.Classification) -> Classification:
         """Make one from the message of the same name."""
         return cls(
-            np.array(proto.labels, dtype=np.int64),
-            np.array(proto.scores, dtype=np.float32),
-            tuple(proto.categories),
-            np.array(proto.embedding, dtype=np.float32) if proto.embedding else None,
+            np.array(proto.labels[:], dtype=np.int64),  # slices are lists, which convert faster
+            np.array(proto.scores[:], dtype=np.float32),
+            tuple(proto.categories[:]),
+            _embedding(proto) if proto.embedding else None,
         )
 
     def _table(self) -> dict[str, Any]:
@@ -68,6 +69,12 @@ class Classification(Viewable):
 
     def _draw(self, image: Image.Image, legend: Legend | None) -> Image.Image:
         return render.draw_classification(image, self.categories, self.scores)
+
+
+def _embedding(proto: vision_pb2.Classification) -> Float32:
+    """Return the embedding from its packed bytes, without a Python number for each element."""
+    packed = find_field(proto.SerializeToString(), proto.EMBEDDING_FIELD_NUMBER)
+    return np.frombuffer(packed or b"", "<f4").astype(np.float32)
 
 
 def _record(outcome: Classification) -> dict[str, Any]:

@@ -159,10 +159,10 @@ class Detections(Viewable):
         keypoint_scores = np.array(proto.keypoint_scores, dtype=np.float32).reshape(shape)
         return cls(
             image_size=(proto.height, proto.width),
-            boxes=np.array(proto.boxes, dtype=np.float32).reshape(count, 4),
-            scores=np.array(proto.scores, dtype=np.float32),
-            labels=np.array(proto.labels, dtype=np.int64),
-            categories=tuple(proto.categories),
+            boxes=np.array(proto.boxes[:], dtype=np.float32).reshape(count, 4),
+            scores=np.array(proto.scores[:], dtype=np.float32),
+            labels=np.array(proto.labels[:], dtype=np.int64),
+            categories=tuple(proto.categories[:]),
             rles=tuple(_mask_rle(m, proto.width, proto.height) for m in proto.masks) if has_masks else None,
             keypoints=np.array(proto.keypoints, dtype=np.float32).reshape(*shape, 3) if keypoint_count else None,
             keypoint_scores=keypoint_scores if keypoint_count else None,

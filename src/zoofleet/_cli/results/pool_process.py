@@ -1,0 +1,41 @@
+"""The script of a `ProcessPool`'s child. It reads pickled calls, and answers each with a pickled value or exception."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import threading
+from queue import SimpleQueue
+from typing import Any, BinaryIO
+
+
+def main() -> None:
+    """Run calls until standard input closes."""
+    requests, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    # Libraries may print, and on Windows, loading one blocks while a thread reads standard input.
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, 0)
+    os.dup2(null, 1)
+    calls: SimpleQueue[Any] = SimpleQueue()
+    threading.Thread(target=_receive, args=(requests, calls), daemon=True).start()
+    while True:
+        function, argument = calls.get()
+        try:
+            answer = function(argument)
+        except Exception as error:  # noqa: BLE001 - the parent raises it
+            answer = error
+        pickle.dump(answer, answers)
+        answers.flush()
+
+
+def _receive(requests: BinaryIO, calls: SimpleQueue[Any]) -> None:
+    """Queue calls, and exit as soon as the parent is gone, even during a call."""
+    try:
+        while True:
+            calls.put(pickle.load(requests))  # noqa: S301 - from the parent
+    finally:
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,124 @@
+"""Turns serialized results into the lines and files of an `--out` folder. Child processes run this for large jobs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zoofleet._media.image.images import decode_image
+from zoofleet._outputs.base import Record
+from zoofleet._outputs.json_lines import result_line
+from zoofleet._outputs.records import array_record, attachment_of
+from zoofleet._outputs.updates.identity import needs_by_source
+from zoofleet._outputs.updates.result_file import naming
+from zoofleet._values.pictures import annotate
+from zoofleet._values.results import Classification, Outcome, Result
+from zoofleet._wire.sources import LocalSources
+from zoofleet.errors import ZoofleetError
+from zoofleet.v1 import vision_pb2
+
+_MAX_PICTURE_SIDE: Final = 1600
+"""Annotated pictures have no longer side, in pixels: they are for looking at."""
+
+_MIN_PICTURE_SIDE: Final = 720
+"""Large JPEGs are decoded at a reduced scale for drawing, down to this shorter side in pixels."""
+
+_MIN_THUMBNAIL_SIDE: Final = 160
+"""The same for classifications, which mark nothing in the image, and whose models can cost less than drawing."""
+
+
+class Row(NamedTuple):  # pickles faster than a dataclass
+    """A result, and the paths of its files. A path is empty if there is no such file.
+
+    Attributes:
+        message: the serialized `Result`.
+        files: the item's local files.
+        manifest: the job's manifest, which an error without a source names instead.
+        attachment: where to save its label map or flow.
+        image: the image to draw it on.
+        annotated: where to save that drawing.
+        annotation_error: why it has no `image`, if it should have one.
+    """
+
+    message: bytes
+    files: Sequence[str]
+    manifest: str
+    attachment: str = ""
+    image: str = ""
+    annotated: str = ""
+    annotation_error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Lines:
+    """Rows as JSON Lines, and the number of annotated images that were saved for them."""
+
+    data: bytes
+    picture_count: int
+
+
+def render(rows: Sequence[Row]) -> Lines:
+    """Save the rows' files, and return their lines.
+
+    Raises:
+        OSError: a file cannot be saved.
+        DataLossError: a result is corrupt.
+    """
+    sources = LocalSources()
+    records = [_render_row(row, sources) for row in rows]
+    return Lines(b"".join(map(result_line, records)), sum("annotated" in record for record in records))
+
+
+def located(result: Result, item_id: str, paths: Sequence[str], sources: LocalSources) -> Result:
+    """Return a result with the identity of its local files, which errors lack if the item never reached a worker."""
+    if not paths or not (result.source or result.error):
+        return result
+    source = result.source or " ".join(map(sources.uri, paths))
+    by_source = needs_by_source(item_id, source)
+    if (source, by_source) == (result.source, result.by_source):
+        return result
+    return replace(result, source=source, by_source=by_source)
+
+
+def name_in_record(path: Path) -> str:
+    """Return how a record names one of its files."""
+    return f"{path.parent.name}/{path.name}"
+
+
+def _render_row(row: Row, sources: LocalSources) -> Record:
+    result = Result.from_proto(vision_pb2.Result.FromString(row.message))
+    result = located(result, result.item_id, row.files, sources)
+    record = array_record(result)
+    if len(row.files) > 1:
+        record["files"] = row.files
+    if isinstance(result.outcome, ZoofleetError):
+        if row.manifest and not result.source:
+            record["manifest"] = row.manifest
+        return record
+    if (attachment := attachment_of(result.outcome)) is not None:
+        key, _, data = attachment
+        with naming(path := Path(row.attachment)):
+            path.write_bytes(data)
+        record[key] = name_in_record(path)
+    if row.image:
+        record |= _draw(result.outcome, Path(row.image), Path(row.annotated))
+    elif row.annotation_error:
+        record["annotation_error"] = row.annotation_error
+    return record
+
+
+def _draw(outcome: Outcome, source: Path, target: Path) -> dict[str, str]:
+    side = _MIN_THUMBNAIL_SIDE if isinstance(outcome, Classification) else _MIN_PICTURE_SIDE
+    try:
+        # No pixel limit: a worker has accepted the image.
+        image = decode_image(source.read_bytes(), sys.maxsize, reduce_to=(2 * _MAX_PICTURE_SIDE) ** 2, min_side=side)
+        picture = annotate(outcome, image)
+    except (OSError, ValueError, ZoofleetError) as error:
+        return {"annotation_error": str(error)}
+    picture.thumbnail((_MAX_PICTURE_SIDE, _MAX_PICTURE_SIDE))
+    with naming(target):
+        picture.save(target, quality=90)
+    return {"annotated": name_in_record(target)}

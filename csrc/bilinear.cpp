@@ -75,20 +75,42 @@ ZOOFLEET_INLINE int32_t weighted(int32_t left, int32_t right, const Weights& acr
     return ((left * across.first + right * across.second) >> 4) * weight >> 16;
 }
 
+// The second half of `weighted` for two rows, and their rounded sum.
+ZOOFLEET_CLONES void mix_lines(const int16_t* __restrict above, const int16_t* __restrict below,
+                               int64_t count, Weights down, uint8_t* __restrict output) {
+    const auto first = static_cast<int16_t>(down.first), second = static_cast<int16_t>(down.second);
+    for (int64_t i = 0; i < count; ++i) {
+        output[i] = static_cast<uint8_t>(((above[i] * first >> 16) + (below[i] * second >> 16) + 2) >> 2);
+    }
+}
+
 void resize_fixed(const zoofleet_bilinear_params& p, const uint8_t* image, uint8_t* __restrict output) {
     const auto columns = opencv_taps(p.width, p.out_width, p.column_stride);
     const std::vector<Weights> across(columns.begin(), columns.end());
-    for (const Tap& row : opencv_taps(p.height, p.out_height, p.row_stride)) {
-        const Weights down(row);
+    // Neighboring output rows share rows of the image, so each is resized only once.
+    struct Line {
+        const uint8_t* row;
+        std::vector<int16_t> values;
+    };
+    Line above{nullptr, std::vector<int16_t>(columns.size() * kColors)}, below = above;
+    const auto read = [&](Line& line, const uint8_t* row) {
+        if (line.row == row) return;
+        line.row = row;
+        int16_t* __restrict value = line.values.data();
         for (std::size_t x = 0; x < columns.size(); ++x) {
-            const int64_t left = columns[x].first, right = columns[x].second;
+            const uint8_t *left = row + columns[x].first, *right = row + columns[x].second;
             for (int64_t c = 0; c < kColors; ++c) {
-                const uint8_t *above = image + row.first + c, *below = image + row.second + c;
-                const int32_t sum = weighted(above[left], above[right], across[x], down.first) +
-                                    weighted(below[left], below[right], across[x], down.second);
-                *output++ = static_cast<uint8_t>((sum + 2) >> 2);
+                *value++ =
+                    static_cast<int16_t>((left[c] * across[x].first + right[c] * across[x].second) >> 4);
             }
         }
+    };
+    for (const Tap& row : opencv_taps(p.height, p.out_height, p.row_stride)) {
+        if (below.row == image + row.first) std::swap(above, below);
+        read(above, image + row.first);
+        read(below, image + row.second);
+        mix_lines(above.values.data(), below.values.data(), p.out_width * kColors, Weights(row), output);
+        output += p.out_width * kColors;
     }
 }
 

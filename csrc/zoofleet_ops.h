@@ -84,6 +84,24 @@ typedef struct {
     int64_t height, width, row_stride, column_stride, out_height, out_width;
 } zoofleet_bilinear_params;
 
+// The stored size and the EXIF orientation, 1 to 8, of a JPEG file.
+typedef struct {
+    int64_t height, width, orientation;
+} zoofleet_jpeg_header;
+
+enum zoofleet_filter { ZOOFLEET_BILINEAR = 0, ZOOFLEET_BICUBIC = 1, ZOOFLEET_BILINEAR_OPENCV = 2 };
+
+// One image (source_height, source_width, 3) that becomes an input (height, width, 3).
+typedef struct {
+    int64_t source, target;  // byte offsets of the image and of the input
+    int64_t source_height, source_width, orientation;
+    int64_t resized_height, resized_width;  // of the upright image
+    int64_t top, left;                      // where that begins in the input; negative for a crop
+    int64_t height, width;
+    int64_t filter;  // a zoofleet_filter
+    int64_t fill;    // the level of the padding
+} zoofleet_resize_job;
+
 // An 8-bit 4:2:0 frame of even size: the planes Y, U and V without padding, and FFmpeg's 16-bit coefficients.
 typedef struct {
     const uint8_t* planes;
@@ -227,6 +245,15 @@ ZOOFLEET_API int32_t zoofleet_bilinear_opencv(const zoofleet_bilinear_params* pa
 // `bytes` like the second. The strides are not used.
 ZOOFLEET_API int32_t zoofleet_bilinear_yuv(const zoofleet_bilinear_params* params,
                                            const zoofleet_yuv_image* image, float* floats, uint8_t* bytes);
+
+// Reads the headers of `count` untrusted files. A file that is not an ordinary JPEG gets the height 0.
+ZOOFLEET_API void zoofleet_jpeg_headers(const char* const* files, const int64_t* sizes, int64_t count,
+                                        zoofleet_jpeg_header* headers);
+
+// Runs `count` jobs with the results of `zoofleet_resize_bytes` or `zoofleet_bilinear_opencv`.
+ZOOFLEET_API int32_t zoofleet_resize_batch(const zoofleet_resize_job* jobs, int64_t count,
+                                           const uint8_t* images, int64_t image_bytes, uint8_t* output,
+                                           int64_t output_bytes);
 
 // Looks `count` images (pixels, 3) up in table (3, 256): output (count, 3, pixels), or (count, pixels, 3)
 // where interleaved.

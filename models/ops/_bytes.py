@@ -119,7 +119,8 @@ def look_up(
     """Stack images, and replace each byte by its value in a table.
 
     Args:
-        images: uint8 (3, H, W) on the CPU, of one size. Those that are not interleaved are copied first.
+        images: uint8 (3, H, W) or stacks (n, 3, H, W) on the CPU, of one size. Those that are not interleaved are
+            copied first.
         table: float32 (3, 256) on the CPU.
         memory_format: `torch.channels_last` or `torch.contiguous_format`.
         out: the tensor to write the result into, with its shape and memory format.
@@ -131,18 +132,22 @@ def look_up(
         ValueError: an argument is not as above.
     """
     shape = (3, *images[0].shape[-2:])
-    if any(image.shape != shape or image.dtype != torch.uint8 for image in images):
+    if any(image.shape[-3:] != shape or image.dtype != torch.uint8 for image in images):
         raise ValueError(f"images are not all {shape} of uint8")
     if table.shape != (3, 256) or table.dtype != torch.float32 or not table.is_contiguous():
         raise ValueError(f"table is {tuple(table.shape)} {table.dtype}, not contiguous (3, 256) of float32")
     strides = (1, 3 * shape[2], 3)
-    images = [image if image.stride() == strides else image.permute(1, 2, 0).contiguous() for image in images]
-    size = (len(images), *shape)
+    images = [image if image.stride()[-3:] == strides else image.movedim(-3, -1).contiguous() for image in images]
+    addresses: list[int] = []
+    for image in images:
+        first, step = image.data_ptr(), image.stride()[0]
+        addresses += [first + row * step for row in range(image.shape[0] if image.ndim == 4 else 1)]
+    size = (len(addresses), *shape)
     output = torch.empty(size, dtype=torch.float32, memory_format=memory_format) if out is None else out
     if output.shape != size or output.dtype != torch.float32 or not output.is_contiguous(memory_format=memory_format):
         raise ValueError(f"out is {tuple(output.shape)} {output.dtype}, not {size} of float32 in {memory_format}")
-    pointers = (ctypes.c_void_p * len(images))(*[image.data_ptr() for image in images])
+    pointers = (ctypes.c_void_p * len(addresses))(*addresses)
     interleaved = memory_format == torch.channels_last
     kernel = _library.cpu.zoofleet_look_up
-    kernel(pointers, len(images), shape[1] * shape[2], table.data_ptr(), interleaved, output.data_ptr())
+    kernel(pointers, len(addresses), shape[1] * shape[2], table.data_ptr(), interleaved, output.data_ptr())
     return output

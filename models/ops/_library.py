@@ -216,6 +216,8 @@ _SIGNATURES: Final = {
     "zoofleet_bilinear_torch": (c_int32, (ctypes.POINTER(BilinearParams), c_void_p, c_void_p)),
     "zoofleet_bilinear_yuv": (c_int32, (ctypes.POINTER(BilinearParams), ctypes.POINTER(YuvImage), c_void_p, c_void_p)),
     "zoofleet_bilinear_opencv": (c_int32, (ctypes.POINTER(BilinearParams), c_void_p, c_void_p)),
+    "zoofleet_jpeg_headers": (None, (c_void_p, c_void_p, c_int64, c_void_p)),
+    "zoofleet_resize_batch": (c_int32, (c_void_p, c_int64, c_void_p, c_int64, c_void_p, c_int64)),
     "zoofleet_look_up": (None, (c_void_p, c_int64, c_int64, c_void_p, c_int32, c_void_p)),
     "zoofleet_upsampled_argmax": (c_int32, (*_ARGMAX, c_int32, c_void_p)),
     "zoofleet_compress_runs": (c_int32, (c_void_p, c_void_p, c_int64, *_ENCODED)),

@@ -20,6 +20,7 @@ from zoofleet._media.image.array_image import pixels_of
 from zoofleet._media.image.reduction import original_size
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import resize_normalize
+from zoofleet.models.ops._batches import FILTERS, Resizing
 from zoofleet.models.ops._bytes import resize_bytes
 
 Picture = Image.Image | Tensor
@@ -147,7 +148,7 @@ def resize_crop_normalize(
     crop = _square(crop_size)
     if isinstance(image, Image.Image):
         out = resized_size(size_of(image), sides(resize_size))
-        if _is_width_first(image, out):
+        if _is_width_first(size_of(image), out):
             return resize_normalize(image, out, (*crop_origin(out, crop), *crop), mean, std, interpolation)
     resized = resize(image, sides(resize_size), interpolation, antialias)
     return normalize(to_float(center_crop(resized, crop)), mean, std)
@@ -167,18 +168,35 @@ def resize_crop_bytes(
     """
     image = image if image.mode == "RGB" else image.convert("RGB")
     out = size_of(image) if resize_size is None else resized_size(original_size(image), sides(resize_size))
-    if not _is_width_first(image, out):
+    if not _is_width_first(size_of(image), out):
         image = image.resize(out[::-1], _PILLOW[interpolation])
     pixels = pixels_of(image)
-    if resize_size is None and crop_size is None and not pin_memory and pixels.flags.carray:
+    is_dense = pixels.flags.carray and min(pixels.strides) > 0  # NumPy ignores the stride of a mirrored single row
+    if resize_size is None and crop_size is None and not pin_memory and is_dense:
         return torch.from_numpy(pixels).permute(2, 0, 1)
     crop = out if crop_size is None else _square(crop_size)
     bicubic = interpolation == "bicubic"
     return resize_bytes(pixels, out, (*crop_origin(out, crop), *crop), bicubic=bicubic, pin_memory=pin_memory)
 
 
-def _is_width_first(image: Image.Image, out: tuple[int, int]) -> bool:
+def resizing_of(
+    size: tuple[int, int],
+    original: tuple[int, int],
+    resize_size: Size | None = None,
+    crop_size: Size | None = None,
+    interpolation: Interpolation = "bilinear",
+) -> Resizing | None:
+    """Return the steps of `resize_crop_bytes` for an image's decoded and original size. None if they need Pillow."""
+    out = size if resize_size is None else resized_size(original, sides(resize_size))
+    if interpolation not in FILTERS or not _is_width_first(size, out):
+        return None
+    crop = out if crop_size is None else _square(crop_size)
+    top, left = crop_origin(out, crop)
+    return Resizing(*out, -top, -left, *crop, FILTERS[interpolation])
+
+
+def _is_width_first(size: tuple[int, int], out: tuple[int, int]) -> bool:
     """Whether Pillow resizes the width first, as our kernel does."""
     # Where the height loses more than twice as many pixels as the width, Pillow 13 begins with the height; earlier ones
     # never do.
-    return image.height - out[0] <= 2 * max(image.width - out[1], 0)
+    return size[0] - out[0] <= 2 * max(size[1] - out[1], 0)

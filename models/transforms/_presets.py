@@ -11,6 +11,7 @@ from PIL import Image
 from torch import Tensor, nn
 
 from zoofleet.errors import InvalidArgumentError
+from zoofleet.models.ops._batches import Resizing
 from zoofleet.models.transforms._image import (
     Interpolation,
     Picture,
@@ -21,6 +22,7 @@ from zoofleet.models.transforms._image import (
     resize,
     resize_crop_bytes,
     resize_crop_normalize,
+    resizing_of,
     sides,
     to_float,
 )
@@ -87,6 +89,10 @@ class ImageClassification(_Preset):
         """PIL image to the bytes, uint8 (3, crop_size, crop_size), whose `levels` are what `forward` gives."""
         return resize_crop_bytes(image, self.resize_size, self.crop_size, self.interpolation, pin_memory=pin_memory)
 
+    def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
+        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        return resizing_of(size, original, self.resize_size, self.crop_size, self.interpolation)
+
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
         return _levels(self.mean, self.std)
@@ -127,6 +133,10 @@ class SemanticSegmentation(_Preset):
         """PIL image to the bytes, uint8 (3, H', W'), whose `levels` are what `forward` gives."""
         return resize_crop_bytes(image, self.resize_size, None, self.interpolation, pin_memory=pin_memory)
 
+    def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
+        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        return resizing_of(size, original, self.resize_size, None, self.interpolation)
+
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""
         return _levels(self.mean, self.std)
@@ -148,6 +158,10 @@ class ObjectDetection(_Preset):
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """PIL image to the bytes, uint8 (3, H, W), whose `levels` are what `forward` gives."""
         return resize_crop_bytes(image, pin_memory=pin_memory)
+
+    def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
+        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        return resizing_of(size, original)
 
     def levels(self) -> Tensor:
         """Return what `forward` makes of each byte in each channel, float32 (3, 256)."""

@@ -14,6 +14,7 @@ from itertools import groupby, islice
 from typing import BinaryIO, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
+from zlib_ng import zlib_ng
 
 from zoofleet._inputs.cursors import Cursor, RangeCursor
 from zoofleet._inputs.formats import is_tar, location
@@ -21,9 +22,9 @@ from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.table_rows import TableFile
 from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.selection import Selection
-from zoofleet._inputs.shards import Shards
+from zoofleet._inputs.shards import Embedded, Shards
 from zoofleet._inputs.source import ManifestItem
-from zoofleet._inputs.staged import StagedItem
+from zoofleet._inputs.staged import StagedItem, plain_source_field
 from zoofleet._outputs.updates.done_items import DoneItems
 from zoofleet._outputs.updates.identity import Entry
 from zoofleet._storage.calls import progress
@@ -44,6 +45,7 @@ MAX_RANGE_BYTES: Final = 2 * 1024 * 1024
 """Bytes of items at which a range is full, so that it fits into one gRPC message."""
 
 _SOURCE_TAG: Final = bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, b"")[:1]
+_FRAMING_BYTES: Final = 32
 _SIZE: Final = struct.Struct(">I")
 
 
@@ -72,6 +74,10 @@ class RangeItem(NamedTuple):
     def is_embedded(self) -> bool:
         """Whether its media are in its shard."""
         return self.stored[:1] == _SOURCE_TAG
+
+    def without_content(self) -> RangeItem:
+        """Return the item without its member's bytes."""
+        return RangeItem(*self[:-1])
 
     def message(self) -> vision_pb2.Item:
         """Return the item with its media, and without its id."""
@@ -115,7 +121,7 @@ def pack_by_shard(items: Iterable[RangeItem]) -> list[ranges_pb2.Range]:
 
 def pack_results(results: Iterable[bytes]) -> bytes:
     """Return serialized results as `RangeStep.results`."""
-    return zlib.compress(b"".join(part for result in results for part in (_SIZE.pack(len(result)), result)), 1)
+    return zlib_ng.compress(b"".join([_SIZE.pack(len(result)) + result for result in results]), 2)
 
 
 def unpack_results(packed: bytes) -> list[bytes]:
@@ -197,7 +203,7 @@ class RangeReader:
             if (item := next(self._items, None)) is None:
                 self.is_complete = True
                 break
-            taken.append(item._replace(content=b"") if self._is_splitting else item)
+            taken.append(item.without_content() if self._is_splitting else item)
             max_bytes -= len(item.item_id) + len(item.stored) + len(item.status) + len(taken[-1].content)
         if taken and (last := taken[-1]).is_embedded:
             self.is_sequential = self._storage.is_web(last.shard) or (is_tar(last.shard) and not last.offset)
@@ -263,24 +269,43 @@ class RangeReader:
             reader.damaged = self._damaged
             selection = Selection(self._storage, partial(self._done_in, shard))
             selection.counts = self._skipped
-            entries = reader.items(uri := _uri_of(shard), is_named=shard.is_named)
+            entries = reader.entries(uri := _uri_of(shard), is_named=shard.is_named)
             if resumed:
                 if (last := next(entries, None)) is None or _place_of(number, last) != resumed:
                     raise _changed(shard.uri)
                 self._skipped.clear()
                 resumed = None
             for entry in entries:
-                if self._is_strict and type(entry.item) is ResourceExhaustedError:  # the memory of this machine
-                    raise entry.item
                 place = _place_of(number, entry)
-                if selection.keeps(entry) and (member := entry.member) is not None:
-                    staged = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
-                    item = RangeItem(entry.item_id, staged.data, staged.status, uri, member.position)
-                    if staged.data and not member.link and isinstance(member.content, bytes):
-                        source = staged.data[-staged.source_bytes :]
-                        item = item._replace(stored=source, offset=member.offset, content=member.content)
+                if isinstance(entry, Embedded):
+                    item = self._embedded_item(uri, entry, selection)
+                else:
+                    item = self._other_item(uri, entry) if selection.keeps(entry) else None
+                if item is not None:
                     self._place = place
                     yield item
+
+    def _embedded_item(self, uri: str, entry: Embedded, selection: Selection) -> RangeItem | None:
+        """Return a member's item, or None if it is done. Its bytes are copied only if they may exceed the limit."""
+        item_id, name, version, columns, content, member = entry
+        is_small = len(content) + _FRAMING_BYTES <= self._max_item_bytes
+        if is_small and not columns and selection.done is None:
+            stored = plain_source_field(item_id, name, version)
+        else:
+            item = entry.without_media()
+            if not selection.keeps(ManifestItem(item_id, item)):
+                return None
+            item.media.add(data=b"" if is_small else content)
+            if (staged := StagedItem.of(item_id, item, self._max_item_bytes)).status:
+                return RangeItem(item_id, b"", staged.status, uri, member.position)
+            stored = staged.data[-staged.source_bytes :]
+        return RangeItem(item_id, stored, b"", uri, member.position, member.offset, content)
+
+    def _other_item(self, uri: str, entry: ManifestItem) -> RangeItem:
+        if self._is_strict and type(entry.item) is ResourceExhaustedError:  # the memory of this machine
+            raise entry.item
+        staged = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
+        return RangeItem(entry.item_id, staged.data, staged.status, uri, entry.member.position if entry.member else 0)
 
     def _done_in(self, shard: ranges_pb2.Shard) -> DoneItems | None:
         outputs = ([Entry(*json.loads(line)) for line in gzip.decompress(each).splitlines()] for each in shard.done)
@@ -298,9 +323,9 @@ class RangeReader:
             members = _Members(stack, self._storage, shard, lambda at: self._shards(shard, at, Counter()))
             for number in range(self._place.index + 1 if self._place else 0, len(packed.item_ids)):
                 progress()
-                item = RangeItem(packed.item_ids[number], packed.items[number], statuses.get(number, b""), shard)
-                if shard:
-                    item = item._replace(position=packed.positions[number], offset=packed.offsets[number])
+                position, offset = (packed.positions[number], packed.offsets[number]) if shard else (0, 0)
+                status = statuses.get(number, b"")
+                item = RangeItem(packed.item_ids[number], packed.items[number], status, shard, position, offset)
                 if not self._is_splitting and not item.status:
                     item = members.read(item) if item.is_embedded else self._with_source(item, selection)
                 self._place = RangeCursor(number)
@@ -324,7 +349,7 @@ class _Members:
         self._uri = uri
         self._reader_at = reader_at
         self._file: BinaryIO | None = None
-        self._entries: Iterator[ManifestItem] | None = None
+        self._entries: Iterator[Embedded | ManifestItem] | None = None
 
     def read(self, item: RangeItem) -> RangeItem:
         version = vision_pb2.Item.FromString(item.stored).source.version
@@ -337,7 +362,7 @@ class _Members:
             self._file.seek(item.offset)
             content = self._file.read(int(version.partition("-")[0]))
         else:
-            self._entries = self._entries or self._reader_at(item.position).items(self._uri, is_named=True)
+            self._entries = self._entries or self._reader_at(item.position).entries(self._uri, is_named=True)
             members = (entry.member for entry in self._entries if entry.member is not None)
             content = next((each.content for each in members if each.position >= item.position), None)
         if not isinstance(content, bytes) or not version.startswith(content_version(content)):
@@ -345,9 +370,12 @@ class _Members:
         return item._replace(content=content)
 
 
-def _place_of(shard: int, entry: ManifestItem) -> RangeCursor:
+def _place_of(shard: int, entry: Embedded | ManifestItem) -> RangeCursor:
     """Return the cursor of a member. Call it before the entry is selected, which changes its version."""
-    version = entry.item.source.version if isinstance(entry.item, vision_pb2.Item) else ""
+    if isinstance(entry, Embedded):
+        version = entry.version
+    else:
+        version = entry.item.source.version if isinstance(entry.item, vision_pb2.Item) else ""
     checksum = zlib.crc32(f"{entry.item_id} {version}".encode())
     return RangeCursor(shard, entry.member.position if entry.member else 0, checksum)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import is_tar, location, shortened
@@ -27,6 +27,32 @@ from zoofleet.v1 import vision_pb2
 
 _NAMED_DAMAGES: Final = 10
 """Maximum entries of `Job.damaged_shards`. Every damage is also an error result."""
+
+
+class Embedded(NamedTuple):
+    """An item whose bytes are in its shard, before they are copied into a message.
+
+    Attributes:
+        item_id: its id.
+        name: the name of its source.
+        version: the version of its bytes.
+        columns: its pass-through values, as a serialized `Source`.
+        content: its bytes.
+        member: the member that it is.
+    """
+
+    item_id: str
+    name: str
+    version: str
+    columns: bytes
+    content: bytes
+    member: Member
+
+    def without_media(self) -> vision_pb2.Item:
+        """Return the item with only its source."""
+        item = vision_pb2.Item(source=vision_pb2.Source(name=self.name, version=self.version))
+        item.source.MergeFromString(self.columns)
+        return item
 
 
 class Shards:
@@ -76,8 +102,21 @@ class Shards:
             UnavailableError: the storage has failed.
             FailedPreconditionError: pyarrow is not installed.
         """
-        source, _ = self._identities.of(location(uri))
-        folder = table_root(uri) or uri[: location(uri).rfind("/") + 1]
+        for entry in self.entries(uri, is_named=is_named):
+            if isinstance(entry, Embedded):
+                item = entry.without_media()
+                item.media.add(data=entry.content)
+                yield ManifestItem(
+                    entry.item_id, item, *self._place(uri, entry.member), (), entry.columns, entry.member
+                )
+            else:
+                yield entry
+
+    def entries(self, uri: str, *, is_named: bool) -> Iterator[Embedded | ManifestItem]:
+        """Yield the same as `items`, but only links and errors as `ManifestItem`s."""
+        is_json, prefix = is_tar(uri), location(uri)
+        source, _ = self._identities.of(prefix)
+        folder = table_root(uri) or uri[: prefix.rfind("/") + 1]
         for member in self._members(uri, is_named=is_named or isinstance(uri, TableFile)):
             content = member.content
             if isinstance(content, FileKind):
@@ -85,7 +124,8 @@ class Shards:
                 continue
             item: vision_pb2.Item | ZoofleetError
             uris: Sequence[str] = ()
-            columns, refusal = self._encoded(member, is_json=is_tar(uri))
+            item_id = shortened(member.given_id or prefix + member.item_id, MAX_ITEM_ID_BYTES)
+            columns, refusal = self._encoded(member, is_json=is_json)
             if refusal is not None and not isinstance(content, ZoofleetError):
                 item = refusal
             elif member.link:
@@ -93,15 +133,15 @@ class Shards:
                 linked = to_item(row._replace(columns=columns))
                 item, uris = linked.item, linked.uris
             elif isinstance(content, bytes):
-                item = vision_pb2.Item(media=[vision_pb2.Media(data=content)])
-                item.source.MergeFromString(columns)
-                item.source.name = shortened(source + (member.name or member.item_id), 16 * MAX_ITEM_ID_BYTES)
-                item.source.version = content_version(content)
+                name = shortened(source + (member.name or member.item_id), 16 * MAX_ITEM_ID_BYTES)
+                yield Embedded(item_id, name, content_version(content), columns, content, member)
+                continue
             else:
                 item = self._noted(uri, content) if isinstance(content, DataLossError) else content
-            cursor = Cursor(uri, member.position, tuple(self.damaged))
-            item_id = shortened(member.given_id or location(uri) + member.item_id, MAX_ITEM_ID_BYTES)
-            yield ManifestItem(item_id, item, SkipCounts(dict(self._counts)), cursor, uris, columns, member)
+            yield ManifestItem(item_id, item, *self._place(uri, member), uris, columns, member)
+
+    def _place(self, uri: str, member: Member) -> tuple[SkipCounts, Cursor]:
+        return SkipCounts(dict(self._counts)), Cursor(uri, member.position, tuple(self.damaged))
 
     def _encoded(self, member: Member, *, is_json: bool) -> tuple[bytes, InvalidArgumentError | None]:
         """Return a member's pass-through values, or why they cannot be passed."""

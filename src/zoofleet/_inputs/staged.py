@@ -9,10 +9,14 @@ from google.rpc import status_pb2
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._wire.limits import item_too_large
-from zoofleet._wire.splice import bytes_field, find_field
+from zoofleet._wire.splice import bytes_field, find_field, string_field
 from zoofleet._wire.status import to_status
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
+
+_SOURCE: Final = vision_pb2.Item.SOURCE_FIELD_NUMBER
+_NAME: Final = vision_pb2.Source.NAME_FIELD_NUMBER
+_VERSION: Final = vision_pb2.Source.VERSION_FIELD_NUMBER
 
 _ERROR_CHARACTERS: Final = 1000
 """Maximum characters of an item's error that the error of its job repeats."""
@@ -92,6 +96,12 @@ def _source_field(item_id: str, source: vision_pb2.Source) -> bytes:
     if source.name == item_id:  # stored with every result
         source.ClearField("name")
     return bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, source.SerializeToString())
+
+
+def plain_source_field(item_id: str, name: str, version: str) -> bytes:
+    """Return what `StagedItem.data` ends with for a source that has only a name and a version."""
+    fields = b"" if name == item_id else string_field(_NAME, name)
+    return bytes_field(_SOURCE, fields + string_field(_VERSION, version))
 
 
 def label_result(result: vision_pb2.Result, item_id: str, data: bytes, model_name: str, digest: str) -> None:

@@ -69,8 +69,8 @@ class LocalFiles:
         return data
 
     def open(self, uri: str) -> BinaryIO:
-        """Open a regular file."""
-        return os.fdopen(self._open(uri)[0], "rb")
+        """Open a regular file, without a buffer."""
+        return os.fdopen(self._open(uri)[0], "rb", buffering=0)
 
     def _open(self, uri: str) -> tuple[int, int]:
         """Return the descriptor and the size of a regular file."""

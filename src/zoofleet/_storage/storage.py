@@ -40,6 +40,8 @@ _TENANTS: Final = 256
 _CONNECTIONS: Final = 64
 
 _BUFFER_BYTES: Final = 1024 * 1024
+_LOCAL_BUFFER_BYTES: Final = 16 * 1024
+"""The kernel reads ahead, and larger reads bypass the buffer, whose copies hold the GIL."""
 
 _REFUSED: Final = frozenset({errno.EROFS, errno.ELOOP})
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -153,8 +155,10 @@ class Storage:
             ItemTooLargeError: it has more than `max_bytes`.
             ThrottledError: the web server limits the request rate, and the wait would be long.
         """
-        with _errors(uri):
+        try:
             return self._store(uri).read(uri, max_bytes)
+        except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
+            raise _translated(uri, error) from None
 
     def open(self, uri: str) -> BinaryIO:
         """Open a file, whose reader may seek and raises the same errors. Close it, or use it in a `with` statement.
@@ -163,7 +167,9 @@ class Storage:
             NotFoundError: there is none.
         """
         with _errors(uri):
-            return cast(BinaryIO, io.BufferedReader(_Reader(uri, self._store(uri).open(uri)), _BUFFER_BYTES))
+            store = self._store(uri)
+            size = _LOCAL_BUFFER_BYTES if store is self._files else _BUFFER_BYTES
+            return cast(BinaryIO, io.BufferedReader(_Reader(uri, store.open(uri)), size))
 
     def real_path(self, uri: str) -> str:
         """Return the path that a `file:` URI leads to once links are followed. It need not exist."""
@@ -244,7 +250,8 @@ class Storage:
             self._folders(uri).delete(uri)
 
     def _store(self, uri: str) -> LocalFiles | WebFiles | ObjectFiles:
-        scheme = split(uri).scheme
+        # Parsing a URI takes longer than reading a cached file.
+        scheme = "file" if uri.startswith("file:///") and uri.isprintable() else split(uri).scheme
         if scheme == "file":
             return self._files
         if self.is_web(uri):
@@ -278,8 +285,12 @@ class _Reader(io.RawIOBase):
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         progress()
-        with _errors(self._uri):
+        try:
+            if isinstance(self._file, io.FileIO):  # a local file, which needs no copy
+                return self._file.readinto(buffer)
             data = self._file.read(len(buffer))
+        except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
+            raise _translated(self._uri, error) from None
         buffer[: len(data)] = data
         return len(data)
 
@@ -299,17 +310,23 @@ def _errors(uri: str) -> Iterator[None]:
     """Raise what the disk, a connection or a library of an object store raises as an error of ours."""
     try:
         yield
-    except (ZoofleetError, GeneratorExit):
+    except ZoofleetError:
         raise
-    except (FileNotFoundError, NotADirectoryError):
-        raise NotFoundError(f"{shown(uri)}: no such file") from None
     except Exception as error:  # noqa: BLE001 - the errors of these libraries have no class in common
-        number = error.errno if isinstance(error, OSError) else None
-        reason = redacted(f"{type(error).__name__}: {error}".partition("\n")[0])[:200]
-        if isinstance(error, PermissionError) or number in _REFUSED:
-            raise PermissionDeniedError(f"{shown(uri)}: access denied: {reason}") from None
-        if number in _FULL:
-            raise ResourceExhaustedError(f"{shown(uri)}: out of space: {reason}") from None
-        if number in _WRONG or isinstance(error, UnicodeError):
-            raise InvalidArgumentError(f"{shown(uri)}: {reason}") from None
-        raise UnavailableError(f"{shown(uri)}: {reason}") from None
+        raise _translated(uri, error) from None
+
+
+def _translated(uri: str, error: Exception) -> ZoofleetError:
+    if isinstance(error, ZoofleetError):
+        return error
+    if isinstance(error, FileNotFoundError | NotADirectoryError):
+        return NotFoundError(f"{shown(uri)}: no such file")
+    number = error.errno if isinstance(error, OSError) else None
+    reason = redacted(f"{type(error).__name__}: {error}".partition("\n")[0])[:200]
+    if isinstance(error, PermissionError) or number in _REFUSED:
+        return PermissionDeniedError(f"{shown(uri)}: access denied: {reason}")
+    if number in _FULL:
+        return ResourceExhaustedError(f"{shown(uri)}: out of space: {reason}")
+    if number in _WRONG or isinstance(error, UnicodeError):
+        return InvalidArgumentError(f"{shown(uri)}: {reason}")
+    return UnavailableError(f"{shown(uri)}: {reason}")

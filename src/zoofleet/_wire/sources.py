@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import zlib
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
+
+from zlib_ng import zlib_ng
 
 from zoofleet._portable import file_uri, slashed
 from zoofleet._wire.levels import DESCRIPTIVE_FIELDS
@@ -53,7 +54,7 @@ def file_version(status: os.stat_result) -> str:
 
 def content_version(data: bytes) -> str:
     """Return the version of bytes that are not a file of their own: their size and checksum."""
-    return f"{len(data)}-crc{zlib.crc32(data):08x}"
+    return f"{len(data)}-crc{zlib_ng.crc32(data):08x}"
 
 
 def uri_name(uri: str, item_id: str = "") -> str:

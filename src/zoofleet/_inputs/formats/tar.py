@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import io
 import lzma
+import re
 import tarfile
 import zlib
-from collections.abc import Iterator
-from itertools import count
-from typing import Any, BinaryIO, Final, cast
+from collections.abc import Callable, Iterator
+from itertools import chain, count
+from typing import Any, BinaryIO, Final, NamedTuple, cast
 
 from zoofleet._inputs.formats.choices import MAX_COLUMN_BYTES, Choices
 from zoofleet._inputs.formats.compressed import decompressed, skip
 from zoofleet._inputs.formats.members import Member, Repeats
 from zoofleet._inputs.formats.samples import Samples, split_name
+from zoofleet._inputs.formats.tar_headers import BLOCK, EXTENSIONS, long_name, parse_header
 from zoofleet._media.discovery import HEAD_BYTES, FileKind, is_hidden, kind_of
 from zoofleet._storage.calls import progress
 from zoofleet._wire.limits import item_too_large
@@ -29,9 +32,29 @@ _DAMAGE: Final = (
     lzma.LZMAError,
 )
 _MAX_HEADER_BYTES: Final = 1024 * 1024
+_MAX_EXTENSION_BYTES: Final = 4096
+_UNNORMALIZED: Final = re.compile(r"^[./]|/[./]|/$").search
 _MAX_GLOBAL_FIELDS: Final = 64
 _MIN_GAP_BYTES: Final = 32 * 1024 * 1024
 """Padding that a compressed archive may have between two members, or after the last."""
+
+
+class _File(NamedTuple):
+    """A member other than a folder.
+
+    Attributes:
+        name: its normalized path.
+        size: the bytes of its data.
+        offset: `Member.offset`.
+        read: returns the next bytes of its data. None unless it is a regular file.
+        link: the target, if it is a link.
+    """
+
+    name: str
+    size: int
+    offset: int
+    read: Callable[[int], bytes] | None
+    link: str | None = None
 
 
 def read_tar(file: BinaryIO, start: int, max_bytes: int, choices: Choices) -> Iterator[Member]:
@@ -63,34 +86,29 @@ def _members(stream: _Stream, start: int, max_bytes: int, choices: Choices, samp
 
     reading = ""
     try:
-        # Without ignore_zeros, tarfile takes a damaged header for the end of the archive.
-        with tarfile.TarFile(fileobj=cast(BinaryIO, stream), ignore_zeros=True, encoding="utf-8") as archive:
-            while (info := archive.next()) is not None:
-                cast(Any, archive).members.clear()  # tarfile keeps every header
-                name = _name_of(info)
-                if stream.found_garbage:
-                    lost = damage(f"members {after()} and before {name!r} are unreadable")
-                    if lost.position >= start:
-                        yield lost
-                if len(archive.pax_headers) > _MAX_GLOBAL_FIELDS:  # tarfile keeps them, and copies them for each member
-                    raise tarfile.ReadError(f"it has more than {_MAX_GLOBAL_FIELDS} global header fields")
-                stream.expect_media()
-                if not info.isdir():
-                    reading, position, kind = name, next(positions), _kind(name, choices)
-                    copies = repeats.add(name) if kind in (choices.wanted, None) else 1
-                    suffix = None if kind is FileKind.HIDDEN or not info.isfile() else samples.suffix_of(name)
-                    if kind is not FileKind.HIDDEN:
-                        yield from samples.begin(name)
-                    if suffix is not None:
-                        data = None if info.size > MAX_COLUMN_BYTES else cast(Any, archive.extractfile(info)).read()
-                        yield from samples.add_value(name, suffix, data)
-                    elif position >= start:
-                        item_id = f"/{name}" if copies == 1 else f"/{name}#{copies}"
-                        content = _content(archive, info, kind, choices.wanted, max_bytes, samples)
-                        offset = 0 if stream.is_compressed or info.issparse() else info.offset_data
-                        yield from samples.add(Member(position, item_id, content, offset=offset), name)
-                    last, reading = name, ""
-                stream.expect_header()
+        for file in chain(stream.plain_files(), _any_files(stream)):
+            if isinstance(file, str):
+                lost = damage(f"members {after()} and before {file!r} are unreadable")
+                if lost.position >= start:
+                    yield lost
+                continue
+            name, size, offset, read, _ = file
+            reading, position, kind = name, next(positions), _kind(name, choices)
+            copies = repeats.add(name) if kind is None or kind is choices.wanted else 1
+            if kind is not FileKind.HIDDEN:
+                yield from samples.begin(name)
+            if (
+                choices.columns
+                and read
+                and kind is not FileKind.HIDDEN
+                and (suffix := samples.suffix_of(name)) is not None
+            ):
+                yield from samples.add_value(name, suffix, None if size > MAX_COLUMN_BYTES else read(size))
+            elif position >= start:
+                item_id = f"/{name}" if copies == 1 else f"/{name}#{copies}"
+                content = _content(file, kind, choices.wanted, max_bytes, samples)
+                yield from samples.add(Member(position, item_id, content, offset=offset), name)
+            last, reading = name, ""
         if stream.found_garbage or not stream.found_end:
             what = "the archive is truncated or damaged" if last else "the file is not a tar archive"
             yield damage(f"{what}; members {after()} are unreadable")
@@ -104,10 +122,30 @@ def _members(stream: _Stream, start: int, max_bytes: int, choices: Choices, samp
             yield damage(f"members {after()} are unreadable: {error}")
 
 
-def _name_of(info: tarfile.TarInfo) -> str:
+def _any_files(stream: _Stream) -> Iterator[_File | str]:
+    """Yield the remaining files with `tarfile`. A name stands for damaged headers before that member."""
+    # Without ignore_zeros, tarfile takes a damaged header for the end of the archive.
+    with tarfile.TarFile(fileobj=cast(BinaryIO, stream), ignore_zeros=True, encoding="utf-8") as archive:
+        while (info := archive.next()) is not None:
+            cast(Any, archive).members.clear()  # tarfile keeps every header
+            name = _normalized(info.name.encode(errors="surrogateescape"))
+            if stream.found_garbage:
+                yield name
+            if len(archive.pax_headers) > _MAX_GLOBAL_FIELDS:  # tarfile keeps them, and copies them for each member
+                raise tarfile.ReadError(f"it has more than {_MAX_GLOBAL_FIELDS} global header fields")
+            stream.expect_media()
+            if not info.isdir():
+                data = archive.extractfile(info) if info.isfile() else None
+                offset = 0 if stream.is_compressed or info.issparse() else info.offset_data
+                link = info.linkname if info.islnk() or info.issym() else None
+                yield _File(name, info.size, offset, None if data is None else data.read, link)
+            stream.expect_header()
+
+
+def _normalized(name: bytes) -> str:
     """Return a member's path without a leading `./` or `/`. Bytes that are not UTF-8 are escaped."""
-    path = info.name.encode(errors="surrogateescape").decode(errors="backslashreplace")
-    return "/".join(part for part in path.split("/") if part not in ("", "."))
+    path = name.decode("utf-8", "backslashreplace")
+    return "/".join([part for part in path.split("/") if part not in ("", ".")]) if _UNNORMALIZED(path) else path
 
 
 def _kind(name: str, choices: Choices) -> FileKind | None:
@@ -121,30 +159,24 @@ def _kind(name: str, choices: Choices) -> FileKind | None:
 
 
 def _content(
-    archive: tarfile.TarFile,
-    info: tarfile.TarInfo,
-    kind: FileKind | None,
-    wanted: FileKind,
-    max_bytes: int,
-    samples: Samples,
+    file: _File, kind: FileKind | None, wanted: FileKind, max_bytes: int, samples: Samples
 ) -> bytes | FileKind | ZoofleetError:
-    if kind not in (wanted, None):
+    _, size, _, read, link = file
+    if kind is not None and kind is not wanted:
         return kind
-    if kind and (info.islnk() or info.issym()):
+    if kind and link is not None:
         return InvalidArgumentError(
-            f"the member is a link to {info.linkname[:200]!r}; create the shard with tar --dereference "
-            "--hard-dereference"
+            f"the member is a link to {link[:200]!r}; create the shard with tar --dereference --hard-dereference"
         )
-    file = archive.extractfile(info) if info.isfile() else None
-    if file is None:
+    if read is None:
         return FileKind.UNSUPPORTED
-    head = b"" if kind else file.read(HEAD_BYTES)
-    if not kind and (kind := kind_of("", lambda _: head)) is not wanted:
+    head = b"" if kind else read(min(io.DEFAULT_BUFFER_SIZE, size))
+    if not kind and (kind := kind_of("", lambda _: head[:HEAD_BYTES])) is not wanted:
         return kind or FileKind.UNSUPPORTED
-    if info.size > max_bytes:
-        return item_too_large(info.size, max_bytes)
-    samples.reserve(info.size)
-    return head + file.read()
+    if size > max_bytes:
+        return item_too_large(size, max_bytes)
+    samples.reserve(size)
+    return head + read(size - len(head))
 
 
 class _Stream:
@@ -162,7 +194,42 @@ class _Stream:
         self.is_compressed = self._inner is not None
         self._max_bytes = max_bytes
         self._at = 0
+        self._read = (self._inner or file).read
+        self._ahead = b""
+        """The bytes from the current position on that `plain_files` has read and left to tarfile."""
         self.expect_header()
+
+    def plain_files(self) -> Iterator[_File]:
+        """Yield the files up to the first unusual or damaged header, from which tarfile can continue."""
+        while (header := self._plain_header()) is not None:
+            progress()
+            name, kind, size = header
+            self._at, self._ahead = self._at + len(self._ahead), b""
+            end = self._at + size + -size % BLOCK
+            if kind == tarfile.REGTYPE:
+                yield _File(_normalized(name), size, 0 if self.is_compressed else self._at, self._read_exactly)
+            if end - self._at > BLOCK:
+                self.seek(end - 1)
+            self._read_exactly(end - self._at)  # a truncated file must not pass for a complete one
+
+    def _plain_header(self) -> tuple[bytes, bytes, int] | None:
+        self._ahead = self._read(BLOCK)
+        if (header := parse_header(self._ahead)) is None:
+            return None
+        name, kind, size = header
+        if kind in EXTENSIONS and size <= _MAX_EXTENSION_BYTES:
+            padded = size + -size % BLOCK
+            self._ahead += (data := self._read(padded + BLOCK))
+            if (longer := long_name(kind, data[:size])) is None or (header := parse_header(data[padded:])) is None:
+                return None
+            name, kind, size = longer or header[0], header[1], header[2]
+        return (name, kind, size) if kind == tarfile.REGTYPE or (kind == tarfile.DIRTYPE and not size) else None
+
+    def _read_exactly(self, size: int) -> bytes:
+        self._at += size
+        if len(data := self._read(size)) < size:
+            raise tarfile.ReadError("unexpected end of data")
+        return data
 
     def expect_header(self) -> None:
         self.found_garbage = self.found_end = False
@@ -185,10 +252,12 @@ class _Stream:
     def seek(self, offset: int) -> int:
         if self._inner is None:
             self._file.seek(offset)
+            self._ahead = b""
         elif offset < self._at:
             raise tarfile.ReadError("a header points backwards")
         else:
-            skip(self._inner, offset - self._at)
+            skip(self._inner, offset - self._at - len(self._ahead))
+            self._ahead = self._ahead[offset - self._at :]
         self._at = offset
         return offset
 
@@ -196,7 +265,8 @@ class _Stream:
         if not 0 <= size <= self._max_read:
             raise tarfile.ReadError(f"a header claims {size} bytes")
         progress()
-        data = (self._inner or self._file).read(size)
+        data, self._ahead = self._ahead[:size], self._ahead[size:]
+        data += self._read(size - len(data))
         self._at += len(data)
         if self._is_searching or (self.found_garbage and size == tarfile.BLOCKSIZE):
             self._gap_left -= size if self._inner else 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from types import MappingProxyType
 from typing import Final
 
 from zoofleet._compat import classes as deprecated
+from zoofleet._cores import available_cores
 from zoofleet._kinds import KINDS
 from zoofleet._serving.auth.limits import LimitSettings
 from zoofleet._serving.settings import setting
@@ -23,7 +23,7 @@ from zoofleet._storage.schemes import (
     is_uri_prefix,
 )
 from zoofleet._wire.address import DEFAULT_ADDRESS, DEFAULT_PORT, dial_address, is_host_port
-from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES, WORKER_STREAM_ITEMS
+from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet._wire.names import DEFAULT_POOL, POOL_RULE, WORKER_ID_RULE, is_pool, is_worker_id
 
 __all__ = ["WorkerConfig"]
@@ -42,11 +42,16 @@ _IMAGE_PIXELS: Final = 250_000_000
 _FRAME_PIXELS: Final = 50_000_000
 """Admits 8K video. The memory limit of a video decoder grows with it."""
 
-_INFLIGHT_ITEMS: Final = 64
-_CUDA_INFLIGHT_ITEMS: Final = 256
-"""Four full batches: two in flight, one prepared, one being decoded."""
-_CUDA_STREAM_ITEMS: Final = 192
-"""As much of the worker's items as `WORKER_STREAM_ITEMS` is of a CPU worker's."""
+_INFLIGHT_ITEMS: Final = 256
+_CUDA_INFLIGHT_ITEMS: Final = 1024
+"""0.2 s at 5,000 images/s: enough for downloads, a run in each decoding thread, and two batches on the device."""
+_STREAM_ITEMS: Final = 192
+_CUDA_STREAM_ITEMS: Final = 768
+
+_DECODE_THREADS: Final = 8
+_CUDA_DECODE_THREADS: Final = 32
+"""A thread decodes about 400 web images per second. With more threads, the GIL is the limit."""
+_RUN_ITEMS: Final = 64
 
 
 def _targets(values: Sequence[str]) -> tuple[str, ...]:
@@ -206,7 +211,7 @@ class WorkerConfig(LimitSettings):
         "CPU threads for inference.",
         unit="threads",
         minimum=1,
-        unset="one per available core",
+        unset="one per available core, within a container's CPU quota",
         panel=_DEVICE,
     )
     decode_threads: int | None = setting(
@@ -214,7 +219,7 @@ class WorkerConfig(LimitSettings):
         "Threads for decoding and preprocessing.",
         unit="threads",
         minimum=1,
-        unset="one per available core, at most 8",
+        unset=f"one per available core, at most {_DECODE_THREADS}, on a CUDA device {_CUDA_DECODE_THREADS}",
         panel=_DEVICE,
     )
     memory_budget_bytes: int | None = setting(
@@ -353,7 +358,7 @@ class WorkerConfig(LimitSettings):
         "Maximum items in flight per stream.",
         unit="items",
         minimum=1,
-        unset=f"{WORKER_STREAM_ITEMS}, on a CUDA device {_CUDA_STREAM_ITEMS}",
+        unset=f"{_STREAM_ITEMS}, on a CUDA device {_CUDA_STREAM_ITEMS}",
         panel=_LIMITS,
     )
     max_streams: int = setting(
@@ -431,7 +436,7 @@ class WorkerConfig(LimitSettings):
 
     def resolved_stream_items(self) -> int:
         """Return the most items of one stream that are worked on at once."""
-        return self.max_stream_items or (_CUDA_STREAM_ITEMS if self.on_cuda else WORKER_STREAM_ITEMS)
+        return self.max_stream_items or (_CUDA_STREAM_ITEMS if self.on_cuda else _STREAM_ITEMS)
 
     def resolved_image_pixels(self) -> int:
         """Return the maximum pixels of an image."""
@@ -443,8 +448,15 @@ class WorkerConfig(LimitSettings):
 
     def resolved_threads(self) -> int:
         """Return the number of CPU threads that models compute on."""
-        return self.threads or len(os.sched_getaffinity(0))
+        return self.threads or available_cores()
 
     def resolved_decode_threads(self) -> int:
         """Return the number of threads that decode and preprocess."""
-        return self.decode_threads or min(len(os.sched_getaffinity(0)), 8)
+        return self.decode_threads or min(available_cores(), _CUDA_DECODE_THREADS if self.on_cuda else _DECODE_THREADS)
+
+    def resolved_run_items(self) -> int:
+        """Return the maximum bulk items that one thread decodes together. A stream has runs for all threads."""
+        items = min(self.resolved_stream_items(), self.resolved_inflight_items())
+        threads = self.resolved_decode_threads()
+        # A third of the items wait for the device or are on it.
+        return max(min(2 * items // (3 * max(threads, 2)), _RUN_ITEMS), 1)

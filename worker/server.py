@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import gc
 import logging
 import os
 import secrets
@@ -65,6 +66,9 @@ _LAST_WORDS_SECONDS: Final = 0.5
 
 _WATCH_SECONDS: Final = 1.0
 """How often the device is looked at; it is looked at more often where `hang_timeout` is below 10 s."""
+
+_YOUNG_OBJECTS: Final = 10_000
+"""New objects that start a garbage collection. With the default, every run of items would cause one."""
 
 _TRIM_SECONDS: Final = 2.0
 """How often a GPU worker checks how much unused pinned memory torch keeps."""
@@ -353,6 +357,7 @@ async def serve(config: WorkerConfig) -> None:
     config = dataclasses.replace(config, device=str(find_device(config.device)))
     if not config.on_cuda:
         reuse_large_blocks()
+    gc.set_threshold(_YOUNG_OBJECTS)
     try:
         await serve_until_signal(Worker(config))
     except DeviceHungError:

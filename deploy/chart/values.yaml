@@ -33,6 +33,7 @@ worker:
     ZOOFLEET_GRACE: 30
   envFromSecrets: []
   resources:
+    # A GPU needs three cores per 1,000 images/s, for decoding: see examples/cpu-and-gpu.yaml.
     # ephemeral-storage covers cacheSize and the usual use of /tmp.
     requests: {cpu: "4", memory: 8Gi, ephemeral-storage: 30Gi}
     limits: {cpu: "4", memory: 8Gi}

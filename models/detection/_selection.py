@@ -10,9 +10,11 @@ import math
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.detection._boxes import at_least_float32
@@ -95,8 +97,14 @@ def choose(
     owners = torch.where((kept >= 0) & wanted[kept], images[kept], len(sizes))  # the rest is sorted to the end
     counts = owners.new_zeros(len(sizes) + 1).index_add(0, owners, torch.ones_like(owners)).tolist()
     order = kept[owners.argsort(stable=True)]  # by image, and still by falling score within each
-    best = [part[:limit] for part in torch.split(order, counts)[:-1]]
-    return [{"boxes": clipped[index], "labels": candidates.labels[index], "scores": scores[index]} for index in best]
+    if max(counts[:-1], default=0) > limit:
+        order = torch.cat([part[:limit] for part in torch.split(order, counts)[:-1]])
+    counts = [min(count, limit) for count in counts[:-1]]
+    best = order[: sum(counts)]
+    # Copies, since autograd does not let callers change the views of a split in place.
+    split: Any = torch.split_with_sizes_copy  # its stub lacks the return type
+    parts = (split(values[best], counts) for values in (clipped, candidates.labels, scores))
+    return [dict(zip(("boxes", "labels", "scores"), each, strict=True)) for each in zip(*parts, strict=True)]
 
 
 def nms_threshold_of(limits: Sequence[Limits] | None, own: float) -> float:
@@ -132,12 +140,13 @@ def within(detections: Sequence[Detection], limits: Sequence[Limits] | None) -> 
     """
     if limits is None:
         return list(detections)
-    above = [(d["scores"] >= limit.score_threshold).sum() for d, limit in zip(detections, limits, strict=True)]
-    counts = torch.stack(above).tolist()  # one transfer for all images
-    return [
-        {name: values[: min(count, limit.max_detections)] for name, values in detection.items()}
-        for detection, count, limit in zip(detections, counts, limits, strict=True)
-    ]
+    scores = pad_sequence([each["scores"] for each in detections], batch_first=True, padding_value=-math.inf)  # (N, K)
+    is_above = scores >= constant([limit.score_threshold for limit in limits], scores)[:, None]
+    kept = []
+    for detection, above, limit in zip(detections, is_above.sum(dim=1).tolist(), limits, strict=True):
+        count = min(above, limit.max_detections)
+        kept.append({name: each[:count] if count < each.shape[0] else each for name, each in detection.items()})
+    return kept
 
 
 def best_of_classes(scores: Tensor, *, count: int, threshold: float) -> tuple[Tensor, Tensor, Tensor, Tensor]:

@@ -21,7 +21,7 @@ _THREAD_SECONDS_PER_GFLOP: Final = 0.03
 _LEAST_CHUNK: Final = 16
 """Items of a chunk while nothing is known of its model's cost, and for workers with small windows."""
 
-_UNMEASURED_ITEMS: Final = 256
+_UNMEASURED_ITEMS: Final = 64
 """Items of unknown cost at which any worker is busy. With more, it could keep a slow job from other workers."""
 
 _CHUNKS: Final = 4

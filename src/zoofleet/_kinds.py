@@ -40,11 +40,11 @@ class Kind:
 
 # fmt: off
 KINDS: Final = {
-    "classify": Kind(("classification", "quantization"), "a classifier", "classification", "Classification", (16, 64),
+    "classify": Kind(("classification", "quantization"), "a classifier", "classification", "Classification", (64, 128),
                      "onnx_classifier", ("logits", "probabilities", "embedding", "class-token")),
     "segment": Kind(("segmentation",), "a segmentation model", "segmentation", "Segmentation", (4, 16),
                     "onnx_segmenter", ("label-map", "final-labels"), ("label_map", "label_maps", "png")),
-    "detect": Kind(("detection",), "a detector", "detection", "Detection", (4, 8),
+    "detect": Kind(("detection",), "a detector", "detection", "Detection", (16, 32),
                    "onnx_detector", ("yolo", "yolox", "yolo-final", "yolo-rows", "rt-detr", "detr", "detr-sigmoid")),
     "classify_clip": Kind(("video",), "a video model", "clips", "Clips and flow", (2, 8)),
     "estimate_flow": Kind(("optical_flow",), "an optical flow model", "optical flow", "Clips and flow", (2, 4),

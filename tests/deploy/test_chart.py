@@ -39,7 +39,7 @@ def gpu(resource: str, cores: int, memory: str) -> str:
 EQUIVALENTS = {
     "kind": INSECURE,
     "cpu": f"{INSECURE},keda.enabled=true",
-    "gpu": f"{INSECURE},keda.enabled=true,{gpu('gpu', 8, '32Gi')}",
+    "gpu": f"{INSECURE},keda.enabled=true,{gpu('gpu', 15, '32Gi')}",
     "production": f"{SECURE},scheduler.replicas=3,keda.enabled=true,weightsCache.enabled=true,monitoring.enabled=true",
     "shared-gpus": f"{INSECURE},keda.enabled=true,{gpu('gpu.shared', 2, '8Gi')},"
     "worker.settings.ZOOFLEET_HOST_OFFLOAD_BYTES=2500000000,"

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import asynccontextmanager
-from typing import Final
+from dataclasses import replace
+from typing import Any, Final, TypeAlias
 
 from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.result_batch import ResultBatch
+from zoofleet._values.results import Outcome
+from zoofleet._values.tasks import Precision
 from zoofleet._wire.deadlines import deadline_of
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
+from zoofleet._wire.splice import string_field
 from zoofleet._wire.tracing import is_traced, trace_of
 from zoofleet.errors import (
     CancelledError,
@@ -26,15 +33,30 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.file_runs import read_files
 from zoofleet.worker.api.item_trace import traced_run
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.fair_queue import Entry, is_late
-from zoofleet.worker.engine.items import EncodedItem, UnreadItem
-from zoofleet.worker.engine.pipeline import Pipeline, Work
+from zoofleet.worker.engine.items import EncodedItem
+from zoofleet.worker.engine.pipeline import Pipeline
+from zoofleet.worker.engine.work import Spec, Work
 
-__all__ = ["LARGE_FILE_ITEMS", "SLOW_FETCH", "ItemRunner"]
+__all__ = ["LARGE_FILE_ITEMS", "SLOW_FETCH", "Given", "ItemRunner"]
+
+Given: TypeAlias = vision_pb2.Item | bytes | ItemTooLargeError
+"""An item, the bytes of its only image, or the error that is its result."""
+
+_STREAM_BYTES: Final = 512 * 1024 * 1024
+_ASSUMED_BYTES: Final = 5 * 1024 * 1024
+_AVERAGED_ITEMS: Final = 32
+"""A file's size is unknown until it is read, so the average of recent ones limits the bytes that a stream holds."""
+
+_ITEM_ID: Final = vision_pb2.Result.ITEM_ID_FIELD_NUMBER
+
+_GATHER_SECONDS: Final = 0.01
+"""Maximum time for which a downloaded bulk item waits for others to make a run with."""
 
 _LARGE_FILE_BYTES: Final = 32 * 1024 * 1024
 LARGE_FILE_ITEMS: Final = 4
@@ -46,8 +68,30 @@ SLOW_FETCH: Final = "the file was not fetched in time"
 """The message of an item's error after its runner's `fetch_timeout`."""
 
 
+class _Pending(Work):
+    """An item from when it has a slot until its result is reported."""
+
+    __slots__ = ("given", "item_id", "position", "runner", "task")
+
+    def __init__(self, runner: ItemRunner, spec: Spec, position: int, item_id: str, given: Given) -> None:
+        super().__init__(spec)
+        self.runner = runner
+        self.position = position
+        self.item_id = item_id
+        self.given = given
+        self.task: asyncio.Task[None] | None = None
+
+    def encode(self, outcome: Outcome | ZoofleetError, precision: Precision) -> vision_pb2.Result:
+        return self.runner._task.result(self.item_id, self.start, outcome, precision)
+
+    def end(self, answer: Any) -> None:
+        self.runner._end(self, answer)
+
+
 class ItemRunner:
     """Has items worked on, and reports each result when it is ready.
+
+    Items with bytes or local files enter the pipeline in runs. A task downloads, cuts or rejects any other.
 
     Args:
         config: the worker's settings, for its limits.
@@ -57,8 +101,10 @@ class ItemRunner:
         segments: does it for items that are segments of videos.
         storage_of: returns what an item may read, given the tenant that it names.
         task: what to do with each item.
-        on_result: called once for each item, unless the runner is closed first.
+        on_result: called once with each item's position and result, unless the runner is closed first.
         fetch_timeout: the seconds that a file may take; None for the storage's own limits.
+        as_rows: whether a result from a batch is its `ResultBatch` with a row number. Otherwise it is serialized.
+            Other results are messages.
     """
 
     def __init__(
@@ -70,8 +116,10 @@ class ItemRunner:
         segments: Segments,
         storage_of: Callable[[str], Storage],
         task: VisionTask,
-        on_result: Callable[[vision_pb2.Result], None],
+        on_result: Callable[[int, Any], None],
         fetch_timeout: float | None = None,
+        *,
+        as_rows: bool = False,
     ) -> None:
         self._config = config
         self._readers = readers
@@ -82,107 +130,158 @@ class ItemRunner:
         self._task = task
         self._on_result = on_result
         self._fetch_timeout = fetch_timeout
-        self._items: dict[int, tuple[str, asyncio.Task[None] | Work[vision_pb2.Result]]] = {}
-        """Ids of the items that are being worked on, and the work, by their positions."""
+        self._as_rows = as_rows
+        self._spec = Spec(task.model, task.options, task.precision, task.bulk, encode_batch=self._encode_batch)
+        self.run_items = pipeline.run_items if task.bulk else 1
+        self._media_count = task.kind.media_count
+        self._takes_runs = task.subimages is None and not task.message.HasField("video")
+        self._items: dict[int, _Pending] = {}
+        """The items that hold a slot, by their positions."""
+        self._unwanted: set[int] = set()
+        """The positions of items that were cancelled before they had a slot."""
+        self.started_count = 0
+        """The items that have had a slot."""
+        self._item_bytes: float = _ASSUMED_BYTES
+        """The recent average size of an item's media."""
+        self._has_ended = asyncio.Event()
+        self._reads: set[asyncio.Task[None]] = set()
+        self._downloaded: list[tuple[_Pending, EncodedItem]] = []
         self._is_traced = is_traced()
         self._trace = trace_of()
         """The context of the call's trace, until the first item has taken it: that one's stages stand for all."""
 
-    async def start(self, position: int, item_id: str, item: vision_pb2.Item | ItemTooLargeError) -> None:
-        """Start an item once the pipeline has a slot for it. `position` must be unique."""
-        self._items[position] = item_id, await self._start(position, item_id, item)
+    async def start(self, items: Sequence[tuple[str, Given]]) -> None:
+        """Start items, given with their ids, as slots become free. Their positions count up from 0."""
+        while items:
+            while len(self._items) * self._item_bytes > _STREAM_BYTES:
+                self._has_ended.clear()
+                await self._has_ended.wait()
+            count = await self._pipeline.slots.take(min(len(items), self.run_items), bulk=self._task.bulk)
+            run = [_Pending(self, self._spec, at, *each) for at, each in enumerate(items[:count], self.started_count)]
+            items, self.started_count = items[count:], self.started_count + count
+            self._start_run(run)
 
     def cancel(self, position: int) -> None:
-        """Drop an item unless it runs already. Its result is then CANCELLED."""
-        if position in self._items:
-            item_id, work = self._items.pop(position)
-            if work.cancel():
-                self.refuse(item_id)
-
-    def refuse(self, item_id: str) -> None:
-        """Report an item as dropped."""
-        self._on_result(self._task.failed(item_id, CancelledError("dropped before it ran")))
+        """Drop an item unless it runs already, even if it has not arrived yet. Its result is then CANCELLED."""
+        if (pending := self._items.get(position)) is not None:
+            self._drop(pending)
+            self._on_result(position, self._task.failed(pending.item_id, CancelledError("dropped before it ran")))
+        elif 0 <= position - self.started_count < self._config.resolved_inflight_items():
+            self._unwanted.add(position)  # senders have no more than that on the way
 
     def close(self) -> None:
         """Drop all items that have not begun to run."""
-        for _, work in list(self._items.values()):
-            work.cancel()
+        for pending in list(self._items.values()):
+            self._drop(pending)
+        for read in self._reads:
+            read.cancel()
 
-    async def _start(
-        self, position: int, item_id: str, item: vision_pb2.Item | ItemTooLargeError
-    ) -> asyncio.Task[None] | Work[vision_pb2.Result]:
-        """Have an item worked on once there is a slot for it; a task is made only where there is more to wait for."""
-        if isinstance(item, vision_pb2.Item) and item.waiting_count:
-            self._pipeline.waiting[self._task.model] = item.waiting_count
-        if (encoded := self._at_hand(position, item_id, item)) is not None:
-            work = await self._task.post(self._pipeline, item_id, encoded, functools.partial(self._ended, position))
-            if work is not None:
-                return work
-        task = await self._pipeline.start(functools.partial(self._answer, item_id, item), bulk=self._task.bulk)
-        task.add_done_callback(lambda _: self._ended(position, None))
-        return task
+    def _drop(self, pending: _Pending) -> None:
+        self._release(pending)
+        pending.cancel()
+        if pending.task is not None:
+            pending.task.cancel()
 
-    def _at_hand(
-        self, position: int, item_id: str, item: vision_pb2.Item | ItemTooLargeError
-    ) -> EncodedItem | UnreadItem | None:
-        """Return an item that may run without a task; None if it may have to be downloaded, cut, traced or refused."""
-        if (
-            isinstance(item, ItemTooLargeError)
-            or item.HasField("deadline")
-            or self._task.message.HasField("video")
-            or (self._is_traced and (item.traceparent or self._trace))
-            or len(item_id.encode()) > MAX_ITEM_ID_BYTES
-            or len(item.media) != self._task.kind.media_count
-        ):
-            return None
-        uris = [media.uri for media in item.media]
-        if all(uri.startswith("file:") for uri in uris):
-            read = functools.partial(self._read_files, self._storage_of(item.tenant), uris)
-            return UnreadItem(self._readers, read, functools.partial(self._start_again, position, item_id, item))
-        media = [data for media in item.media if 0 < len(data := media.data) <= self._config.max_item_bytes]
-        return EncodedItem(media) if len(media) == len(item.media) else None
+    def _end(self, pending: _Pending, result: Any) -> None:
+        if not pending.cancelled:
+            self._release(pending)
+            self._on_result(pending.position, result)
 
-    def _read_files(self, storage: Storage, uris: list[str]) -> EncodedItem | None:
-        """Read an item's local files, in a thread. Return None if one is large or cannot be read."""
-        limit = min(self._config.max_item_bytes, _LARGE_FILE_BYTES)
-        try:
-            return EncodedItem([storage.read(uri, limit) for uri in uris])
-        except Exception:  # noqa: BLE001 - `_start_again` meets it again, and reports it
-            return None
+    def _release(self, pending: _Pending) -> None:
+        del self._items[pending.position]
+        self._pipeline.slots.release(bulk=self._task.bulk)
+        self._has_ended.set()
 
-    def _start_again(self, position: int, item_id: str, item: vision_pb2.Item) -> None:
-        """Give an item that `_read_files` has declined to a task, which waits for a slot or reports the error."""
+    def _start_run(self, run: Sequence[_Pending]) -> None:
+        ready: list[tuple[_Pending, EncodedItem]] = []
+        unread: list[tuple[_Pending, Storage, list[str]]] = []
+        self._items.update({pending.position: pending for pending in run})
+        for pending in run:
+            item = pending.given
+            if isinstance(item, vision_pb2.Item) and item.waiting_count:
+                self._pipeline.waiting[self._task.model] = item.waiting_count
+            if pending.position in self._unwanted:
+                self._unwanted.remove(pending.position)
+                self.cancel(pending.position)
+            elif isinstance(item, ItemTooLargeError) or not self._is_plain(pending.item_id, item):
+                self._start_task(pending)
+            elif not isinstance(item, bytes) and (uris := _local_uris(item)):
+                unread.append((pending, self._storage_of(item.tenant), uris))
+            elif (encoded := self._inline(item)) is not None:
+                ready.append((pending, encoded))
+            else:
+                self._start_task(pending)
+        self._post(ready)
+        if unread:
+            limit = min(self._config.max_item_bytes, _LARGE_FILE_BYTES)
+            self._reads.add(read := asyncio.create_task(read_files(unread, limit, self._readers, self._post)))
+            read.add_done_callback(self._reads.discard)
 
-        async def answer() -> None:
-            running = await self._pipeline.start(functools.partial(self._result, item_id, item), bulk=self._task.bulk)
-            self._on_result(await running)
+    def _is_plain(self, item_id: str, item: vision_pb2.Item | bytes) -> bool:
+        """Return False if an item may have to be cut, traced or rejected."""
+        if not self._takes_runs or (self._is_traced and (self._trace or getattr(item, "traceparent", ""))):
+            return False
+        if isinstance(item, bytes):
+            return self._media_count == 1
+        is_valid = len(item.media) == self._media_count and len(item_id.encode()) <= MAX_ITEM_ID_BYTES
+        return is_valid and not item.HasField("deadline")
 
-        task = asyncio.create_task(answer())
-        task.add_done_callback(lambda _: self._ended(position, None))
-        self._items[position] = item_id, task
+    def _inline(self, item: vision_pb2.Item | bytes) -> EncodedItem | None:
+        media = [item] if isinstance(item, bytes) else [each.data for each in item.media]
+        return EncodedItem(media) if all(media) and max(map(len, media)) <= self._config.max_item_bytes else None
 
-    def _ended(self, position: int, result: vision_pb2.Result | None) -> None:
-        self._items.pop(position, None)
-        if result is not None:
-            self._on_result(result)
+    def _post(self, run: Sequence[tuple[_Pending, EncodedItem | None]]) -> None:
+        """Pass items to the pipeline. A task takes each that lacks its bytes, or all if the model must be loaded."""
+        ready = [(pending, encoded) for pending, encoded in run if encoded is not None and not pending.cancelled]
+        for _, item in ready:
+            self._item_bytes += (sum(map(len, item.media)) - self._item_bytes) / _AVERAGED_ITEMS
+        is_posted = bool(ready) and self._pipeline.post(ready)
+        for pending, encoded in run:
+            if not pending.cancelled and (encoded is None or not is_posted):
+                self._start_task(pending, may_join_run=False)
 
-    async def _answer(self, item_id: str, item: vision_pb2.Item | ItemTooLargeError) -> None:
-        if self._is_traced and (parent := getattr(item, "traceparent", "") or self._trace):
+    def _post_downloaded(self) -> None:
+        run, self._downloaded = self._downloaded, []
+        self._post(run)
+
+    def _join_run(self, pending: _Pending, encoded: EncodedItem) -> None:
+        self._downloaded.append((pending, encoded))
+        if len(self._downloaded) >= self.run_items:
+            self._post_downloaded()
+        elif len(self._downloaded) == 1:
+            asyncio.get_running_loop().call_later(_GATHER_SECONDS, self._post_downloaded)
+
+    def _encode_batch(self, works: Sequence[_Pending], outcomes: OutcomeBatch) -> Sequence[Any]:
+        now = time.monotonic()
+        nanoseconds = [int((now - work.start) * 1e9) for work in works]
+        batch = ResultBatch(self._task.message, outcomes, [work.precision.value for work in works], nanoseconds)
+        if self._as_rows:
+            return [(batch, row) for row in range(len(works))]
+        results = zip(works, batch.serialized(), strict=True)
+        return [string_field(_ITEM_ID, work.item_id) + result for work, result in results]
+
+    def _start_task(self, pending: _Pending, *, may_join_run: bool = True) -> None:
+        pending.task = asyncio.create_task(self._answer(pending, may_join_run and self._takes_runs))
+
+    async def _answer(self, pending: _Pending, may_join_run: bool) -> None:
+        if self._is_traced and (parent := getattr(pending.given, "traceparent", "") or self._trace):
             self._trace = ""
             with traced_run(self._task.message.model, parent) as trace:
-                result = await self._result(item_id, item, trace.ran)
-                if result.HasField("error"):
+                result = await self._result(pending, observe=trace.ran)
+                if result is not None and result.HasField("error"):
                     trace.error = code_pb2.Code.Name(result.error.code)
         else:
-            result = await self._result(item_id, item)
-        self._on_result(result)
+            result = await self._result(pending, may_join_run=may_join_run)
+        if result is not None:
+            self._end(pending, result)
 
     async def _result(
-        self,
-        item_id: str,
-        item: vision_pb2.Item | ItemTooLargeError,
-        observe: Callable[[Entry, float], object] | None = None,
-    ) -> vision_pb2.Result:
+        self, pending: _Pending, *, may_join_run: bool = False, observe: Callable[[Entry, float], object] | None = None
+    ) -> vision_pb2.Result | None:
+        """Return an item's result, or None once it has joined a run."""
+        item_id, item = pending.item_id, pending.given
+        if isinstance(item, bytes):
+            item = vision_pb2.Item(media=[vision_pb2.Media(data=item)])
         try:
             if isinstance(item, ItemTooLargeError):
                 raise item
@@ -196,6 +295,10 @@ class ItemRunner:
             if self._task.message.HasField("video"):
                 return await self._segments.run(self._task, item_id, item, deadline)
             async with self._fetched(item) as encoded:
+                if may_join_run and sum(map(len, encoded.media)) <= _LARGE_FILE_BYTES:
+                    pending.spec = self._spec if deadline is None else replace(self._spec, deadline=deadline)
+                    self._join_run(pending, encoded)
+                    return None
                 return await self._task.run(self._pipeline, item_id, encoded, deadline, observe)
         except ZoofleetError as error:
             return self._task.failed(item_id, error)
@@ -242,3 +345,9 @@ class ItemRunner:
         if len(media.data) > limit:
             raise item_too_large(len(media.data), limit)
         return media.data
+
+
+def _local_uris(item: vision_pb2.Item) -> list[str]:
+    """Return an item's URIs if all of its media are local files."""
+    uris = [uri for media in item.media if (uri := media.uri).startswith("file:")]
+    return uris if len(uris) == len(item.media) else []

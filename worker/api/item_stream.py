@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
 import grpc.aio
 
-from zoofleet._wire.parts import Joiner, completed, cut, pack
+from zoofleet._wire.parts import Joiner, cut
+from zoofleet._wire.splice import splice
 from zoofleet.errors import (
     UnavailableError,
 )
@@ -17,6 +17,7 @@ from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.item_runner import ItemRunner
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.engine.slots import Slots
 
 __all__ = ["ItemStream"]
 
@@ -35,7 +36,7 @@ class ItemStream:
     def __init__(
         self,
         config: WorkerConfig,
-        new_runner: Callable[[Callable[[vision_pb2.Result], None]], ItemRunner],
+        new_runner: Callable[[Callable[[int, vision_pb2.Result | bytes], None]], ItemRunner],
         task: VisionTask,
         context: grpc.aio.ServicerContext[Any, Any],
         *,
@@ -46,17 +47,13 @@ class ItemStream:
         self._task = task
         self._context = context
         self._takes_batches = takes_batches
-        self._results: deque[vision_pb2.Result] = deque()
-        """Results that are not written yet."""
+        self._results: list[bytes] = []
+        """Serialized results that are not written yet."""
         self._changed = asyncio.Event()
         """Set when there are results, or nothing more is read."""
         # Taken when an item is read, given back when its result is written; they end with the stream.
-        self._slots = asyncio.Semaphore(config.resolved_stream_items())
-        self._read_count = 0
-        self._unwanted: set[int] = set()
-        """Places of items that are dropped as soon as they are read."""
-        self._open_count = 0
-        """Items read and not answered yet."""
+        self._slots = Slots(config.resolved_stream_items())
+        self._written_count = 0
 
     async def run(self, requests: AsyncIterator[Any], draining: asyncio.Event) -> None:
         """Serve the stream to its end.
@@ -74,7 +71,7 @@ class ItemStream:
         reader.add_done_callback(lambda _: self._changed.set())
         drained.add_done_callback(lambda _: reader.cancel())
         try:
-            while not reader.done() or self._open_count:
+            while not reader.done() or self._written_count < self._runner.started_count:
                 await self._changed.wait()
                 self._changed.clear()
                 await self._write_results()
@@ -91,44 +88,34 @@ class ItemStream:
     def cancel(self, positions: Iterable[int]) -> None:
         """Drop the items at these places unless they run already. Each gets a result all the same, a CANCELLED one."""
         for position in positions:
-            if position < self._read_count:
-                self._runner.cancel(position)
-            elif position < self._read_count + self._config.resolved_inflight_items():
-                self._unwanted.add(position)  # sent, but not read; senders have no more than that on the way
+            self._runner.cancel(position)
 
     async def _read(self, requests: AsyncIterator[Any]) -> None:
         joiner = Joiner(vision_pb2.Item, self._config.max_item_bytes)
         async for message in requests:
-            for given_id, item in joiner.take(message):
-                await self._slots.acquire()
-                item_id = given_id or str(self._read_count)
-                if self._read_count not in self._unwanted:
-                    await self._runner.start(self._read_count, item_id, item)
-                else:
-                    self._unwanted.remove(self._read_count)
-                    self._runner.refuse(item_id)
-                self._open_count += 1
-                self._read_count += 1
+            given = enumerate(joiner.take(message), self._runner.started_count)
+            items = [(item_id or str(position), item) for position, (item_id, item) in given]
+            while items:
+                count = await self._slots.take(min(len(items), self._runner.run_items), bulk=self._task.bulk)
+                await self._runner.start(items[:count])
+                del items[:count]
         joiner.finish()
 
-    def _add(self, result: vision_pb2.Result) -> None:
-        self._results.append(result)
+    def _add(self, _position: int, result: vision_pb2.Result | bytes) -> None:
+        self._results.append(result if isinstance(result, bytes) else result.SerializeToString())
         self._changed.set()
 
     async def _write_results(self) -> None:
         """Write the results that are ready, several in a message where the client takes that."""
         response = self._task.kind.response
-        if self._takes_batches:
-            messages = pack(response, self._ready())
-        else:
-            messages = (message for result in self._ready() for message in cut(response, result))
-        for message in messages:
-            await self._context.write(message)
-            for _ in range(completed(message)):
-                self._open_count -= 1
-                self._slots.release()
-
-    def _ready(self) -> Iterator[vision_pb2.Result]:
-        """Take the results that are ready out one by one, also those that become ready meanwhile."""
         while self._results:
-            yield self._results.popleft()
+            batch, count = splice(response, self._results if self._takes_batches else ())
+            if count:
+                await self._context.write(batch)
+            else:
+                count = 1
+                for message in cut(response, vision_pb2.Result.FromString(self._results[0])):
+                    await self._context.write(message)
+            del self._results[:count]
+            self._written_count += count
+            self._slots.release(count, bulk=self._task.bulk)

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import hashlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
@@ -16,17 +16,19 @@ from zoofleet._inputs.ranges import RangeItem, RangeReader, pack_by_shard, pack_
 from zoofleet._inputs.reading.budget import MAX_BUDGET, Account, shared_budget
 from zoofleet._inputs.retries import is_throttled, retry_after
 from zoofleet._inputs.staged import label_result, short_status, status_result
+from zoofleet._outputs.batch_rows import BatchRow, serialized
 from zoofleet._outputs.range_parts import encode_range_part
 from zoofleet._serving.host_memory import host_memory
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
+from zoofleet._values.result_batch import ResultBatch
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import split
 from zoofleet._wire.sources import task_digest
 from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.v1 import ranges_pb2, vision_pb2
 from zoofleet.worker.api.draining import unless_draining
-from zoofleet.worker.api.item_runner import SLOW_FETCH, ItemRunner
+from zoofleet.worker.api.item_runner import SLOW_FETCH, Given, ItemRunner
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -45,8 +47,8 @@ _INFLIGHT_SECONDS: Final = 1.0
 _MIN_INFLIGHT: Final = 3
 _UNMEASURED_INFLIGHT: Final = 16
 _EARLY_SECONDS: Final = 1.0
-_PAGE_ITEMS: Final = 64
-_PAGE_BYTES: Final = 4 * 1024 * 1024
+_PAGE_ITEMS: Final = 256
+_PAGE_BYTES: Final = 16 * 1024 * 1024
 
 
 @dataclass(slots=True)
@@ -55,7 +57,7 @@ class _Batch:
 
     Attributes:
         items: the items, without their media.
-        results: the serialized results of each item.
+        results: the results of each item, serialized or as rows of batches.
         requeued: the numbers of the items that run again, each with whether that counts as a retry.
         errors: the errors of each item that has any.
         open_count: the items in flight.
@@ -64,7 +66,7 @@ class _Batch:
 
     start: float = field(default_factory=time.monotonic)
     items: list[RangeItem] = field(default_factory=list)
-    results: list[list[bytes]] = field(default_factory=list)
+    results: list[list[bytes | BatchRow]] = field(default_factory=list)
     requeued: dict[int, bool] = field(default_factory=dict)
     errors: dict[int, list[bytes]] = field(default_factory=dict)
     open_count: int = 0
@@ -79,7 +81,7 @@ class RangeCall:
         storage: what the job's tenant may read.
         pipeline: does the work.
         residency: loads the models.
-        new_runner: returns an `ItemRunner`, given its last three arguments.
+        new_runner: returns an `ItemRunner`, given its arguments from `task` on.
         request: the range.
         context: the call.
     """
@@ -104,8 +106,8 @@ class RangeCall:
         self._reader = RangeReader(storage, job, request.range, request.cursor, request.max_item_bytes, is_strict=True)
         self._account = Account(shared_budget(min(host_memory()[1] // 4, MAX_BUDGET)), job.tenant)
         self._runners: list[ItemRunner] = []
-        self._running: dict[str, tuple[_Batch, int, int]] = {}
-        """By the id that an item runs under: its batch, its number there, and the bytes of its media."""
+        self._running: dict[int, tuple[_Batch, int, int]] = {}
+        """By an item's position in the runners: its batch, its number there, and the bytes of its media."""
         self._running_bytes = self._started = 0
         self._progress = asyncio.Event()
         self._steps: asyncio.Queue[tuple[ranges_pb2.RangeStep, _Batch] | None] = asyncio.Queue(1)
@@ -168,7 +170,7 @@ class RangeCall:
                 raise (FailedPreconditionError(str(error)) if place else error) from None
             models.append(task.model)
             on_result = functools.partial(self._on_result, message.model_name, task_digest(message))
-            self._runners.append(self._new_runner(task, on_result, _FETCH_SECONDS))
+            self._runners.append(self._new_runner(task, on_result, _FETCH_SECONDS, as_rows=True))
             if self._request.waiting_count:
                 self._pipeline.waiting[task.model] = self._request.waiting_count
         if len(models) > 1 and not all(map(self._residency.holds, models)):
@@ -181,12 +183,15 @@ class RangeCall:
         end = batch.start + request.seconds
         capacity = max(request.max_part_results // len(self._runners), 1)
         while True:
-            while (free := self._free()) < 1:
-                self._progress.clear()
-                await self._progress.wait()
-            count = min(free, _PAGE_ITEMS, capacity - len(batch.items))
-            for item in await self._blocking(functools.partial(reader.take, count, _PAGE_BYTES)):
-                await self._start(batch, item)
+            # A page is started whole, so it is a small share of the time for which items may be in flight.
+            count = min(max(self._wanted() // 4, 1), 2 * self._limit(), _PAGE_ITEMS, capacity - len(batch.items))
+            page = await self._blocking(functools.partial(reader.take, count, _PAGE_BYTES))
+            while page:
+                while (free := self._free()) < 1:
+                    self._progress.clear()
+                    await self._progress.wait()
+                await self._start(batch, page[:free])
+                del page[:free]
             now = time.monotonic()
             is_nearly_done = reader.left is not None and 8 * reader.left < self._started
             is_over = reader.is_complete or draining.is_set()
@@ -198,38 +203,56 @@ class RangeCall:
             if is_over:
                 return
 
-    def _free(self) -> int:
-        """Return how many items to start now. It is 0 until a quarter of the limit is free, so that reads are few."""
+    def _wanted(self) -> int:
+        """Return how many items take `_INFLIGHT_SECONDS` of the device."""
         costs = [self._pipeline.batcher.costs.of(task.model) for task in self._request.job.tasks]
-        wanted = max(round(_INFLIGHT_SECONDS / sum(costs)), _MIN_INFLIGHT) if all(costs) else _UNMEASURED_INFLIGHT
-        limit = min(wanted, self._config.resolved_stream_items(), self._request.max_inflight_items)
-        free = limit - len(self._running)
-        return free if 4 * free >= limit and self._running_bytes < self._request.max_inflight_bytes else 0
+        return max(round(_INFLIGHT_SECONDS / sum(costs)), _MIN_INFLIGHT) if all(costs) else _UNMEASURED_INFLIGHT
 
-    async def _start(self, batch: _Batch, item: RangeItem) -> None:
-        number, self._started = len(batch.items), self._started + 1
-        batch.items.append(item._replace(content=b""))
-        batch.results.append([])
-        if item.status:
-            for task in self._request.job.tasks:
-                _add(batch, number, status_result(task, item.item_id, item.status))
-            return
-        self._running[str(self._started)] = batch, number, len(item.content)
-        self._running_bytes += len(item.content)
-        batch.open_count += 1
-        message = item.message()
+    def _limit(self) -> int:
+        return max(min(self._wanted(), self._config.resolved_stream_items(), self._request.max_inflight_items), 1)
+
+    def _free(self) -> int:
+        """Return how many items to start now: a whole run, or none."""
+        limit = self._limit()
+        run = min(self._pipeline.run_items, max(limit // 3, 1))
+        is_free = len(self._running) + run <= limit and self._running_bytes < self._request.max_inflight_bytes
+        return run if is_free else 0
+
+    async def _start(self, batch: _Batch, items: Sequence[RangeItem]) -> None:
+        run: list[tuple[str, Given]] = []
+        first = self._runners[0].started_count
+        for number, item in enumerate(items, len(batch.items)):
+            batch.items.append(item.without_content())
+            batch.results.append([])
+            if item.status:
+                for task in self._request.job.tasks:
+                    _add(batch, number, status_result(task, item.item_id, item.status))
+                continue
+            self._running[first + len(run)] = batch, number, len(item.content)
+            self._running_bytes += len(item.content)
+            run.append(("", item.content or item.message()))
+        self._started += len(items)
+        batch.open_count += len(run)
         for runner in self._runners:
-            await runner.start(self._started, str(self._started), message)
+            await runner.start(run)
 
-    def _on_result(self, model_name: str, digest: str, result: vision_pb2.Result) -> None:
-        key = result.item_id
+    def _on_result(
+        self, model_name: str, digest: str, key: int, result: vision_pb2.Result | tuple[ResultBatch, int]
+    ) -> None:
         batch, number, size = self._running[key]
-        if result.HasField("error") and retry_after(result) is not None:
-            is_retry = result.error.message != SLOW_FETCH and not is_throttled(result)
-            if self._request.retries or not is_retry:
-                batch.requeued[number] = is_retry
-        label_result(result, batch.items[number].item_id, batch.items[number].stored, model_name, digest)
-        _add(batch, number, result)
+        item = batch.items[number]
+        if isinstance(result, tuple):
+            batch.results[number].append(
+                BatchRow(*result, item.item_id, vision_pb2.Item.FromString(item.stored).source)
+            )
+            batch.size += result[0].row_bytes + len(item.item_id) + len(item.stored)
+        else:
+            if result.HasField("error") and retry_after(result) is not None:
+                is_retry = result.error.message != SLOW_FETCH and not is_throttled(result)
+                if self._request.retries or not is_retry:
+                    batch.requeued[number] = is_retry
+            label_result(result, item.item_id, item.stored, model_name, digest)
+            _add(batch, number, result)
         if len(batch.results[number]) == len(self._runners):
             del self._running[key]
             self._running_bytes -= size
@@ -266,7 +289,7 @@ class RangeCall:
             step.sha256 = hashlib.sha256(step.part).hexdigest()
             step.files.update(files)
         if results and (request.keeps_results or not step.part):
-            step.results = pack_results(results)
+            step.results = pack_results(serialized(results))
         return step.SerializeToString()
 
     async def _write(self, response: ranges_pb2.RunRangeResponse) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from zoofleet._catalog import ModelName
 from zoofleet._values.outcomes import OUTCOME_KINDS
+from zoofleet._values.result_batch import success
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, resolve
@@ -19,8 +20,8 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.custom_weights import check_usable
 from zoofleet.worker.engine.fair_queue import Entry
-from zoofleet.worker.engine.items import Item, UnreadItem
-from zoofleet.worker.engine.pipeline import Pipeline, Spec, Work
+from zoofleet.worker.engine.items import Item
+from zoofleet.worker.engine.pipeline import Pipeline, Spec
 from zoofleet.worker.engine.subimages import Subimages
 from zoofleet.worker.runtime.runners.task_runners import runner_type
 
@@ -79,32 +80,11 @@ class VisionTask:
             deadline: the time after which the item does not run, in milliseconds since the epoch; None for never.
             observe: told of the item's run, as `Spec.observe` says.
         """
-        encode = functools.partial(self._result, item_id, time.monotonic())
+        encode = functools.partial(self.result, item_id, time.monotonic())
         spec = Spec(self.model, self.options, self.precision, self.bulk, deadline, observe)
         if self.subimages is not None:
             return await self.subimages.run(pipeline, spec, item, encode)
         return await pipeline.run(spec, item, encode)
-
-    async def post(
-        self,
-        pipeline: Pipeline,
-        item_id: str,
-        item: Item | UnreadItem,
-        ended: Callable[[vision_pb2.Result | None], object],
-    ) -> Work[vision_pb2.Result] | None:
-        """Run the task on one item without a task of asyncio's, as `Pipeline.post` says. Tiles and crops need `run`.
-
-        Args:
-            pipeline: does the work.
-            item_id: the item's id.
-            item: what to run the task on.
-            ended: called with the result, which may carry an error, or with None where the work was cancelled before.
-        """
-        if self.subimages is not None:
-            return None
-        encode = functools.partial(self._result, item_id, time.monotonic())
-        spec = Spec(self.model, self.options, self.precision, self.bulk)
-        return await pipeline.post(spec, item, encode, ended)
 
     def failed(self, item_id: str, error: ZoofleetError) -> vision_pb2.Result:
         """Return the result of an item that has none but this error."""
@@ -112,7 +92,7 @@ class VisionTask:
         result.model_name = self.message.model_name
         return result
 
-    def _result(
+    def result(
         self, item_id: str, arrived: float, outcome: Outcome | ZoofleetError, precision: Precision
     ) -> vision_pb2.Result:
         """Write a result, in the encodings that the task asks for.
@@ -126,9 +106,8 @@ class VisionTask:
         if isinstance(outcome, ZoofleetError):
             result = self.failed(item_id, outcome)
         else:
-            result = vision_pb2.Result(item_id=item_id, model=self.message.model, extended=self.message.extended)
-            result.precision, result.model_name = precision.value, self.message.model_name
-            result.feature_level = self.message.feature_level
+            result = success(self.message, precision.value)
+            result.item_id = item_id
             getattr(result, outcome.field).CopyFrom(OUTCOME_KINDS[outcome.field].encode(outcome, self.message))
         result.duration.FromNanoseconds(int((time.monotonic() - arrived) * 1e9))
         return result

@@ -18,6 +18,12 @@ _GAIN: Final = 1.05
 _LONG: Final = 0.5
 """Seconds of a batch from which on it must pay at once. Shorter ones may double twice before they do."""
 
+_SHORT: Final = 0.02
+"""Seconds below which a batch always grows. The host's work for each batch then matters as much as the device's."""
+
+_MANY: Final = 16
+"""Items from which a batch counts as long much sooner: a larger one gains little, and makes calls wait."""
+
 _TRIALS: Final = 5
 """Full batches of a size before it is judged. The first one does not count, since that of a new shape is slow."""
 
@@ -73,7 +79,7 @@ class _Size:
     @property
     def is_long(self) -> bool:
         """Whether batches of the present size take so long that they get no benefit of the doubt: too much waits."""
-        return median(self.seconds) > _LONG
+        return median(self.seconds) > (_LONG if self.most < _MANY else _LONG / 10)
 
     def judge(self) -> int:
         """Note how fast the present size was, and return the smallest one that no larger one may beat."""
@@ -130,6 +136,8 @@ class BatchSizes:
         if size.count < _TRIALS:
             return
         good = size.judge()
+        if min(size.seconds) < _SHORT:
+            good, size.rates = size.most, {size.most: size.rates[size.most]}
         larger = min(2 * size.most, limit)
         size.settled = larger <= size.most or size.most >= (2 if size.is_long else 4) * good
         size.turn_to(good if size.settled else larger)

@@ -26,6 +26,7 @@ from zoofleet.worker.engine.measurements import Measurements
 from zoofleet.worker.engine.recovery import Recovery, drop
 from zoofleet.worker.runtime.device import overflow
 from zoofleet.worker.runtime.device.devices import use_threads
+from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.device.transfer import Transfer
 from zoofleet.worker.runtime.runners.plan import Plan
 from zoofleet.worker.runtime.runners.runner import Raw
@@ -35,8 +36,8 @@ __all__ = ["Batch", "Batcher"]
 _BULK_ROOM: Final = 0.75
 """Share of the waiting inputs' bytes from which on no more bulk items are prepared: interactive ones find room."""
 
-_FILL_SECONDS: Final = 0.05
-"""Maximum time that an idle device waits for a bulk batch to fill."""
+_FILL_SECONDS: Final = 0.25
+"""Maximum time that an idle device waits for a bulk batch to fill. It exceeds the decoding of a run."""
 
 _OVERTAKES: Final = 2.0
 """An item overtakes batches that take that many times as long as it does on one thread, or longer."""
@@ -108,6 +109,14 @@ class _Call:
 
 def _unmeasured(*_: object) -> AbstractContextManager[None]:
     return contextlib.nullcontext()
+
+
+def _outputs(batch: list[Entry]) -> Sequence[Raw]:
+    first = batch[0]
+    outputs = first.runner.forward([entry.prepared for entry in batch], first.plan)
+    if isinstance(outputs, Stacked) and first.options is not None:
+        return first.runner.select(outputs, [entry.options for entry in batch])
+    return outputs
 
 
 class Batcher:
@@ -216,8 +225,8 @@ class Batcher:
         finally:
             self._video_count -= 1
 
-    def add(self, entry: Entry) -> None:
-        """Queue an item. Blocks while `max_bytes` or more wait, until the device has taken some of them.
+    def add(self, *entries: Entry) -> None:
+        """Queue a run's items. Blocks while `max_bytes` or more wait, until the device has taken some of them.
 
         A bulk item never blocks, since others would have to wait for its thread; ask `has_bulk_room` before it is made.
 
@@ -225,13 +234,14 @@ class Batcher:
             UnavailableError: the batcher is closed.
         """
         with self._lock:
-            self._room.wait_for(lambda: entry.bulk or self._bytes < self._max_bytes or self._closed)
+            self._room.wait_for(lambda: entries[0].bulk or self._bytes < self._max_bytes or self._closed)
             if self._closed:
                 raise UnavailableError("the worker is shutting down")
-            entry.queued = self._clock()
-            is_first = not self._turns
-            self._turns.add(entry)
-            self._bytes += entry.prepared.nbytes
+            now, is_first = self._clock(), not self._turns
+            for entry in entries:
+                entry.queued = now
+                self._turns.add(entry)
+                self._bytes += entry.prepared.nbytes
             if is_first or not self._is_filling():
                 self._wake()
 
@@ -334,9 +344,11 @@ class Batcher:
         def has_work() -> bool:
             return self._closed or self._has_call(lane) or (bool(self._turns) and self._may_begin(lane))
 
-        lane.work.wait_for(has_work)
-        lane.work.wait_for(lambda: self._closed or not self._is_filling(), _FILL_SECONDS)
-        lane.work.wait_for(has_work)  # another lane may have taken the items
+        while True:
+            lane.work.wait_for(has_work)
+            lane.work.wait_for(lambda: self._closed or not self._is_filling(), _FILL_SECONDS)
+            if has_work():  # another lane may have taken the items
+                return
 
     def _is_filling(self) -> bool:
         return self._turns.is_partial_bulk and self._expects_more() > 0 and self.has_bulk_room
@@ -413,7 +425,7 @@ class Batcher:
     def _forward(self, batch: list[Entry]) -> Callable[[], Sequence[Raw]]:
         """Begin a forward pass, and return what waits for its outputs."""
         shape = (batch[0].runner.name, batch[0].plan, batch[0].prepared.key, len(batch))
-        forward = functools.partial(batch[0].runner.forward, [entry.prepared for entry in batch], batch[0].plan)
+        forward = functools.partial(_outputs, batch)
         if batch[0].runner.has_process and self._transfer.depth > 1:  # one batch is copied while the other computes
             return self._feeders.submit(torch.inference_mode()(forward)).result
         with torch.inference_mode(), self._measured(*shape):

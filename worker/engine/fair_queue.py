@@ -41,6 +41,7 @@ class Entry:
         deadline: the time after which it does not run, in milliseconds since the epoch; None for never.
 
     Attributes:
+        options: the task's options, for `Runner.select`. With None, `done` gets all that the model gives.
         decode_seconds: how long its input took to be made; whoever made it sets this.
         queued: when it was queued, by the batcher's clock.
         forward: when its batch began and when the outputs were there, by the same clock; set once it has run.
@@ -56,6 +57,7 @@ class Entry:
         "done",
         "forward",
         "group",
+        "options",
         "plan",
         "prepared",
         "queued",
@@ -79,6 +81,7 @@ class Entry:
         self.bulk = bulk
         self.deadline = deadline
         self.group: Group = (str(runner.name), plan, prepared.key)
+        self.options: Any = None
         self.cancelled = False
         self.decode_seconds = self.queued = 0.0
         self.forward = (0.0, 0.0)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from concurrent.futures import Executor
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +16,7 @@ from zoofleet._media.image.array_image import ArrayImage
 from zoofleet._values.tasks import Precision
 from zoofleet.worker.runtime.runners.runner import Prepared, Runner
 
-__all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem", "UnreadItem"]
+__all__ = ["DecodedItem", "EncodedItem", "InputItem", "Item", "PixelsItem", "PreparedItem"]
 
 
 class Item(ABC):
@@ -51,23 +50,8 @@ class EncodedItem(Item):
 
     def prepare(self, runner: Runner[Any], options: Any, precision: Precision) -> Prepared:
         """Decode, and preprocess each image as soon as it is decoded."""
-        min_side = runner.min_side if precision is Precision.FAST else None
+        min_side = runner.decoded_side(options, precision)
         return runner.prepare(runner.decode(self.media, options, min_side), options)
-
-
-@dataclass(frozen=True, slots=True)
-class UnreadItem:
-    """An item whose files are still to be read. The reading thread hands it to the decoders, without the event loop.
-
-    Attributes:
-        threads: the threads that read.
-        read: returns the item, or None to decline it. It blocks, and raises nothing.
-        declined: called in the event loop if the item was declined and is still wanted, after its work is cancelled.
-    """
-
-    threads: Executor
-    read: Callable[[], EncodedItem | None]
-    declined: Callable[[], object]
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from zoofleet._catalog import metric_label
 from zoofleet._serving.telemetry.histograms import OTHER, SECONDS, Buckets, Names
+from zoofleet.worker.engine.starvation import Starvation
 
 if TYPE_CHECKING:
     from zoofleet.worker.engine.fair_queue import Entry
@@ -65,6 +66,8 @@ class Measurements:
         """Frames that skipped a model because nothing moved. Counted in the event loop."""
         self.subimages: Counter[str] = Counter(tile=0, crop=0)
         """Tiles and crops that have run. Counted in the event loop."""
+        self.starvation: Starvation | None = None
+        """Is told of each batch, on a GPU."""
         self._names = Names(_MAX_MODELS)
         self._direct_seconds = 0.0
         self._direct_samples = deque([(time.monotonic(), 0.0)])
@@ -106,10 +109,12 @@ class Measurements:
         model.batch.add(len(batch))
         model.most += max(batch[0].prepared.max_batch, len(batch))
         model.busy += busy
+        if self.starvation is not None:
+            self.starvation.add(sum(entry.decode_seconds for entry in batch), busy, ended)
         self._direct_seconds += busy * sum(not entry.bulk for entry in batch) / len(batch)
 
-    def encoded(self, name: str, seconds: float) -> None:
-        """Note that an item's answer was made. Called in the event loop."""
+    def encoded(self, name: str, seconds: float, count: int = 1) -> None:
+        """Note that answers were made, in that time each. Called in the event loop."""
         model = self.models.get(metric_label(name)) or self.models.get(OTHER)
         if model is not None:
-            model.encode.add(seconds)
+            model.encode.add(seconds, count)

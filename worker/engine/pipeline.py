@@ -1,7 +1,9 @@
-"""An item's way through the worker: prepare (decode and preprocess), batch, forward, finish.
+"""The worker's stages: prepare (decode and preprocess), batch, forward, finish.
+
+Items enter in runs and leave in batches, so that threads and tensors are shared. A single call is a run of one.
 
 Each step hands on to the next: a decoding thread, the device's thread, an encoding thread, and back to the event loop.
-Where nothing else is on its way, the device's thread makes the answer of a classifier itself.
+The device's thread makes the answers of a classifier itself.
 """
 
 from __future__ import annotations
@@ -10,33 +12,38 @@ import asyncio
 import functools
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from zoofleet._catalog import ModelName
+from zoofleet._cores import available_cores
 from zoofleet._serving.faults import fault
-from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
-from zoofleet.errors import CancelledError, ResourceExhaustedError, ZoofleetError
+from zoofleet.errors import ResourceExhaustedError, ZoofleetError
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.batcher import Batcher
 from zoofleet.worker.engine.fair_queue import Entry
 from zoofleet.worker.engine.full_images import FullImages
-from zoofleet.worker.engine.items import Item, UnreadItem
+from zoofleet.worker.engine.items import Item
 from zoofleet.worker.engine.postprocess_pool import Encoders
+from zoofleet.worker.engine.preparation import Preparation
 from zoofleet.worker.engine.preprocess_pool import Decoders
+from zoofleet.worker.engine.slots import Slots
+from zoofleet.worker.engine.starvation import Starvation
+from zoofleet.worker.engine.work import AwaitedWork, Encode, Spec, Work
 from zoofleet.worker.plans.planner import Planner
 from zoofleet.worker.plans.search_client import Serving
 from zoofleet.worker.runtime.cache.loading import warm_up
 from zoofleet.worker.runtime.cache.model_cache import ModelUse, Residency
 from zoofleet.worker.runtime.device.devices import find_device, use_threads
 from zoofleet.worker.runtime.device.memory import is_out_of_memory
+from zoofleet.worker.runtime.device.stacks import Row, Stacked
 from zoofleet.worker.runtime.device.transfer import DeviceLostError, transfer_for
-from zoofleet.worker.runtime.runners.runner import Raw, Runner
+from zoofleet.worker.runtime.runners.runner import Prepared, Raw, Runner
 
-__all__ = ["ITEM_COUNTS", "Encode", "ModelCounts", "Pipeline", "Spec", "Work"]
+__all__ = ["ITEM_COUNTS", "Encode", "ModelCounts", "Pipeline", "Spec"]
 
 _T = TypeVar("_T")
 _Answer = TypeVar("_Answer")
@@ -47,31 +54,6 @@ _RESERVED_SHARE: Final = 8
 
 ITEM_COUNTS: Final[ContextVar[Counter[str] | None]] = ContextVar("item_counts", default=None)
 """Where `Pipeline.run` counts the current call's items by model, tiles and crops included."""
-
-Encode: TypeAlias = Callable[[Outcome | ZoofleetError, Precision], _Answer]
-"""Makes the caller's answer of an item's outcome, or of the error in its place, and of the precision that it ran at."""
-
-
-@dataclass(frozen=True, slots=True)
-class Spec:
-    """What to do with an item.
-
-    Attributes:
-        model: the model.
-        options: the task's options, of the class that the model's runner names.
-        precision: what the client asks for.
-        bulk: whether the item yields to those that somebody waits for.
-        deadline: the time after which the item does not run, in milliseconds since the epoch; None for never.
-        observe: called in the thread that makes the answer, once that is made, with the item as the device had it, and
-            when the answer began to be made, by the monotonic clock. None for nothing.
-    """
-
-    model: ModelName
-    options: Any
-    precision: Precision
-    bulk: bool = False
-    deadline: int | None = None
-    observe: Callable[[Entry, float], object] | None = None
 
 
 @dataclass(slots=True)
@@ -101,63 +83,6 @@ class ModelCounts:
     last_time: float = 0.0
 
 
-class Work(Generic[_Answer]):
-    """An item on its way.
-
-    Args:
-        use: the use of the model, which ends with the work.
-        spec: what to do with the item.
-        encode: makes the caller's answer.
-        ended: called in the event loop once, with the answer, or with None where the work was cancelled before.
-    """
-
-    __slots__ = ("_ended", "_entry", "encode", "spec", "start", "use")
-
-    def __init__(
-        self, use: ModelUse, spec: Spec, encode: Encode[_Answer], ended: Callable[[_Answer | None], object]
-    ) -> None:
-        self.use = use
-        self.spec = spec
-        self.encode = encode
-        self.start = time.monotonic()
-        self._entry: Entry | None = None
-        self._ended: Callable[[_Answer | None], object] | None = ended
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether nobody wants the answer any more."""
-        return self._ended is None
-
-    def cancel(self) -> bool:
-        """Drop the item unless it is running already. Returns whether it was neither answered nor cancelled."""
-        ended, self._ended = self._ended, None
-        if self._entry is not None:
-            self._entry.cancelled = True
-        if ended is not None:
-            ended(None)
-        return ended is not None
-
-    def enter(self, entry: Entry) -> None:
-        """Have `cancel` reach the item in the device's queue too."""
-        self._entry = entry
-        if self.cancelled:
-            entry.cancelled = True
-
-    @property
-    def entry(self) -> Entry:
-        """The item in the device's queue, from `enter` until `resolve`."""
-        assert self._entry is not None  # noqa: S101 - it is asked for by what the entry calls
-        return self._entry
-
-    def resolve(self, answer: _Answer) -> None:
-        """Give back what the item held, and the answer to whoever waits for it. Called in the event loop."""
-        self.use.release()
-        self._entry = None  # it leads back here: without this, the input would stay in memory for a while
-        ended, self._ended = self._ended, None
-        if ended is not None:
-            ended(answer)
-
-
 class Pipeline:
     """Decoding threads, the device's thread and encoding threads, each handing on to the next without the event loop.
 
@@ -175,9 +100,9 @@ class Pipeline:
         device = find_device(config.device)
         self._transfer = transfer_for(device)
         self._lost = lost
-        self._unread: dict[Work[Any], bool] = {}
-        """Works whose files are being read. The thread that pops one is responsible for it."""
-        self._unprepared: set[Work[Any]] = set()
+        self._unprepared: set[Work] = set()
+        self._rows: dict[Stacked, list[tuple[Work, int]]] = {}
+        """The works of the batches that are being answered, with their positions."""
         self.batcher = Batcher(
             config.resolved_threads(),
             config.max_prepared_bytes,
@@ -190,17 +115,21 @@ class Pipeline:
         )
         self.decoders: Decoders = Decoders(threads, self._start_decoder, lambda: self.batcher.has_bulk_room)
         """The threads that decode, for the decoding of whole videos too."""
+        self._preparation = Preparation(config, self.decoders, self._queue, self._not_prepared)
         self.full_images = {bulk: FullImages(config, self.decoders) for bulk in (False, True)}
         """For tiles and crops, by whether an item is bulk: interactive ones must not wait behind those."""
         residency.activations.at_once = self.batcher.lane_count
         slots = config.resolved_inflight_items()
-        self._slots = asyncio.Semaphore(slots)
-        self._bulk_slots = asyncio.Semaphore(slots - max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
+        self.slots = Slots(slots, reserved=max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
+        """Callers of `post` and `run` hold one for each item."""
+        self.run_items = config.resolved_run_items()
+        """The maximum items of a bulk run."""
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
         serving = None
         if device.type == "cuda":
             serving = Serving(residency.evict_idle, self.batcher.between_batches)
             residency.warm_up = self._warm_up
+            self.batcher.measurements.starvation = Starvation(threads, available_cores(), time.monotonic())
         self._planner = Planner(
             config, residency.activations.on_growth, serving, residency.plan_capacity, residency.idle_capacity
         )
@@ -210,7 +139,7 @@ class Pipeline:
         residency.load_int8 = self._planner.load_int8
         self._loop = asyncio.get_running_loop()
         self.inflight_count = 0
-        """Items that `run` has begun with and that are not answered."""
+        """Items that have entered and are not answered."""
         self.item_count = 0
         """Items answered."""
         self.error_count = 0
@@ -250,70 +179,17 @@ class Pipeline:
         The slot is free again when the task is done, also where the task was cancelled before its first step. Bulk
         items never take the last slots.
         """
-        await self._take_slot(bulk)
+        await self.slots.take(bulk=bulk)
         task = asyncio.create_task(work())
-        task.add_done_callback(lambda _: self._free_slot(bulk))
+        task.add_done_callback(lambda _: self.slots.release(bulk=bulk))
         return task
 
-    async def post(
-        self, spec: Spec, item: Item | UnreadItem, encode: Encode[_Answer], ended: Callable[[_Answer | None], object]
-    ) -> Work[_Answer] | None:
-        """Run a model on one item once one of the slots is free. No task waits for the answer, which would cost more.
-
-        Args:
-            spec: what to do with the item.
-            item: what to run the model on.
-            encode: makes the caller's answer, as in `run`.
-            ended: called in the event loop once, with the answer, or with None where the work was cancelled before.
-
-        Returns:
-            What has the slot until it has ended. None where the model must be loaded first, for which `start` is.
-        """
-        await self._take_slot(spec.bulk)
-        use = self._residency.acquire_loaded(spec.model)
-        if use is None:
-            self._free_slot(spec.bulk)
-            return None
-
-        def leave(answer: _Answer | None) -> None:
-            self._free_slot(spec.bulk)
-            if self._unread.pop(work, False):  # a read that hangs must not keep the model loaded
-                self.inflight_count -= 1
-                use.release()
-            ended(answer)
-
-        work = Work(use, spec, encode, leave)
-        self.inflight_count += 1
-        if isinstance(item, UnreadItem):
-            self._unread[work] = True
-            item.threads.submit(self._read, work, item)
-        else:
-            self._decode(work, item)
-        return work
-
-    def _read(self, work: Work[Any], item: UnreadItem) -> None:
-        """Read an item's files, in a reading thread, and hand them to the decoders."""
-        if work.cancelled:
-            return
-        if (encoded := item.read()) is None:
-            self._loop.call_soon_threadsafe(lambda: work.cancel() and item.declined())
-        elif self._unread.pop(work, False):
-            self._decode(work, encoded)
-
-    async def _take_slot(self, bulk: bool) -> None:
-        if bulk:
-            await self._bulk_slots.acquire()
-        try:
-            await self._slots.acquire()
-        except BaseException:
-            if bulk:
-                self._bulk_slots.release()
-            raise
-
-    def _free_slot(self, bulk: bool) -> None:
-        self._slots.release()
-        if bulk:
-            self._bulk_slots.release()
+    def post(self, run: Sequence[tuple[Work, Item]]) -> bool:
+        """Start items whose specs differ only in their deadlines. Return False if `run` must load the model first."""
+        use = self._residency.acquire_loaded(run[0][0].spec.model)
+        if use is not None:
+            self._enter(run, use)
+        return use is not None
 
     async def run(self, spec: Spec, item: Item, encode: Encode[_Answer]) -> _Answer:
         """Run a model on one item. If the caller is cancelled, the item is dropped unless the device has begun with it.
@@ -333,26 +209,24 @@ class Pipeline:
             return encode(error, spec.precision)
         if (counts := ITEM_COUNTS.get()) is not None:
             counts[str(spec.model)] += 1
-        answered: asyncio.Future[Any] = self._loop.create_future()
-
-        def end(answer: _Answer | None) -> None:
-            if not answered.done():
-                answered.set_result(answer)
-
-        # The use is the work's from here on: the device may need the model longer than the caller waits for the answer.
-        work = Work(use, spec, encode, end)
-        self.inflight_count += 1
-        self._decode(work, item)
+        work = AwaitedWork(spec, encode)
+        self._enter([(work, item)], use)
         try:
-            answer: _Answer = await answered
+            answer: _Answer = await work.answered
         except asyncio.CancelledError:
             work.cancel()
             raise
         return answer
 
-    def _decode(self, work: Work[Any], item: Item) -> None:
-        self._unprepared.add(work)
-        self.decoders.post(functools.partial(self._prepare, work, item), bulk=work.spec.bulk)
+    def _enter(self, run: Sequence[tuple[Work, Item]], use: ModelUse) -> None:
+        # The use is the works' from here on: the device may need the model longer than a caller waits for the answer.
+        use.share(len(run))
+        now = time.monotonic()
+        for work, _ in run:
+            work.use, work.start = use, now
+            self._unprepared.add(work)
+        self.inflight_count += len(run)
+        self._preparation.post(run)
 
     def close(self) -> None:
         """Drop what waits, and finish what runs unless the device has been abandoned. Blocks until that is done."""
@@ -361,33 +235,29 @@ class Pipeline:
         self.decoders.shutdown(wait=not self.batcher.is_abandoned, cancel_futures=True)
         self._encoders.close(wait=not self.batcher.is_abandoned)
 
-    def _prepare(self, work: Work[Any], item: Item) -> None:
-        """Make the model's input, in a decoding thread, and hand it to the device."""
+    def _queue(self, run: Sequence[tuple[Work, Prepared]], seconds: float) -> None:
+        """Hand prepared items of one class of shapes to the device. Called in a decoding thread."""
+        spec, runner = run[0][0].spec, run[0][0].use.runner
         try:
-            if work.cancelled:
-                raise CancelledError("cancelled before it was decoded")
-            began = time.monotonic()
-            runner = work.use.runner
-            prepared = item.prepare(runner, work.spec.options, work.spec.precision)
-            self._plan(work.spec, runner, runner.shape_class(prepared))
-            entry = Entry(
-                runner,
-                runner.plan(work.spec.precision, prepared),
-                prepared,
-                functools.partial(self._ran, work),
-                bulk=work.spec.bulk,
-                deadline=work.spec.deadline,
-            )
-            entry.decode_seconds = time.monotonic() - began
-            work.enter(entry)
-            self._unprepared.discard(work)
-            self.batcher.add(entry)
-        except ZoofleetError as error:
-            self._fail(work, error)
-        except Exception as error:  # noqa: BLE001 - one item must not end the others
+            self._plan(spec, runner, runner.shape_class(run[0][1]))
+            for work, prepared in run:
+                plan, done = runner.plan(spec.precision, prepared), functools.partial(self._ran, work)
+                entry = Entry(runner, plan, prepared, done, bulk=spec.bulk, deadline=work.spec.deadline)
+                entry.options, entry.decode_seconds = spec.options, seconds
+                work.enter(entry)
+                self._unprepared.discard(work)
+            self.batcher.add(*[work.entry for work, _ in run])
+        except Exception as error:  # noqa: BLE001 - the thread must survive
+            for work, _ in run:
+                self._not_prepared(work, error)
+
+    def _not_prepared(self, work: Work, error: Exception) -> None:
+        if not isinstance(error, ZoofleetError):
             self.check_device(error)  # pinning memory is a CUDA call
             full = ResourceExhaustedError("the worker ran out of memory for this item", retry_after=1.0)
-            self._fail(work, full if is_out_of_memory(error) else fault("preprocessing"))
+            error = full if is_out_of_memory(error) else fault("preprocessing")
+        self._unprepared.discard(work)
+        self._loop.call_soon_threadsafe(self._failure(work, error, "decode"))
 
     def _plan(self, spec: Spec, runner: Runner[Any], shape_class: tuple[int, ...]) -> None:
         if spec.precision is Precision.FAST:
@@ -398,64 +268,93 @@ class Pipeline:
             seconds = self.batcher.costs.of(str(runner.name))
             self._planner.consider(runner, shape_class, done, seconds, self.waiting.pop(spec.model, 0))
 
-    def _ran(self, work: Work[Any], raw: Raw | ZoofleetError) -> None:
-        """Have the caller's answer made of what the device gave. Called in the device's thread."""
-        step = functools.partial(self._finish, work, raw)
-        if self.inflight_count == 1 and work.use.runner.finishes_at_once:
-            self._encoders.run(step)  # nothing else is on its way, and to wake another thread would take longer
-        else:
-            self._encoders.post(step)
+    def _ran(self, work: Work, raw: Raw | ZoofleetError) -> None:
+        """Have answers made of what the device gave. Called in the device's thread, in the order of a batch."""
+        if type(raw) is not Row:
+            self._encoders.post(functools.partial(self._finish, work, raw))
+            return
+        rows = self._rows.setdefault(raw.batch, [])
+        rows.append((work, raw.index))
+        if not raw.is_last:
+            return
+        by_task: defaultdict[tuple[int, object], list[tuple[Work, int]]] = defaultdict(list)
+        for each, index in self._rows.pop(raw.batch):
+            by_task[id(each.spec.options), each.spec.encode_batch].append((each, index))
+        for rows in by_task.values():
+            step = functools.partial(self._finish_batch, raw.batch, rows)
+            if len(by_task) == 1 and work.use.runner.finishes_at_once:
+                self._encoders.run(step)  # waking another thread would take longer
+            else:
+                self._encoders.post(step)
 
-    def _finish(self, work: Work[Any], raw: Raw | ZoofleetError) -> Callable[[], None]:
-        """Make the caller's answer of what the device gave, and return what hands it over in the event loop."""
+    def _finish(self, work: Work, raw: Raw | ZoofleetError) -> Callable[[], None]:
+        """Make an item's answer, and return what delivers it in the event loop."""
         try:
             if isinstance(raw, ZoofleetError):
                 raise raw
             began = time.monotonic()
-            entry = work.entry
-            outcome = work.use.runner.finish(entry.prepared, raw, work.spec.options)
-            # Reduced pixels make a FAST request's result FAST, whichever plan has run.
-            precision = work.spec.precision if entry.prepared.reduced_size else entry.plan.precision
-            answer = work.encode(outcome, precision)
-            if work.spec.observe is not None:
-                work.spec.observe(entry, began)
+            outcome = work.use.runner.finish(work.entry.prepared, raw, work.spec.options)
+            return self._success([work], [work.encode(outcome, work.precision)], began)
         except ZoofleetError as error:
             return self._failure(work, error, "run")
         except Exception:  # noqa: BLE001 - one item must not end the others
             return self._failure(work, fault("postprocessing"), "run")
-        return functools.partial(self._succeeded, work, answer, time.monotonic() - began)
 
-    def _fail(self, work: Work[Any], error: ZoofleetError) -> None:
-        self._unprepared.discard(work)
-        self._loop.call_soon_threadsafe(self._failure(work, error, "decode"))
+    def _finish_batch(self, outputs: Stacked, rows: Sequence[tuple[Work, int]]) -> Callable[[], None]:
+        """Do the same for one task's items of a batch. After an error, each is finished alone."""
+        began, works = time.monotonic(), [work for work, _ in rows]
+        spec, runner = works[0].spec, works[0].use.runner
+        try:
+            prepared = [work.entry.prepared for work in works]
+            outcomes = runner.finish_batch(prepared, outputs, [index for _, index in rows], spec.options)
+            if spec.encode_batch is not None:
+                answers = spec.encode_batch(works, outcomes)
+            else:
+                answers = [work.encode(outcomes.outcome(at), work.precision) for at, work in enumerate(works)]
+            return self._success(works, answers, began)
+        except Exception as error:  # noqa: BLE001 - as above
+            if len(rows) == 1:
+                return self._failure(
+                    works[0], error if isinstance(error, ZoofleetError) else fault("postprocessing"), "run"
+                )
+        for row in rows[1:]:
+            self._encoders.post(functools.partial(self._finish_batch, outputs, [row]))
+        return self._finish_batch(outputs, rows[:1])
 
-    def _failure(self, work: Work[Any], error: ZoofleetError, stage: str) -> Callable[[], None]:
+    def _success(self, works: Sequence[Work], answers: Sequence[Any], began: float) -> Callable[[], None]:
+        for work in works:
+            if work.spec.observe is not None:
+                work.spec.observe(work.entry, began)
+        return functools.partial(self._succeeded, works, answers, time.monotonic() - began)
+
+    def _failure(self, work: Work, error: ZoofleetError, stage: str) -> Callable[[], None]:
         answer = work.encode(error, work.spec.precision)
         return functools.partial(self._failed, work, answer, (stage, type(error).__name__))
 
-    def _succeeded(self, work: Work[Any], answer: Any, seconds: float) -> None:
-        entry = work.entry
-        self.batcher.measurements.encoded(entry.group[0], seconds)
-        counts = self._answered(work, answer)
-        counts.item_count += 1
-        counts.item_seconds += time.monotonic() - work.start
-        began, ended = entry.forward
-        counts.decode_seconds += entry.decode_seconds
-        counts.wait_seconds += began - entry.queued
-        counts.forward_seconds += ended - began
+    def _succeeded(self, works: Sequence[Work], answers: Sequence[Any], seconds: float) -> None:
+        now, counts, count = time.monotonic(), self._answered(works), len(works)
+        began, ended = works[0].entry.forward
+        self.batcher.measurements.encoded(works[0].entry.group[0], seconds / count, count)
+        counts.item_count += count
+        counts.forward_seconds += (ended - began) * count
         counts.encode_seconds += seconds
+        for work, answer in zip(works, answers, strict=True):
+            counts.item_seconds += now - work.start
+            counts.decode_seconds += work.entry.decode_seconds
+            counts.wait_seconds += began - work.entry.queued
+            work.resolve(answer)
 
-    def _failed(self, work: Work[Any], answer: Any, where: tuple[str, str]) -> None:
+    def _failed(self, work: Work, answer: Any, where: tuple[str, str]) -> None:
         self.error_count += 1
         self.batcher.measurements.errors[where] += 1
-        counts = self._answered(work, answer)
+        counts = self._answered([work])
         counts.error_count += 1
         counts.error_seconds += time.monotonic() - work.start
-
-    def _answered(self, work: Work[Any], answer: Any) -> ModelCounts:
-        self.inflight_count -= 1
-        self.item_count += 1
         work.resolve(answer)
-        counts = self.counts[work.spec.model]
+
+    def _answered(self, works: Sequence[Work]) -> ModelCounts:
+        self.inflight_count -= len(works)
+        self.item_count += len(works)
+        counts = self.counts[works[0].spec.model]
         counts.last_time = time.time()
         return counts

@@ -8,5 +8,5 @@ pools:
     gpu: nvidia.com/gpu
     autoscaling: {maxReplicas: 4}
     resources:
-      requests: {cpu: "8", memory: 32Gi}
-      limits: {cpu: "8", memory: 32Gi}
+      requests: {cpu: "15", memory: 32Gi}
+      limits: {cpu: "15", memory: 32Gi}

@@ -23,8 +23,8 @@ patches:
             containers:
               - name: worker
                 resources:
-                  requests: {cpu: "8", memory: 32Gi}
-                  limits: {cpu: "8", memory: 32Gi, nvidia.com/gpu: "1"}
+                  requests: {cpu: "15", memory: 32Gi}
+                  limits: {cpu: "15", memory: 32Gi, nvidia.com/gpu: "1"}
   # After ../keda: work that only CPUs can run does not start GPU workers.
   - target: {kind: ScaledObject, name: zoofleet-worker}
     patch: |

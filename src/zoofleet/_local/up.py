@@ -30,6 +30,7 @@ from rich.text import Text
 
 from zoofleet import _launcher
 from zoofleet._client.async_client import AsyncClient
+from zoofleet._cores import available_cores
 from zoofleet._local.data_dir import locked
 from zoofleet._local.program import Program, say
 from zoofleet._local.redis_server import RedisServer
@@ -362,7 +363,7 @@ def _share(device: str, devices: list[str], threads: int | None) -> list[str]:
     Workers on one device share its memory. All of them share the cores: those on a CPU for forward passes, of which
     they get all, the others for decoding and for the little that their forward passes do on the CPU.
     """
-    cores = len(os.sched_getaffinity(0))
+    cores = available_cores()
     options = []
     if threads or device == "cpu" or len(devices) > 1:
         sharers = devices.count("cpu") if device == "cpu" else len(devices)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from importlib.util import find_spec
@@ -43,12 +42,7 @@ class Parquet(Format):
     def encode(self, records: Iterable[Mapping[str, Any]], layout: Layout, number: int = 0) -> dict[str, bytes]:
         """Return the part, or raise FailedPreconditionError if pyarrow is not installed."""
         require_pyarrow()
-        import pyarrow as pa
-        from pyarrow import parquet
-
-        buffer = io.BytesIO()
-        parquet.write_table(pa.Table.from_batches(batches_of(records, layout), schema=schema_of(layout)), buffer)
-        return {self.part_names(number)[0]: buffer.getvalue()}
+        return {self.part_names(number)[0]: encode_batches(batches_of(records, layout), layout)}
 
     def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
         """Yield the results, or raise FailedPreconditionError if pyarrow is not installed."""
@@ -72,6 +66,17 @@ class Parquet(Format):
             raise InvalidArgumentError(f"{name} is damaged, or is not a Parquet file of results: {reason}") from None
 
 
+def encode_batches(batches: Iterable[Any], layout: Layout) -> bytes:
+    """Return a Parquet file with record batches of `schema_of(layout)`."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    buffer = pa.BufferOutputStream()
+    parquet.write_table(pa.Table.from_batches(batches, schema=schema_of(layout)), buffer)
+    data: bytes = buffer.getvalue().to_pybytes()
+    return data
+
+
 def schema_of(layout: Layout) -> Any:
     """Return the `pyarrow.Schema` of an output. Pass-through columns come last."""
     import pyarrow as pa
@@ -81,14 +86,14 @@ def schema_of(layout: Layout) -> Any:
         own.append(_stream_schema().field("time"))
     tasks = {task.WhichOneof("options") for task in layout.tasks}
     own += [each for kind in OUTCOME_KINDS.values() if tasks & set(kind.tasks) for each in kind.columns(pa).items()]
-    return pa.schema([*own, *((key, column.arrow_type()) for key, column in _passed_through(layout).items())])
+    return pa.schema([*own, *((key, column.arrow_type()) for key, column in passed_through(layout).items())])
 
 
 def batches_of(records: Iterable[Mapping[str, Any]], layout: Layout) -> Iterator[Any]:
     """Yield records as `pyarrow.RecordBatch`es of `schema_of(layout)`."""
     import pyarrow as pa
 
-    schema, columns = schema_of(layout), _passed_through(layout)
+    schema, columns = schema_of(layout), passed_through(layout)
 
     def row(record: Mapping[str, Any]) -> Mapping[str, Any]:
         values = {key: column.arrow_value(record.get(key)) for key, column in columns.items()}
@@ -101,7 +106,8 @@ def batches_of(records: Iterable[Mapping[str, Any]], layout: Layout) -> Iterator
         yield pa.RecordBatch.from_pylist(batch, schema=schema)
 
 
-def _passed_through(layout: Layout) -> dict[str, Column]:
+def passed_through(layout: Layout) -> dict[str, Column]:
+    """Return the pass-through columns by their keys."""
     return dict(zip(column_keys(tuple(column.name for column in layout.columns)), layout.columns, strict=True))
 
 

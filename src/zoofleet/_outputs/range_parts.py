@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import Any
 
-from zoofleet._outputs.base import Layout
-from zoofleet._outputs.parquet import require_pyarrow
+import numpy as np
+
+from zoofleet._outputs.base import Layout, Record
+from zoofleet._outputs.batch_rows import BatchRow, TaskRows, serialized
+from zoofleet._outputs.parquet import batches_of, encode_batches, require_pyarrow
 from zoofleet._outputs.parts import File, read_stored, with_files
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._wire.sources import uri_name
@@ -13,13 +17,15 @@ from zoofleet.errors import FailedPreconditionError
 from zoofleet.v1 import jobs_pb2
 
 
-def encode_range_part(job: jobs_pb2.Job, stage: str, results: Sequence[bytes]) -> tuple[bytes, dict[str, bytes]]:
-    """Return the part with some serialized results, and its label maps and flows by path.
+def encode_range_part(
+    job: jobs_pb2.Job, stage: str, results: Sequence[bytes | BatchRow]
+) -> tuple[bytes, dict[str, bytes]]:
+    """Return the part with some results, and its label maps and flows by path.
 
     Args:
         job: the job's name and spec.
         stage: what the names of those files start with.
-        results: the results.
+        results: serialized results, and rows of batches.
 
     Raises:
         FailedPreconditionError: the format is unknown, or needs pyarrow, which is not installed.
@@ -28,14 +34,33 @@ def encode_range_part(job: jobs_pb2.Job, stage: str, results: Sequence[bytes]) -
     if not is_table and job.output.format not in FORMATS:
         raise FailedPreconditionError(f"output format {job.output.format} is unknown to this worker")
     files: list[File] = []
-    rows = read_stored(results, arrays=is_table or FORMATS[job.output.format].is_columnar)
+    is_parquet = is_table or job.output.format == jobs_pb2.Output.FORMAT_PARQUET
+    messages = [each for each in results if isinstance(each, bytes)] if is_parquet else serialized(results)
+    rows = read_stored(messages, arrays=is_table or FORMATS[job.output.format].is_columnar)
     records = with_files(rows, lambda place: f"{stage}-{place}", files.append, of_table=is_table)
     if is_table:
-        require_pyarrow()
-        from zoofleet._outputs.delta.data_files import encode_data_file, table_batches, table_schema
+        batches = _record_batches(results, records, layout)
+        from zoofleet._outputs.delta.data_files import encode_data_file, table_schema, with_table_columns
 
-        batches = table_batches(records, layout, job.name, uri_name(job.manifest_uri))
+        batches = [with_table_columns(batch, layout, job.name, uri_name(job.manifest_uri)) for batch in batches]
         part, _ = encode_data_file(batches, table_schema(layout))
+    elif is_parquet:
+        part = encode_batches(_record_batches(results, records, layout), layout)
     else:
         (part,) = FORMATS[job.output.format].encode(records, layout).values()
     return part, {file.name: file.data for file in files}
+
+
+def _record_batches(results: Sequence[bytes | BatchRow], records: Iterable[Record], layout: Layout) -> list[Any]:
+    """Return all results in their order, given the records of the serialized ones."""
+    require_pyarrow()
+    import pyarrow as pa
+
+    batches = list(batches_of(records, layout))
+    places = [place for place, result in enumerate(results) if isinstance(result, bytes)]
+    for rows in TaskRows.among(results):
+        batches.append(rows.record_batch(layout))
+        places += rows.places
+    if places != sorted(places):
+        batches = pa.Table.from_batches(batches).take(np.argsort(places)).to_batches()
+    return batches

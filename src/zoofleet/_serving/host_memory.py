@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import psutil
 
-_CGROUP: Final = Path("/sys/fs/cgroup")
-_OWN_CGROUPS: Final = Path("/proc/self/cgroup")
+from zoofleet._cores import cgroup_folders
+
 _CGROUP_MEMORY: Final = (
     ("", "memory.max", "memory.current", ""),
     ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
@@ -25,7 +24,7 @@ def host_memory(reclaimable: tuple[str, ...] = ("inactive_file",)) -> tuple[int,
     machine = psutil.virtual_memory()
     found = []
     for controller, limit_file, usage_file, prefix in _CGROUP_MEMORY:
-        for folder in _cgroup_folders(controller):
+        for folder in cgroup_folders(controller):
             with suppress(OSError, ValueError):  # no such file, or "max"
                 limit = int((folder / limit_file).read_text())
                 if limit < machine.total:
@@ -35,14 +34,3 @@ def host_memory(reclaimable: tuple[str, ...] = ("inactive_file",)) -> tuple[int,
                         used -= sum(int(stats.get(prefix + name, 0)) for name in reclaimable)
                     found.append((max(used, 0), limit))
     return min(found, key=lambda each: each[1] - each[0], default=(machine.total - machine.available, machine.total))
-
-
-def _cgroup_folders(controller: str) -> list[Path]:
-    """Return the process's cgroup and its ancestors. A container's limit is at the root, a systemd unit's below it."""
-    own = Path()
-    with suppress(OSError, ValueError):
-        for line in _OWN_CGROUPS.read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controller in controllers.split(","):
-                own = Path(path.lstrip("/"))
-    return [_CGROUP / controller / each for each in (own, *own.parents)]

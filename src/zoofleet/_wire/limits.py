@@ -37,16 +37,10 @@ MAX_RESULT_BYTES: Final = 512 * 1024 * 1024
 """Most bytes of a result that a client joins from parts. A float16 flow takes 4 bytes a pixel: 134 megapixels."""
 
 STREAM_WINDOW: Final = 64
-"""Most items of one stream that a sender has on the way to a worker, unanswered.
-
-More than `WORKER_STREAM_ITEMS`, so that a worker that finishes an item has the next one at hand.
-"""
+"""Most items of one stream that a sender has on the way to a worker, unanswered."""
 
 STREAM_WINDOW_BYTES: Final = 64 * 1024 * 1024
 """Most bytes of items that a sender has on the way in one stream, unanswered; one item always may be."""
-
-WORKER_STREAM_ITEMS: Final = 48
-"""Items of one stream that a worker works on at once, unless its operator says otherwise."""
 
 MAX_INFERENCE_BYTES: Final = 64 * 1024 * 1024
 """Most bytes of a request of the Open Inference Protocol, which has a whole batch in one message."""

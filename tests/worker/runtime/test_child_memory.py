@@ -7,7 +7,6 @@ import psutil
 import pytest
 from tests.support.waiting import until
 
-from zoofleet._serving import host_memory
 from zoofleet.errors import ResourceExhaustedError
 from zoofleet.worker.runtime.children import child_memory
 from zoofleet.worker.runtime.device import devices
@@ -79,6 +78,6 @@ def test_the_limit_of_a_systemd_unit_counts(monkeypatch, tmp_path):
         (folder / "memory.max").write_text(f"{limit}\n")
         (folder / "memory.current").write_text(f"{90 * MIB}\n")
         (folder / "memory.stat").write_text(f"inactive_file {10 * MIB}\nactive_file {20 * MIB}\n")
-    monkeypatch.setattr(host_memory, "_CGROUP", tmp_path)
-    monkeypatch.setattr(host_memory, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr("zoofleet._cores._CGROUP", tmp_path)
+    monkeypatch.setattr("zoofleet._cores._OWN_CGROUPS", tmp_path / "own")
     assert devices.available_host_memory() == 40 * MIB

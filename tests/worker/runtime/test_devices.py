@@ -4,7 +4,6 @@ import psutil
 import pytest
 import torch
 
-from zoofleet._serving import host_memory
 from zoofleet.worker.runtime.device import devices
 
 MIB = 2**20
@@ -20,7 +19,7 @@ V1 = (
 
 @pytest.mark.parametrize(("files", "unlimited"), [(V2, "max"), (V1, 9223372036854771712)])
 def test_memory_follows_the_cgroup_without_its_file_cache(tmp_path, monkeypatch, files, unlimited):
-    monkeypatch.setattr(host_memory, "_CGROUP", tmp_path)
+    monkeypatch.setattr("zoofleet._cores._CGROUP", tmp_path)
     (tmp_path / "memory").mkdir()
     limit, usage, stat = (tmp_path / name for name in files[:3])
     limit.write_text(f"{100 * MIB}\n")

@@ -151,7 +151,7 @@ def test_values_and_names_are_checked():
 
 def test_a_label_without_a_category_is_an_error():
     with pytest.raises(InvalidArgumentError, match="label 2, but has 2 categories"):
-        decode("yolo-final", [torch.tensor([[0, 0, 9, 9, 0.9, 2]])], 2, (64, 64), Limits())
+        decode("yolo-final", [torch.tensor([[[0, 0, 9, 9, 0.9, 2]]])], 2, (64, 64), Limits())
 
 
 @pytest.mark.parametrize(

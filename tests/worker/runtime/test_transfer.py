@@ -61,7 +61,7 @@ class LateTransfer(SlabTransfer):
         return torch.empty(nbytes, dtype=torch.uint8)
 
     def upload(self, tensors):
-        return torch.stack(list(tensors))
+        return torch.cat(list(tensors))
 
     def download(self, tensor: Tensor, into: Tensor) -> None:
         self.give(lambda: into.copy_(tensor))
@@ -147,13 +147,13 @@ def test_bytes_that_a_device_looks_up_are_bit_equal_to_the_preset(name, media):
 def test_an_upload_keeps_the_strides_so_that_the_host_rearranges_nothing(monkeypatch):
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)  # restored afterwards
     images = [torch.randint(256, (5, 7, 3), dtype=torch.uint8).permute(2, 0, 1) for _ in range(3)]
-    batch = CudaTransfer(torch.device("cpu")).upload(images)
+    batch = CudaTransfer(torch.device("cpu")).upload([image[None] for image in images])
     assert torch.equal(batch, torch.stack(images)) and batch[1].stride() == images[1].stride()
 
 
 def test_a_batch_on_the_host_is_what_stacking_gives() -> None:
     for count in (1, 5):
         tensors = [torch.rand(3, 6, 7) for _ in range(count)]
-        batch = HostTransfer().to_device(tensors, torch.channels_last)
+        batch = HostTransfer().to_device([tensor[None] for tensor in tensors], torch.channels_last)
         assert torch.equal(batch, torch.stack(tensors))
         assert batch.is_contiguous(memory_format=torch.channels_last)

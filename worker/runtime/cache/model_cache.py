@@ -93,16 +93,24 @@ class ModelUse:
         runner: the model. The attribute is gone after `release`.
     """
 
-    __slots__ = ("_resident", "runner")
+    __slots__ = ("_holders", "_resident", "runner")
 
     def __init__(self, resident: Resident) -> None:
         self._resident = resident
         self.runner = resident.runner
         resident.use_count += 1
         resident.idle.clear()
+        self._holders = 1
+
+    def share(self, holders: int) -> None:
+        """Pass the use on to several holders. It ends when each has released it."""
+        self._holders = holders
 
     def release(self) -> None:
-        """End the use. Must be called once, in the event loop."""
+        """End the use. Each holder must call it once, in the event loop."""
+        self._holders -= 1
+        if self._holders:
+            return
         del self.runner
         self._resident.use_count -= 1
         self._resident.used_at = time.monotonic()

@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 import torch
 from torch import Tensor
 
+from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.device.transfer import Transfer
 
 __all__ = ["checked", "watch"]
@@ -42,14 +43,13 @@ def checked(forward: Callable[[], _Outputs], transfer: Transfer) -> Callable[[],
         outputs = forward()
     finally:
         _batch.sums = None
-    if not sums:
-        return transfer.to_host(outputs)
-    wait = transfer.to_host([*outputs, {"sum": torch.stack(sums).sum()}])
+    parts = [outputs.tensors] if isinstance(outputs, Stacked) else outputs
+    wait = transfer.to_host([*parts, {"sum": torch.stack(sums).sum()}] if sums else parts)
 
     def wait_and_check() -> _Outputs:
-        *results, check = wait()
-        if not math.isfinite(check["sum"]):
+        results = list(wait())
+        if sums and not math.isfinite(results.pop()["sum"]):
             raise FloatingPointError("float16 overflowed")
-        return results
+        return Stacked(results[0], outputs.offsets) if isinstance(outputs, Stacked) else results
 
     return wait_and_check

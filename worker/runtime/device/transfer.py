@@ -20,6 +20,7 @@ from torch import Tensor
 from zoofleet._serving.server.allocator import return_free_memory
 from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.runtime.device.memory import CAPTURE_LOCK
+from zoofleet.worker.runtime.device.stacks import copy_stacks
 
 __all__ = [
     "CPU_LANES",
@@ -77,12 +78,12 @@ class Transfer(ABC):
     def to_device(
         self, tensors: Sequence[Tensor], memory_format: torch.memory_format, table: Tensor | None = None
     ) -> Tensor:
-        """Stack tensors of one shape and dtype to (N, ...) on the device.
+        """Concatenate stacks (n, ...) of one dtype to (N, ...) on the device.
 
         Args:
             tensors: the inputs, on the CPU. Nobody may write to them afterwards.
             memory_format: the batch's memory format.
-            table: float32 (3, 256). If given, the inputs are uint8 (3, H, W), and the batch has their values in it.
+            table: float32 (3, 256). If given, the inputs are uint8 (n, 3, H, W), and the batch has their values in it.
         """
 
     @abstractmethod
@@ -120,16 +121,12 @@ class HostTransfer(Transfer):
     def to_device(
         self, tensors: Sequence[Tensor], memory_format: torch.memory_format, table: Tensor | None = None
     ) -> Tensor:
-        """Stack tensors of one shape and dtype to (N, ...), in one pass."""
+        """Concatenate stacks (n, ...) of one dtype to (N, ...), in one pass."""
         if table is not None:
             return look_up(tensors, table, memory_format)
         if len(tensors) == 1:
-            return tensors[0][None].contiguous(memory_format=memory_format)
-        first = tensors[0]
-        batch = torch.empty((len(tensors), *first.shape), dtype=first.dtype, memory_format=memory_format)
-        for place, tensor in zip(batch, tensors, strict=True):
-            place.copy_(tensor)
-        return batch
+            return tensors[0].contiguous(memory_format=memory_format)
+        return copy_stacks(tensors, torch.empty(_shape(tensors), dtype=tensors[0].dtype, memory_format=memory_format))
 
     def to_host(self, outputs: _Outputs) -> Callable[[], _Outputs]:
         """Return the outputs as they are."""
@@ -161,7 +158,7 @@ class SlabTransfer(Transfer):
 
     @abstractmethod
     def upload(self, tensors: Sequence[Tensor]) -> Tensor:
-        """Begin to copy tensors of one shape and dtype to the device, and return their stack there."""
+        """Begin to copy stacks (n, ...) of one dtype to the device, and return them there as (N, ...)."""
 
     @abstractmethod
     def download(self, tensor: Tensor, into: Tensor) -> None:
@@ -182,7 +179,7 @@ class SlabTransfer(Transfer):
         batch = self.upload(tensors)
         if table is not None:
             looked_up = torch.empty_like(batch, dtype=table.dtype, memory_format=memory_format)
-            for channel, levels in enumerate(self.upload([table])[0]):
+            for channel, levels in enumerate(self.upload([table])):
                 looked_up[:, channel].copy_(levels[batch[:, channel].int()])
             return looked_up
         return batch.contiguous(memory_format=memory_format)
@@ -241,11 +238,9 @@ class CudaTransfer(SlabTransfer):
         """Begin to copy tensors to the device. torch reuses pinned memory only once the copies from it are done."""
         first = tensors[0]
         # With other strides, torch would rearrange each tensor on the host first.
-        strides = (first.numel(), *first.stride())
-        batch = torch.empty_strided((len(tensors), *first.shape), strides, dtype=first.dtype, device=self._device)
-        for place, tensor in zip(batch, tensors, strict=True):
-            place.copy_(tensor, non_blocking=True)
-        return batch
+        strides = (first.shape[1:].numel(), *first.stride()[1:])
+        batch = torch.empty_strided(_shape(tensors), strides, dtype=first.dtype, device=self._device)
+        return copy_stacks(tensors, batch, non_blocking=True)
 
     def download(self, tensor: Tensor, into: Tensor) -> None:
         """Begin to copy a tensor from the device into a slab."""
@@ -270,6 +265,10 @@ class CudaTransfer(SlabTransfer):
     def release(self) -> None:
         """Give memory that is kept for later back to the device."""
         torch.cuda.empty_cache()
+
+
+def _shape(stacks: Sequence[Tensor]) -> tuple[int, ...]:
+    return sum(stack.shape[0] for stack in stacks), *stacks[0].shape[1:]
 
 
 @functools.cache

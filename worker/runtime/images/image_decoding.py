@@ -13,7 +13,7 @@ from zoofleet._media.image.images import decode_image
 from zoofleet.errors import ItemTooLargeError
 from zoofleet.worker.config import WorkerConfig
 
-__all__ = ["FULL_SIZE_PIXELS", "REDUCED_PIXELS", "decode_bounded", "decode_full"]
+__all__ = ["FULL_SIZE_PIXELS", "REDUCED_PIXELS", "decode_bounded", "decode_full", "full_size_limit"]
 
 FULL_SIZE_PIXELS: Final = 50_000_000
 """Images up to this size reach a model's own preprocessing unchanged. A detector takes 12 bytes for each pixel."""
@@ -44,6 +44,11 @@ def decode_bounded(data: bytes, config: WorkerConfig, min_side: int | None = Non
         raise _with_setting(error) from None
 
 
+def full_size_limit(config: WorkerConfig) -> int:
+    """Return the maximum pixels of an image that any thread may decode, without a reduction."""
+    return min(config.resolved_image_pixels(), FULL_SIZE_PIXELS)
+
+
 def decode_full(data: bytes, config: WorkerConfig, *, large: bool) -> Image.Image:
     """Decode an image without any reduction. Unless `large` is set, the limit is at most `FULL_SIZE_PIXELS`.
 
@@ -54,7 +59,7 @@ def decode_full(data: bytes, config: WorkerConfig, *, large: bool) -> Image.Imag
     limit = config.resolved_image_pixels()
     decode = functools.partial(decode_image, data, drop_alpha=config.drop_alpha)
     try:
-        return _large_images.submit(decode, limit).result() if large else decode(min(limit, FULL_SIZE_PIXELS))
+        return _large_images.submit(decode, limit).result() if large else decode(full_size_limit(config))
     except ItemTooLargeError as error:
         raise _with_setting(error) from None
 

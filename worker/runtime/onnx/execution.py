@@ -21,6 +21,7 @@ from zoofleet._values.tasks import Precision
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError, ResourceExhaustedError, UnavailableError
 from zoofleet.models.ops._bytes import look_up
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.device.stacks import copy_stacks, stacks_of
 from zoofleet.worker.runtime.images.pictures import drawn_pictures
 from zoofleet.worker.runtime.onnx.inputs import OnnxInput, Placement
 from zoofleet.worker.runtime.onnx.process import ModelProcess
@@ -56,24 +57,27 @@ def run_batch(
 
     Args:
         process: the model.
-        images: uint8 (3, h, w) in R, G, B order, or without `table` float32 as the model takes them.
+        images: uint8 (3, h, w) or stacks (n, 3, h, w) in R, G, B order, or without `table` float32 as the model takes
+            them.
         table: the value of each byte of each channel, float32 (3, 256).
         outputs: names of the graph's outputs.
         bgr: whether the model takes B, G, R.
         batch_size: the batch is padded to this size with its last image.
     """
-    padded = [*images, *[images[-1]] * (batch_size - len(images))]
+    padded = [image if image.ndim == 4 else image[None] for image in images]
+    count = sum(stack.shape[0] for stack in padded)
+    if count < batch_size:
+        padded.append(padded[-1][-1:].expand(batch_size - count, -1, -1, -1))
 
     def fill(batch: Tensor) -> None:
         if table is None or batch.dtype == torch.uint8:
-            for place, image in zip(batch, padded, strict=True):
-                place.copy_(image)
+            copy_stacks(padded, batch)
         elif bgr:
-            look_up([image.flip(0) for image in padded], table.flip(0), torch.contiguous_format, batch)
+            look_up([stack.flip(1) for stack in padded], table.flip(0), torch.contiguous_format, batch)
         else:
             look_up(padded, table, torch.contiguous_format, batch)
 
-    return process.run((len(padded), *images[0].shape), fill, outputs, table, bgr=bgr)
+    return process.run((max(count, batch_size), *padded[0].shape[1:]), fill, outputs, table, bgr=bgr)
 
 
 class _OnnxRunner(Runner[Any]):
@@ -125,10 +129,14 @@ class _OnnxRunner(Runner[Any]):
         if precision is Precision.EXACT:
             return EXACT
         status = self.plans[()]
-        is_wanted = self.name.info.task != "detection" and (self.on_sample or status.state is PlanState.BUILDING)
+        is_wanted = self._wants_samples and self.name.info.task != "detection"
         if is_wanted and prepared.inputs[0].min() < prepared.inputs[0].max():
             self._sample(prepared)
         return status.plan if self._fast and status.state is PlanState.READY else EXACT
+
+    @property
+    def _wants_samples(self) -> bool:
+        return self.on_sample is not None or self.plans[()].state is PlanState.BUILDING
 
     def _sample(self, prepared: Prepared) -> None:
         with self.plans_lock:
@@ -166,7 +174,7 @@ class _OnnxRunner(Runner[Any]):
 
     def prepare(self, images: Iterable[Image.Image], options: Any) -> Prepared:
         (image,) = images
-        prepared = self._of(self._picture(image), options, self._table)
+        prepared = self._of_image(self._picture(image), options, self._table)
         size, original = (image.height, image.width), original_size(image)
         return replace(prepared, image_size=original, reduced_size=None if size == original else size)
 
@@ -177,9 +185,9 @@ class _OnnxRunner(Runner[Any]):
                 f"the input has {picture.shape[2]} x {picture.shape[1]} pixels, which exceeds the fixed limit of "
                 f"{MAX_INPUT_PIXELS} pixels"
             )
-        return self._of(picture, options, None)
+        return self._of_image(picture, options, None)
 
-    def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
+    def _of_image(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
         size = picture.shape[1], picture.shape[2]
         return Prepared((picture,), size, size, self._batch_size, table=table)
 
@@ -187,7 +195,8 @@ class _OnnxRunner(Runner[Any]):
         size = prepared.image_size
         if prepared.table is None:  # the client has preprocessed it
             return Placement(size, size, size)
-        return replace(self._preset.placement(*prepared.reduced_size or size), image_size=size)
+        placed = self._preset.placement(*prepared.reduced_size or size)
+        return replace(placed, image_size=size) if prepared.reduced_size else placed
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Any:
         """Return the tensors of `output_names`, then any embedding, each (N, ...)."""
@@ -204,10 +213,10 @@ class _OnnxRunner(Runner[Any]):
             raise FloatingPointError(str(error)) from None
 
     def _outputs_in(self, process: ModelProcess, batch: Sequence[Prepared]) -> list[Tensor]:
-        images, bgr = [item.inputs[0] for item in batch], self._preset.preprocessing.bgr
+        images, bgr = stacks_of([item.inputs for item in batch]), self._preset.preprocessing.bgr
         run = partial(run_batch, process, images, batch[0].table, self._outputs, bgr=bgr)
         needed = max(len(batch), self._fixed_batch)
-        count = self._steady_count(images[0].shape, needed) if process.is_on_gpu else needed
+        count = self._steady_count(images[0].shape[1:], needed) if process.is_on_gpu else needed
         try:
             outputs = run(batch_size=count)
         except ResourceExhaustedError:

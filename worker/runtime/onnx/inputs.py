@@ -1,4 +1,4 @@
-"""Turns images into the input of an ONNX model, and maps positions in that input back to the image.
+"""Turns images into the input of an ONNX model, and tells where they lie in it.
 
 Shapes: H x W pixels of the original image, h x w of the input.
 """
@@ -18,6 +18,7 @@ from torch import Tensor
 from zoofleet._catalog.custom import Preprocessing
 from zoofleet._media.image.array_image import pixels_of
 from zoofleet.errors import ItemTooLargeError
+from zoofleet.models.ops._batches import FILTERS, Resizing
 from zoofleet.models.ops._bytes import resize_bytes, resize_like_opencv
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
 from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS
@@ -42,11 +43,6 @@ class Placement:
     input_size: tuple[int, int]
     content_size: tuple[int, int]
     offset: tuple[int, int] = (0, 0)
-
-    def to_image(self, points: Tensor) -> Tensor:
-        """Map points (..., 2), as x and y in pixels of the input, to pixels of the original image. None is clipped."""
-        scale = points.new_tensor(self.image_size[::-1]) / points.new_tensor(self.content_size[::-1])
-        return (points - points.new_tensor(self.offset[::-1])) * scale
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +102,13 @@ class OnnxInput:
         excess = content[0] - size[0], content[1] - size[1]
         top, left = (each // 2 if given.floor_crop else round(each / 2) for each in excess)
         return Placement(image, size, content, (-top, -left))
+
+    def resizing(self, size: tuple[int, int], original: tuple[int, int]) -> Resizing | None:
+        """Return the steps of `pixels` for an image's decoded and original (H, W). None if they need Pillow."""
+        placed, kernel = self.placement(*size), FILTERS.get(self.preprocessing.interpolation or "")
+        if kernel is None:
+            return None
+        return Resizing(*placed.content_size, *placed.offset, *placed.input_size, kernel, _PADDING_LEVEL)
 
     def pixels(self, image: Image.Image, *, pin_memory: bool = False) -> Tensor:
         """Return the bytes of an RGB image's input, uint8 (3, h, w) with interleaved channels.

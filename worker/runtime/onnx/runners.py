@@ -10,17 +10,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.spec import check_embedding
-from zoofleet._values.results import Detections, Outcome, Tensors, categories_of
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.results import Detections, Outcome, Tensors
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.models.ops import upsampled_argmax
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.device.stacks import Stacked
 from zoofleet.worker.runtime.onnx.detections import decode
 from zoofleet.worker.runtime.onnx.execution import CLEAR_SCORE, _OnnxRunner, start_runner
 from zoofleet.worker.runtime.onnx.inputs import Placement
@@ -34,21 +37,21 @@ __all__ = ["onnx_runner"]
 
 
 class _Classifier(_OnnxRunner, _ClassifyRunner):
-    def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
+    def _of_image(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
         check_embedding(self.spec, str(self.name), embed=options.embed)
-        return super()._of(picture, options, table)
+        return super()._of_image(picture, options, table)
 
     def default_options(self, **given: Any) -> Any:
         return super().default_options(**{"embed": not self.categories} | given)
 
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
         outputs = [output.flatten(1) for output in self.outputs(batch, plan)]  # (N, C), (N, D)
         scores = outputs[0]
         if self._recipe.outputs == "logits":
             scores = scores.sigmoid() if self.name.has_sigmoid else scores.softmax(dim=1)
         elif self._recipe.outputs == "embedding":
             scores = scores[:, :0]
-        return [{"scores": row, "embedding": embedding} for row, embedding in zip(scores, outputs[-1], strict=True)]
+        return Stacked({"scores": scores, "embedding": outputs[-1]})
 
 
 class _Segmenter(_OnnxRunner, _SegmentRunner):
@@ -82,27 +85,39 @@ class _Segmenter(_OnnxRunner, _SegmentRunner):
 
 
 class _Detector(_OnnxRunner, _DetectRunner):
-    def _of(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
-        return replace(super()._of(picture, options, table), limits=self._limits(options))
+    def _of_image(self, picture: Tensor, options: Any, table: Tensor | None) -> Prepared:
+        return replace(super()._of_image(picture, options, table), limits=self._limits(options))
 
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
-        return [
-            dict(zip(("first", "second"), row, strict=False)) for row in zip(*self.outputs(batch, plan), strict=True)
-        ]
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
+        outputs = Stacked(dict(zip(("first", "second"), self.outputs(batch, plan), strict=False)))
+        return [dict(row) for row in outputs] if self.spec.has_masks or self.spec.keypoint_names else outputs
+
+    def _boxes(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
+        is_run = items[-1] - items[0] == len(items) - 1  # then megabytes per image need no copy
+        rows = slice(items[0], items[-1] + 1) if is_run else items
+        return self._decoded(batch, [tensor[rows] for tensor in outputs.tensors.values()])[0]
+
+    def _decoded(self, batch: Sequence[Prepared], outputs: Sequence[Tensor]) -> tuple[OutcomeBatch, Tensor]:
+        """Return the detections of items with equal limits in pixels of their images, and `Found.extras`."""
+        placed = [self._placement(item) for item in batch]
+        found = decode(self._recipe.outputs, outputs, len(self.categories), placed[0].input_size, batch[0].limits)
+        if self._wants_samples:
+            for image in np.unique(found.images[found.scores >= CLEAR_SCORE]):
+                self._sample(batch[image])
+        lengths = np.array([(each.image_size, each.content_size, each.offset) for each in placed])  # (N, 3, 2)
+        corner, content, offset = lengths.astype(np.float32)[:, :, [1, 0, 1, 0]][found.images].swapaxes(0, 1)
+        boxes = ((found.boxes - offset) * (corner / content)).clip(0, corner)
+        counts = np.bincount(found.images, minlength=len(batch))
+        outcomes = OutcomeBatch(counts, found.labels, found.scores, self.categories, None, boxes, lengths[:, 0])
+        return outcomes, torch.from_numpy(found.extras)
 
     def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
-        placed = self._placement(prepared)
-        found = decode(self._recipe.outputs, [*raw.values()], len(self.categories), placed.input_size, prepared.limits)
-        if (found.scores >= CLEAR_SCORE).any():
-            self._sample(prepared)
-        corner = found.boxes.new_tensor(prepared.image_size[::-1])
-        boxes = placed.to_image(found.boxes.view(-1, 2, 2)).clamp(min=0).minimum(corner).view(-1, 4)
-        labels = found.labels.numpy()
-        names = categories_of(labels, self.categories)
-        detections = Detections(prepared.image_size, boxes.numpy(), found.scores.numpy(), labels, names)
+        outcomes, extras = self._decoded([prepared], [tensor[None] for tensor in raw.values()])
+        detections, placed = outcomes.outcome(0), self._placement(prepared)
+        assert isinstance(detections, Detections)  # noqa: S101 - it has boxes
         (top, left), (height, width) = placed.offset, placed.content_size
         prototypes, content = raw["second"] if self.spec.has_masks else None, (left, top, left + width, top + height)
-        return with_extras(detections, found.extras, prototypes, self.spec.keypoint_names, placed.input_size, content)
+        return with_extras(detections, extras, prototypes, self.spec.keypoint_names, placed.input_size, content)
 
 
 class _Tensors(_OnnxRunner):

@@ -22,14 +22,18 @@ from torch import Tensor, nn
 
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.spec import spec_of
+from zoofleet._values.outcomes.batch import OutcomeBatch
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import kind_of
 from zoofleet.errors import InvalidArgumentError, ItemTooLargeError
 from zoofleet.models.detection import Limits
+from zoofleet.models.ops._batches import Resizing, jpeg_headers
 from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.runtime.device.stacks import BufferedImage, Stacked, stacks_of
 from zoofleet.worker.runtime.device.transfer import transfer_for
-from zoofleet.worker.runtime.images.image_decoding import decode_bounded
+from zoofleet.worker.runtime.images.image_decoding import decode_bounded, full_size_limit
+from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout, Size, decode_run
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan, PlanState, PlanStatus
 from zoofleet.worker.video.frame_cache import FrameState, state_of
 
@@ -43,6 +47,8 @@ Raw: TypeAlias = Mapping[str, Tensor]
 MAX_INPUT_PIXELS: Final = 4 * 1024 * 1024
 """Most pixels of a picture that was resized for a model. Presets fix the shorter side, so that a long strip would grow
 without bound; 4 Mi pixels let the common 232-pixel presets take strips of 1 to 77."""
+
+_KNOWN_LAYOUTS: Final = 4096
 
 _MAX_INPUT_VALUE: Final = 10.0
 """Largest absolute value of an input that a client has preprocessed. Published transforms give at most 2.7; numbers
@@ -65,7 +71,7 @@ class Prepared:
         reduced_size: (H, W) of the picture that the inputs were made from, if it was reduced before the model ran.
     """
 
-    inputs: tuple[Tensor, ...]
+    inputs: Sequence[Tensor]
     image_size: tuple[int, int]
     key: tuple[int, ...]
     max_batch: int
@@ -77,7 +83,8 @@ class Prepared:
     @property
     def nbytes(self) -> int:
         """Memory that the inputs take."""
-        return sum(tensor.nbytes for tensor in self.inputs)
+        inputs = self.inputs
+        return inputs.nbytes if type(inputs) is BufferedImage else sum(tensor.nbytes for tensor in inputs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +170,7 @@ class Runner(ABC, Generic[_Options]):
         self._transfer = transfer_for(device)
         self._table: Tensor | None = self._transfer.pinned(preset.levels()) if hasattr(preset, "levels") else None
         self._config = config
+        self._layouts: dict[int | None, dict[tuple[int, int, int], JpegLayout | None]] = {}
         self._batch_size = config.batch_size(kind_of(name).field)
 
     @property
@@ -200,6 +208,10 @@ class Runner(ABC, Generic[_Options]):
         size: int | tuple[int, ...] | None = getattr(self._preset, "resize_size", None)
         return max(size) if isinstance(size, tuple) else size
 
+    def decoded_side(self, options: _Options, precision: Precision) -> int | None:
+        """Return the shorter side in pixels to which a JPEG may be scaled while it is decoded. None for full size."""
+        return self.min_side if precision is Precision.FAST else None
+
     @property
     def takes_yuv(self) -> bool:
         """Whether `prepare` makes the input straight from a `YuvImage`."""
@@ -222,6 +234,47 @@ class Runner(ABC, Generic[_Options]):
             InvalidArgumentError: the images do not fit the task.
             ItemTooLargeError: the model's input would be too large.
         """
+
+    def resizing(self, size: Size, original: Size) -> Resizing | None:
+        """Return what `prepare` does with an image of this decoded and original (H, W), if one kernel can do it."""
+        if self._is_gray or not hasattr(self._preset, "resizing"):
+            return None
+        steps: Resizing | None = self._preset.resizing(size, original)
+        # `prepare` decides about images near the limit.
+        return steps if steps and 2 * steps.resized_height * steps.resized_width < MAX_INPUT_PIXELS else None
+
+    def layouts(self, files: Sequence[bytes], options: _Options, precision: Precision) -> list[JpegLayout | None]:
+        """Return how `prepare_run` treats each image file, or None for one that needs `decode` and `prepare`."""
+        headers, limit = jpeg_headers(files), full_size_limit(self._config)
+        min_side = self.decoded_side(options, precision)
+        if len(known := self._layouts.setdefault(min_side, {})) > _KNOWN_LAYOUTS:
+            known = self._layouts[min_side] = {}
+        for header in headers:
+            if header not in known:
+                is_usable = 0 < header[0] * header[1] <= limit
+                known[header] = JpegLayout.of(header, min_side, self.resizing) if is_usable else None
+        return [known[header] for header in headers]
+
+    def prepare_run(
+        self, files: Sequence[bytes], layouts: Sequence[JpegLayout], options: _Options
+    ) -> list[Prepared | None]:
+        """Decode and prepare several image files in one buffer. A damaged one gets None, and needs `decode`."""
+        by_size: dict[Size, Prepared] = {}
+
+        def prepared(image: BufferedImage, layout: JpegLayout) -> Prepared:
+            if (like := by_size.get(image.size)) is None:
+                like = by_size[image.size] = self._of_image(image[0], options, self._table)
+            shared = like.key, like.max_batch, like.limits, like.table
+            return Prepared(image, layout.image_size, *shared, reduced_size=layout.reduced_size)
+
+        images = decode_run(files, layouts, pin_memory=self._transfer.pin_memory)
+        return [
+            None if image is None else prepared(image, layout) for image, layout in zip(images, layouts, strict=True)
+        ]
+
+    def _of_image(self, picture: Tensor, options: _Options, table: Tensor | None) -> Prepared:
+        """Return the item for one input (3, H, W). Every runner whose preset has `resizing` implements it."""
+        raise NotImplementedError
 
     def take(self, inputs: Sequence[Tensor], options: _Options) -> Prepared:
         """Take an item that its sender has preprocessed, as the transforms of the model's weights do.
@@ -295,8 +348,21 @@ class Runner(ABC, Generic[_Options]):
         """Run one batch of items with equal keys by their plan, and return what the model gives for it."""
 
     @abstractmethod
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
-        """Run one batch of items with equal keys by their plan, and return the output of each."""
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
+        """Run one batch of items with equal keys by their plan, and return the output of each.
+
+        A runner that returns `Stacked` outputs also implements `finish_batch`.
+        """
+
+    def select(self, outputs: Stacked, options: Iterable[_Options]) -> Stacked:
+        """Reduce a batch's outputs, on the device, to what `finish_batch` needs for the options of its items."""
+        return outputs
+
+    def finish_batch(
+        self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _Options
+    ) -> OutcomeBatch:
+        """Return the outcomes of the items at some positions in what `select` returned."""
+        raise NotImplementedError
 
     @abstractmethod
     def finish(self, prepared: Prepared, raw: Raw, options: _Options) -> Outcome:
@@ -304,11 +370,12 @@ class Runner(ABC, Generic[_Options]):
 
     def collate(self, batch: Sequence[Prepared], index: int = 0) -> Tensor:
         """Stack each item's `inputs[index]` to the model's input, float32 (N, ...) on the device."""
-        return self._transfer.to_device([item.inputs[index] for item in batch], self._layout, batch[0].table)
+        stacks = stacks_of([item.inputs for item in batch], index)
+        return self._transfer.to_device(stacks, self._layout, batch[0].table)
 
     def _to_device(self, prepared: Prepared) -> Tensor:
         """Copy one item's picture, of a size of its own, to float (3, H, W) on the device."""
-        return self._transfer.to_device(prepared.inputs[:1], torch.contiguous_format, prepared.table)[0]
+        return self._transfer.to_device(stacks_of([prepared.inputs]), torch.contiguous_format, prepared.table)[0]
 
     def _picture(self, image: Image.Image) -> Tensor:
         """Preprocess an image to what the model takes, or where `_table` is given to the bytes that stand for it.

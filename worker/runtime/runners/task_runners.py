@@ -20,14 +20,19 @@ from zoofleet import _catalog
 from zoofleet._catalog import ModelName
 from zoofleet._catalog.labels import labels_of
 from zoofleet._media.image.reduction import original_size
-from zoofleet._values.results import Classification, Detections, Flow, Outcome, Segmentation, categories_of
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet._values.results import Bool, Detections, Flow, Outcome, Segmentation, categories_of
+from zoofleet._values.tasks import Precision
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet.errors import InternalError, InvalidArgumentError, ItemTooLargeError
 from zoofleet.models.detection import Detector, Limits
 from zoofleet.models.ops import paste_masks_to_rle, upsampled_argmax
+from zoofleet.models.ops._batches import Resizing
 from zoofleet.models.ops._bytes import resize_like_torch
 from zoofleet.models.optical_flow import RAFT
 from zoofleet.models.segmentation import Segmenter
+from zoofleet.worker.runtime.device.stacks import Stacked
+from zoofleet.worker.runtime.images.jpeg_runs import Size
 from zoofleet.worker.runtime.images.yuv import resized_from_yuv
 from zoofleet.worker.runtime.runners.plan import EXACT, Plan
 from zoofleet.worker.runtime.runners.runner import MAX_INPUT_PIXELS, FrameWindow, NoOptions, Prepared, Raw, Runner
@@ -88,20 +93,35 @@ class _RankingRunner(Runner[_Ranking]):
         logits, embeddings = self.form(plan)(self.collate(batch))  # (N, C), (N, D)
         return logits, embeddings
 
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
         logits, embeddings = self.outputs(batch, plan)
-        rows = zip(logits.sigmoid() if self.name.has_sigmoid else logits.softmax(dim=1), embeddings, strict=True)
-        return [{"scores": scores, "embedding": embedding} for scores, embedding in rows]
+        scores = logits.sigmoid() if self.name.has_sigmoid else logits.softmax(dim=1)
+        return Stacked({"scores": scores, "embedding": embeddings})
+
+    def select(self, outputs: Stacked, options: Iterable[_Ranking]) -> Stacked:
+        scores, selected = outputs.tensors["scores"], {}
+        # Once for each `top_k`: the order of equal scores depends on it, and must not depend on other items.
+        for top_k, embed in {(each.top_k, each.embed) for each in options}:
+            selected[f"scores {top_k}"], selected[f"labels {top_k}"] = scores.topk(min(top_k, scores.shape[1]))
+            if embed:
+                selected["embedding"] = outputs.tensors["embedding"]
+        return Stacked(selected)
+
+    def finish_batch(
+        self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _Ranking
+    ) -> OutcomeBatch:
+        labels, scores = (outputs.array(f"{name} {options.top_k}", items) for name in ("labels", "scores"))
+        embeddings = outputs.array("embedding", items) if options.embed else None
+        if embeddings is not None and options.normalize:
+            # In float64: the squares of a random model's activations can underflow or overflow in float32.
+            norms = np.linalg.norm(embeddings.astype(np.float64), axis=1, keepdims=True)
+            embeddings = (embeddings / np.where(norms == 0, 1, norms)).astype(np.float32)
+        counts = np.full(len(items), labels.shape[1])
+        return OutcomeBatch(counts, labels.ravel(), scores.ravel(), self.categories, embeddings)
 
     def finish(self, prepared: Prepared, raw: Raw, options: _Ranking) -> Outcome:
-        scores = raw["scores"]
-        best = scores.topk(min(options.top_k, len(scores)))
-        labels = best.indices.numpy()
-        embedding = raw["embedding"].numpy() if options.embed else None
-        if embedding is not None and options.normalize:
-            # In float64: the squares of a random model's activations can underflow or overflow in float32.
-            embedding = (embedding / (np.linalg.norm(embedding.astype(np.float64)) or 1.0)).astype(np.float32)
-        return Classification(labels, best.values.numpy(), categories_of(labels, self.categories), embedding)
+        outputs = self.select(Stacked({name: values[None] for name, values in raw.items()}), [options])
+        return self.finish_batch([prepared], outputs, [0], options).outcome(0)
 
 
 class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
@@ -109,12 +129,10 @@ class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
 
     options = _ClassifyOptions
 
-    def decode(
-        self, media: Sequence[bytes], options: _ClassifyOptions, min_side: int | None = None
-    ) -> Iterator[Image.Image]:
-        if min_side and (options.embed or not self.categories):
-            min_side *= 2  # decoding at the input's own size moved DINOv2's cosine to 0.98
-        return super().decode(media, options, min_side)
+    def decoded_side(self, options: _ClassifyOptions, precision: Precision) -> int | None:
+        side = super().decoded_side(options, precision)
+        # Decoding at the input's own size moved DINOv2's cosine to 0.98.
+        return 2 * side if side and (options.embed or not self.categories) else side
 
     def prepare(self, images: Iterable[Image.Image], options: _ClassifyOptions) -> Prepared:
         (image,) = images
@@ -126,7 +144,10 @@ class _ClassifyRunner(_RankingRunner[_ClassifyOptions]):
 
     def _taken(self, inputs: Sequence[Tensor], options: _ClassifyOptions) -> Prepared:
         (picture,) = inputs
-        return Prepared((picture,), _size(picture), (), self._batch_size)
+        return self._of_image(picture, options, None)
+
+    def _of_image(self, picture: Tensor, options: _ClassifyOptions, table: Tensor | None) -> Prepared:
+        return Prepared((picture,), _size(picture), (), self._batch_size, table=table)
 
 
 class _ClipRunner(_RankingRunner[_ClipOptions]):
@@ -198,7 +219,10 @@ class _SegmentRunner(Runner[NoOptions]):
             raise ItemTooLargeError(
                 f"the input has {width} x {height} pixels, which exceeds the fixed limit of {MAX_INPUT_PIXELS} pixels"
             )
-        return Prepared((picture,), (height, width), picture.shape, self._batch_size)
+        return self._of_image(picture, options, None)
+
+    def _of_image(self, picture: Tensor, options: NoOptions, table: Tensor | None) -> Prepared:
+        return Prepared((picture,), _size(picture), picture.shape, self._batch_size, table=table)
 
     def outputs(self, batch: Sequence[Prepared], plan: Plan) -> Mapping[str, Tensor]:
         maps: Mapping[str, Tensor] = self.form(plan)(self.collate(batch))  # each (N, C, h, w)
@@ -240,23 +264,31 @@ class _DetectRunner(Runner[_DetectOptions]):
     def takes_yuv(self) -> bool:
         return self.device.type == "cpu" and not self._is_gray
 
-    def prepare(self, images: Iterable[Image.Image], options: _DetectOptions) -> Prepared:
-        (image,) = images
-        size, sizes = (image.height, image.width), self.module.transform.sizes
+    def resizing(self, size: Size, original: Size) -> Resizing | None:
+        return None if not self.has_process and self._shrunk_size(size) else super().resizing(size, original)
+
+    def _shrunk_size(self, size: Size) -> Size | None:
+        """Return the size to which `prepare` shrinks an image, or None if the detector resizes it."""
+        sizes = self.module.transform.sizes
         resized, _ = sizes(*size)
         # The detector must leave the size as it is. A GPU resizes faster itself.
-        if self.device.type == "cpu" and _is_worth_shrinking(size, resized) and sizes(*resized)[0] == resized:
+        is_shrunk = self.device.type == "cpu" and _is_worth_shrinking(size, resized) and sizes(*resized)[0] == resized
+        return resized if is_shrunk else None
+
+    def prepare(self, images: Iterable[Image.Image], options: _DetectOptions) -> Prepared:
+        (image,) = images
+        if resized := self._shrunk_size((image.height, image.width)):
             shrunk = resized_from_yuv(image, resized) if self.takes_yuv else None
             if shrunk is None:
                 shrunk = resize_like_torch(self._picture(image).permute(1, 2, 0).numpy(), resized)
-            return _at_original_size(self._of(shrunk, options, None), image)
-        return _at_original_size(self._of(self._picture(image), options, self._table), image)
+            return _at_original_size(self._of_image(shrunk, options, None), image)
+        return _at_original_size(self._of_image(self._picture(image), options, self._table), image)
 
     def _taken(self, inputs: Sequence[Tensor], options: _DetectOptions) -> Prepared:
         (picture,) = inputs
-        return self._of(picture, options, None)
+        return self._of_image(picture, options, None)
 
-    def _of(self, picture: Tensor, options: _DetectOptions, table: Tensor | None) -> Prepared:
+    def _of_image(self, picture: Tensor, options: _DetectOptions, table: Tensor | None) -> Prepared:
         size = _size(picture)  # the preset leaves it as it is
         # An image that is padded further than it would be alone has other features near its edges.
         key = self.module.batch_key(*size)
@@ -275,18 +307,45 @@ class _DetectRunner(Runner[_DetectOptions]):
         found: Sequence[Raw] = self.form(plan).predict(images, paste_masks=False, limits=limits)
         return found
 
-    def forward(self, batch: Sequence[Prepared], plan: Plan) -> list[Raw]:
-        return list(self.outputs(batch, plan))
+    def forward(self, batch: Sequence[Prepared], plan: Plan) -> Sequence[Raw]:
+        found = self.outputs(batch, plan)
+        return found if "masks" in found[0] or "keypoints" in found[0] else Stacked.joined(found)
+
+    @final
+    def finish_batch(
+        self, batch: Sequence[Prepared], outputs: Stacked, items: list[int], options: _DetectOptions
+    ) -> OutcomeBatch:
+        found = self._boxes(batch, outputs, items)
+        is_wanted = self._wanted(found, batch[0].limits, options)
+        return found if is_wanted.all() else found.with_rows(is_wanted)
 
     @final
     def finish(self, prepared: Prepared, raw: Raw, options: _DetectOptions) -> Outcome:
-        """Apply the task's options, for zoo and ONNX models alike. `Limits` only lets them skip work early."""
         found = self._detections(prepared, raw)
-        is_wanted = found.scores >= options.score_threshold
-        if prepared.limits.labels is not None:
-            is_wanted &= np.isin(found.labels, prepared.limits.labels)
-        wanted = np.flatnonzero(is_wanted)[: options.max_detections]
-        return found if len(wanted) == len(found) else found[wanted]
+        counts, sizes = np.array([len(found)]), np.array([found.image_size])
+        rows = OutcomeBatch(counts, found.labels, found.scores, self.categories, None, found.boxes, sizes)
+        is_wanted = self._wanted(rows, prepared.limits, options)
+        return found if is_wanted.all() else found[is_wanted]
+
+    @final
+    def _wanted(self, found: OutcomeBatch, limits: Limits, options: _DetectOptions) -> Bool:
+        """Apply the task's options, for zoo and ONNX models alike. `Limits` only lets them skip work early."""
+        is_wanted: Bool = found.scores >= options.score_threshold
+        if limits.labels is not None:
+            is_wanted &= np.isin(found.labels, limits.labels)
+        if found.counts.max() > options.max_detections:
+            for rows in np.split(is_wanted, found.offsets[1:-1]):
+                rows[np.flatnonzero(rows)[options.max_detections :]] = False
+        return is_wanted
+
+    def _boxes(self, batch: Sequence[Prepared], outputs: Stacked, items: list[int]) -> OutcomeBatch:
+        """Return `_detections` of several items, for a model without masks and keypoints."""
+        labels, scores, boxes = (outputs.array(name, items) for name in ("labels", "scores", "boxes"))
+        counts = np.diff(outputs.offsets or ())[items]
+        sizes = np.array([item.image_size for item in batch])
+        scales = (sizes / [item.reduced_size or item.image_size for item in batch]).astype(np.float32)
+        boxes *= scales[:, [1, 0, 1, 0]].repeat(counts, axis=0)
+        return OutcomeBatch(counts, labels, scores, self.categories, None, boxes, sizes)
 
     def _detections(self, prepared: Prepared, raw: Raw) -> Detections:
         """Return what the model found, best first, in pixels of the original image."""

@@ -13,7 +13,7 @@ from pyarrow import parquet
 from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST
 from zoofleet._outputs.parquet import batches_of, schema_of
-from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry, hashed
+from zoofleet._outputs.updates.identity import ENTRY_KEYS, hashed, item_key, unversioned
 
 KEY_COLUMNS: Final = ("item", "video", "frame", "source", "source_version", "error", KEY, JOB, MANIFEST)
 """What decides whether a row stays."""
@@ -39,23 +39,22 @@ def model_part(model: str) -> str:
 
 def table_batches(records: Iterable[Mapping[str, Any]], layout: Layout, job: str, manifest: str) -> Iterator[Any]:
     """Yield records as record batches of `table_schema`, given the names of their job and its manifest."""
-    keys: list[str] = []
-    schema = table_schema(layout)
+    return (with_table_columns(batch, layout, job, manifest) for batch in batches_of(records, layout))
 
-    def noted() -> Iterator[Mapping[str, Any]]:
-        for record in records:
-            entry = Entry.of(record)
-            # Not every frame knows its video's source; the commit sets the true keys.
-            keys.append(key_of(entry.name, entry.model) if layout.of_frames else key_of(*entry.identity))
-            yield record
 
-    for batch in batches_of(noted(), layout):
-        size = batch.num_rows
-        own = (keys[:size], [job] * size, [manifest or None] * size)
-        del keys[:size]
-        yield pa.RecordBatch.from_arrays(
-            [*batch.columns, *(pa.array(each, pa.string()) for each in own)], schema=schema
-        )
+def with_table_columns(batch: pa.RecordBatch, layout: Layout, job: str, manifest: str) -> pa.RecordBatch:
+    """Add the table's own columns to a record batch of `schema_of(layout)`."""
+    keys = []
+    names = "item", "video", "model", "model_name", "source", "by_source"
+    for item, video, model, model_name, source, by_source in zip(
+        *batch.select(names).to_pydict().values(), strict=True
+    ):
+        name = video or item
+        # Not every frame knows its video's source; the commit sets the true keys.
+        key = name if layout.of_frames else item_key(name, source or "", by_source=bool(by_source))
+        keys.append(key_of(key, unversioned(model_name or model)))
+    own = (pa.array(each, pa.string()) for each in (keys, [job] * len(keys), [manifest or None] * len(keys)))
+    return pa.RecordBatch.from_arrays([*batch.columns, *own], schema=table_schema(layout))
 
 
 def encode_data_file(batches: Iterable[Any], schema: pa.Schema) -> tuple[bytes, int]:

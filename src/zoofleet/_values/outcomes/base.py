@@ -129,8 +129,14 @@ def ranked(outcome: Any) -> dict[str, Any]:
 
 
 def rounded(array: Float32, digits: int) -> Any:
-    """Return an array as lists of rounded numbers. JSON has no NaN and no infinity."""
-    return np.nan_to_num(array.astype(np.float64).round(digits), nan=0.0, posinf=1e30, neginf=-1e30).tolist()
+    """Return an array as lists of rounded numbers."""
+    return rounded_array(array, digits).tolist()
+
+
+def rounded_array(array: Float32, digits: int) -> npt.NDArray[np.float64]:
+    """Return the rounded, finite numbers that records have. JSON has no NaN and no infinity."""
+    values = array.astype(np.float64).round(digits)
+    return values if np.isfinite(values).all() else np.nan_to_num(values, nan=0.0, posinf=1e30, neginf=-1e30)
 
 
 def sampled(values: npt.NDArray[Any], size: tuple[int, int]) -> npt.NDArray[Any]:

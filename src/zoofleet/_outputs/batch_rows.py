@@ -1,0 +1,98 @@
+"""Turns a worker's batches of results into Arrow columns, or into messages, with the values that records have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from zoofleet._outputs.base import Layout
+from zoofleet._outputs.parquet import passed_through, schema_of
+from zoofleet._values.columns import values_of
+from zoofleet._values.result_batch import ResultBatch
+from zoofleet._wire.sources import task_digest
+from zoofleet.v1 import vision_pb2
+
+
+class BatchRow(NamedTuple):
+    """An item's result that is still a row of its batch, with the item's id and source."""
+
+    batch: ResultBatch
+    row: int
+    item_id: str
+    source: vision_pb2.Source
+
+
+@dataclass(frozen=True, slots=True)
+class TaskRows:
+    """The rows of one task among a part's results.
+
+    Attributes:
+        places: their positions among those results.
+        items: the rows.
+        batch: all of their batches, joined. It may have rows of other parts too.
+        rows: their positions in `batch`.
+    """
+
+    places: Sequence[int]
+    items: Sequence[BatchRow]
+    batch: ResultBatch
+    rows: Sequence[int]
+
+    @classmethod
+    def among(cls, results: Sequence[bytes | BatchRow]) -> Iterator[TaskRows]:
+        """Yield the rows of each task."""
+        by_task: dict[int, dict[int, BatchRow]] = {}
+        for place, result in enumerate(results):
+            if not isinstance(result, bytes):
+                by_task.setdefault(id(result.batch.task), {})[place] = result
+        for found in by_task.values():
+            items = list(found.values())
+            batches = list(dict.fromkeys([item.batch for item in items]))
+            starts = dict(zip(batches, accumulate(map(len, batches), initial=0), strict=False))
+            yield cls(
+                list(found), items, ResultBatch.joined(batches), [starts[item.batch] + item.row for item in items]
+            )
+
+    def serialized(self) -> Iterator[bytes]:
+        """Yield the rows as serialized `Result`s."""
+        results = self.batch.serialized()
+        digest = vision_pb2.Result(task_digest=task_digest(self.batch.task)).SerializeToString()
+        for item, row in zip(self.items, self.rows, strict=True):
+            yield (
+                vision_pb2.Result(item_id=item.item_id, source=item.source).SerializeToString() + digest + results[row]
+            )
+
+    def record_batch(self, layout: Layout) -> Any:
+        """Return the rows as a `pyarrow.RecordBatch` of `schema_of(layout)`."""
+        import pyarrow as pa
+
+        task, items, rows, count = self.batch.task, self.items, np.array(self.rows), len(self.rows)
+        columns = {name: values.take(rows) for name, values in self.batch.outcomes.columns().items()}
+        columns |= {
+            "item": [item.item_id for item in items],
+            "source": [item.source.name or item.item_id for item in items],
+            "source_version": [item.source.version or None for item in items],
+            "by_source": [item.source.by_source or None for item in items],
+            "duration": [round(self.batch.nanoseconds[row] / 1e9, 4) for row in self.rows],
+        }
+        for name, text in (("model", task.model), ("model_name", task.model_name), ("task_digest", task_digest(task))):
+            columns[name] = pa.repeat(pa.scalar(text or None, pa.string()), count)
+        values = [values_of(item.source) for item in items] if layout.columns else []
+        for key, column in passed_through(layout).items():
+            columns[key] = [column.arrow_value(each.get(column.name)) for each in values]
+        schema = schema_of(layout)
+        arrays = [columns[each.name] if each.name in columns else pa.nulls(count, each.type) for each in schema]
+        return pa.record_batch(arrays, schema=schema)
+
+
+def serialized(results: Sequence[bytes | BatchRow]) -> list[bytes]:
+    """Return all results as serialized `Result`s, in their order."""
+    made = [result if isinstance(result, bytes) else b"" for result in results]
+    for rows in TaskRows.among(results):
+        for place, data in zip(rows.places, rows.serialized(), strict=True):
+            made[place] = data
+    return made

@@ -1,0 +1,69 @@
+"""The successful results of several items, before any becomes a message."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from zoofleet._values.outcomes.batch import OutcomeBatch
+from zoofleet.v1 import vision_pb2
+
+
+@dataclass(frozen=True, eq=False)
+class ResultBatch:
+    """The results of one task for N items.
+
+    Attributes:
+        task: the resolved task.
+        outcomes: the N outcomes.
+        precisions: the N precisions that they ran at.
+        nanoseconds: the N times from an item's arrival to its result.
+    """
+
+    task: vision_pb2.Task
+    outcomes: OutcomeBatch
+    precisions: Sequence[vision_pb2.Precision.ValueType]
+    nanoseconds: Sequence[int]
+
+    @classmethod
+    def joined(cls, batches: Sequence[ResultBatch]) -> ResultBatch:
+        """Concatenate one or more batches of one task."""
+        return cls(
+            batches[0].task,
+            OutcomeBatch.joined([batch.outcomes for batch in batches]),
+            [each for batch in batches for each in batch.precisions],
+            [each for batch in batches for each in batch.nanoseconds],
+        )
+
+    def __len__(self) -> int:
+        return len(self.nanoseconds)
+
+    @cached_property
+    def row_bytes(self) -> int:
+        """About the average size of a result's message, without its item's id and source."""
+        return self.task.ByteSize() + self.outcomes.nbytes // len(self)
+
+    def serialized(self) -> list[bytes]:
+        """Return the N `Result`s, without their items' ids."""
+        starts = {each: success(self.task, each).SerializeToString() for each in set(self.precisions)}
+        durations = {each: _duration_field(each) for each in set(self.nanoseconds)}  # the items of a run share one
+        rows = zip(self.precisions, self.nanoseconds, self.outcomes.fields(), strict=True)
+        return [starts[precision] + durations[time] + outcome for precision, time, outcome in rows]
+
+
+def _duration_field(nanoseconds: int) -> bytes:
+    result = vision_pb2.Result()
+    result.duration.FromNanoseconds(nanoseconds)
+    return result.SerializeToString()
+
+
+def success(task: vision_pb2.Task, precision: vision_pb2.Precision.ValueType) -> vision_pb2.Result:
+    """Return the fields that all successful results of a task share."""
+    return vision_pb2.Result(
+        model=task.model,
+        model_name=task.model_name,
+        precision=precision,
+        extended=task.extended,
+        feature_level=task.feature_level,
+    )

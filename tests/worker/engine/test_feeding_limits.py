@@ -1,0 +1,62 @@
+"""The defaults that decide how fast a GPU is fed, and the warning if it is not."""
+
+import os
+import threading
+
+import pytest
+
+from zoofleet import _cores
+from zoofleet.worker import WorkerConfig
+from zoofleet.worker.engine.preprocess_pool import Decoders
+from zoofleet.worker.engine.starvation import Starvation
+
+
+@pytest.mark.parametrize(
+    ("files", "cores"),
+    [
+        ({}, 64),
+        ({"cpu.max": "max 100000"}, 64),
+        ({"cpu.max": "1600000 100000", "pod/cpu.max": "max 100000"}, 16),
+        ({"cpu.max": "1600000 100000", "pod/cpu.max": "50000 100000"}, 1),
+        ({"cpu/cpu.cfs_quota_us": "250000", "cpu/cpu.cfs_period_us": "100000"}, 3),
+        ({"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 64),
+    ],
+)
+def test_threads_follow_the_cpu_quota_and_each_has_a_run(tmp_path, monkeypatch, files, cores):
+    for name, text in (files | {"own": "0::/pod"}).items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    monkeypatch.setattr(_cores, "_CGROUP", tmp_path)
+    monkeypatch.setattr(_cores, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
+    config = WorkerConfig(device="cuda:0")
+    assert (config.resolved_threads(), config.resolved_decode_threads()) == (cores, min(cores, 32))
+    decoding = config.resolved_decode_threads() * config.resolved_run_items()
+    assert config.resolved_run_items() >= 16
+    assert decoding + 2 * config.batch_size("classify") <= config.resolved_stream_items()
+
+
+@pytest.mark.parametrize(
+    ("cores", "decoding", "device", "remedies"),
+    [
+        (4, 3.9, 0.2, ["Give it more cores"]),
+        (16, 3.9, 0.2, ["Raise --decode-threads"]),
+        (4, 3.9, 0.95, []),
+        (4, 1, 0.2, []),
+    ],
+)
+def test_starvation_is_reported_once(caplog, cores, decoding, device, remedies):
+    starvation = Starvation(4, cores, 0)
+    for second in range(1, 100):
+        starvation.add(decoding, device, second)
+    for message, remedy in zip(caplog.messages, remedies, strict=True):
+        assert "20% busy" in message and remedy in message
+
+
+def test_a_call_does_not_wait_for_a_bulk_run():
+    decoders, began, proceed = Decoders(1, lambda: None, lambda: True), threading.Event(), threading.Event()
+    decoders.post(lambda: (began.set(), proceed.wait(100)), bulk=True)
+    assert began.wait(60)
+    assert decoders.submit(proceed.is_set).result(60) is False
+    proceed.set()
+    decoders.shutdown()

@@ -1,0 +1,117 @@
+"""The first stage of the pipeline: turns runs of items into the model's inputs, in the decoding threads."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from zoofleet.errors import CancelledError, ZoofleetError
+from zoofleet.worker.config import WorkerConfig
+from zoofleet.worker.engine.items import EncodedItem, Item
+from zoofleet.worker.engine.preprocess_pool import Decoders
+from zoofleet.worker.engine.work import Work
+from zoofleet.worker.runtime.images.jpeg_runs import JpegLayout
+from zoofleet.worker.runtime.runners.runner import Prepared
+
+_log: Final = logging.getLogger(__name__)
+
+_RUN_PIXELS: Final = 16_000_000
+"""Maximum pixels that one thread takes at once, unless they are one image. That is about 0.15 s of decoding."""
+
+_Jpeg = tuple[Work, EncodedItem, JpegLayout]
+
+
+class Preparation:
+    """Decodes the ordinary JPEGs of a run together. Every other item gets a turn of its own, so it delays no others.
+
+    Args:
+        config: the worker's settings.
+        decoders: the threads.
+        ready: receives works with their inputs, and the seconds that each has taken.
+        failed: receives a work while its exception is being handled.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        decoders: Decoders,
+        ready: Callable[[Sequence[tuple[Work, Prepared]], float], None],
+        failed: Callable[[Work, Exception], None],
+    ) -> None:
+        self._decoders = decoders
+        self._ready = ready
+        self._failed = failed
+        # The runs of all threads, at three bytes per pixel, fit into the limit.
+        self._run_pixels = min(_RUN_PIXELS, config.max_prepared_bytes // (3 * config.resolved_decode_threads()))
+
+    def post(self, run: Sequence[tuple[Work, Item]]) -> None:
+        """Prepare items whose specs differ only in their deadlines."""
+        self._decoders.post(functools.partial(self._divide, run), bulk=run[0][0].spec.bulk)
+
+    def _divide(self, run: Sequence[tuple[Work, Item]]) -> None:
+        """Take the first part of a run, and leave the others to any thread."""
+        first = run[0][0]
+        layouts = self._layouts(run) if len(run) > 1 else [None]
+        groups: list[list[_Jpeg]] = []
+        others: list[Callable[[], None]] = []
+        pixels = 0
+        for (work, item), layout in zip(run, layouts, strict=True):
+            if layout is None or not isinstance(item, EncodedItem) or work.cancelled:
+                others.append(functools.partial(self._prepare_one, work, item))
+                continue
+            if not groups or pixels + layout.pixels > self._run_pixels:
+                groups.append([])
+                pixels = 0
+            groups[-1].append((work, item, layout))
+            pixels += layout.pixels
+        parts: list[Callable[[], None]] = [
+            *(functools.partial(self._prepare_jpegs, group) for group in groups),
+            *others,
+        ]
+        self._decoders.resume(parts[1:], bulk=first.spec.bulk)
+        parts[0]()
+
+    def _layouts(self, run: Sequence[tuple[Work, Item]]) -> Sequence[JpegLayout | None]:
+        spec, runner = run[0][0].spec, run[0][0].use.runner
+        files = [item.media[0] if type(item) is EncodedItem and len(item.media) == 1 else b"" for _, item in run]
+        try:
+            return runner.layouts(files, spec.options, spec.precision)
+        except Exception as error:  # noqa: BLE001 - the item at fault raises it again
+            _log_fallback(error)
+            return [None] * len(run)
+
+    def _prepare_jpegs(self, group: Sequence[_Jpeg]) -> None:
+        began = time.monotonic()
+        works, items, layouts = zip(*group, strict=True)
+        spec, runner = works[0].spec, works[0].use.runner
+        made: Sequence[Prepared | None] = [None] * len(group)
+        try:
+            if not all(work.cancelled for work in works):
+                made = runner.prepare_run([item.media[0] for item in items], layouts, spec.options)
+        except Exception as error:  # noqa: BLE001 - as above
+            _log_fallback(error)
+        if ready := [(work, prepared) for work, prepared in zip(works, made, strict=True) if prepared is not None]:
+            self._ready(ready, (time.monotonic() - began) / len(ready))
+        left = [index for index, prepared in enumerate(made) if prepared is None]
+        self._decoders.resume(
+            [functools.partial(self._prepare_one, works[at], items[at]) for at in left], bulk=spec.bulk
+        )
+
+    def _prepare_one(self, work: Work, item: Item) -> None:
+        began = time.monotonic()
+        try:
+            if work.cancelled:
+                raise CancelledError("cancelled before it was decoded")
+            prepared = item.prepare(work.use.runner, work.spec.options, work.spec.precision)
+        except Exception as error:  # noqa: BLE001 - one item must not end the others
+            self._failed(work, error)
+        else:
+            self._ready([(work, prepared)], time.monotonic() - began)
+
+
+def _log_fallback(error: Exception) -> None:
+    if not isinstance(error, ZoofleetError):
+        _log.warning("preparing a run of images failed (%r); retrying them one by one", error)

@@ -1,144 +1,215 @@
-"""Measures how fast a worker can feed a device: GIL time and CPU time per image, with a model that takes no time.
+"""Measures how many images per second one worker, scheduler and `submit` could feed to GPUs with any number of cores.
 
-Run `scripts/bench feeding PHOTOS`. A job takes the JPEGs in PHOTOS through a real scheduler, Redis and worker, with
-ResNet-50's preprocessing. GIL time is the CPU time of the worker's threads while they hold the GIL, so it holds on a
-busy machine; it includes the cost of measuring. For comparison, a plain script prepares the same files with Pillow.
-Needs a C compiler.
+Run `scripts/bench feeding PHOTOS`. A process runs no faster than its GIL, so real commands run with networks that take
+no time, and each process counts the CPU time for which it holds its GIL. `--baseline COMMIT` runs that commit in turns
+with this tree. Needs a C compiler, and CMake for a baseline.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
-import ctypes
-import json
 import os
+import shutil
 import subprocess
+import sys
+import tarfile
 import tempfile
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, chdir, suppress
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
-from unittest import mock
 
 import numpy as np
+import onnx
 import psutil
-from benchmarks.harness import noop_model
+import pyarrow.compute as pc
 from benchmarks.harness.machine import Machine
-from PIL import Image
+from tests.compatibility.releases import extract
 
-from zoofleet import Classify, Client, Precision
-from zoofleet._local.redis_server import RedisServer
+import zoofleet
 
-MODEL: Final = "resnet50@random"
-COUNTERS: Final = (256, 3)
-"""For each thread: its id, its nanoseconds with the GIL, and how often it has held it."""
+HERE: Final = Path(__file__).resolve().parent
+SHARD_IMAGES: Final = 1000
+OBJECTS: Final = 20
 
+RESNET: Final = ("--model", "resnet50@random")
+PARQUET: Final = ("--output-format", "parquet")
+ROWS: Final = {
+    "shards": (*RESNET, *PARQUET),
+    "shards-embed": (*RESNET, *PARQUET, "--embed"),
+    "folder": (*RESNET, *PARQUET, "--no-annotate"),
+    "folder-embed": (*RESNET, *PARQUET, "--no-annotate", "--embed"),
+    "folder-annotate": RESNET,
+    "shards-yolo": ("--model", "yolo.onnx", *PARQUET),
+    "shards-ssdlite": ("--model", "ssdlite320_mobilenet_v3_large@random", *PARQUET),
+}
+MORE_ROWS: Final = {
+    "shards-jsonl": RESNET,
+    "shards-delta": (*RESNET, "--output-format", "delta"),
+    "listing": (*RESNET, *PARQUET),
+}
+"""The options of each command. A name begins with the kind of input."""
 
-def worker(settings: dict[str, Any]) -> None:
-    """Run a worker whose ResNets take no time, and count its GIL time in a file."""
-    from zoofleet.models import ResNet
-    from zoofleet.worker import WorkerConfig, serve
-    from zoofleet.worker.plans.planner import Planner
+ROLES: Final = ("worker", "scheduler", "command", "Redis", "children")
 
-    counters = np.memmap(settings.pop("counters"), np.int64, "r+", shape=COUNTERS)
-    ctypes.CDLL(os.environ.pop("LD_PRELOAD")).gil_clock_start(ctypes.c_void_p(counters.ctypes.data), len(counters))
-    noop_model.name_threads()
-    settings["schedulers"] = tuple(settings["schedulers"])
-    with (
-        mock.patch.object(
-            ResNet, "forward", lambda model, batch: model.fc(batch.new_zeros(len(batch), model.fc.in_features))
-        ),
-        mock.patch.multiple(Planner, ask=lambda *_: None, consider=lambda *_: None),
-    ):
-        asyncio.run(serve(WorkerConfig(device="cpu", threads=1, **settings)))
-
-
-def script_milliseconds(files: Sequence[Path]) -> float:
-    """Return the CPU time per image of Pillow's `draft`, one `resize` and normalization."""
-    mean, std = np.float32([0.485, 0.456, 0.406]) * 255, np.float32([0.229, 0.224, 0.225]) * 255
-    began = time.thread_time()
-    for file in files:
-        with Image.open(file) as image:
-            image.draft("RGB", (232, 232))
-            side = min(image.size) * 224 / 232
-            left, top = (image.width - side) / 2, (image.height - side) / 2
-            crop = image.convert("RGB").resize(
-                (224, 224), Image.Resampling.BILINEAR, (left, top, left + side, top + side)
-            )
-        np.ascontiguousarray(((np.asarray(crop, np.float32) - mean) / std).transpose(2, 0, 1))
-    return (time.thread_time() - began) / len(files) * 1e3
+Costs = dict[str, Any]
+"""By role, the CPU seconds and the part of them with the GIL."""
 
 
-def run_job(client: Client, files: Sequence[Path], count: int, precision: Precision) -> None:
-    items = (files[index % len(files)].read_bytes() for index in range(count))
-    job = client.create_job(items, [Classify(MODEL, precision=precision)])
-    noop_model.check([result.error for result in client.read_results(job.name)], count)
-    client.delete_job(job.name)
+class Cluster:
+    """`zoofleet up` of this tree, or of the sources in `tree`."""
+
+    def __init__(self, stack: ExitStack, clocks: Path, tree: Path | None) -> None:
+        self._clocks = clocks
+        self._environment = os.environ | {
+            "LD_PRELOAD": str(clocks / "gil_clock.so"),
+            "PYTHONPATH": os.pathsep.join(map(str, [HERE / "feeding_site", *([tree / "src"] if tree else [])])),
+            "FEEDING_CLOCKS": str(clocks),
+            "FEEDING_BASELINE": str(tree or ""),
+            "ZOOFLEET_EXACT_ENGINE": "eager",
+        }
+        folder = Path(tempfile.mkdtemp(dir=clocks))
+        self._log, ready = folder / "log", folder / "ready"
+        self._up = self._start("up", "--port", "0", "--data-dir", str(folder / "data"), "--ready-file", str(ready))
+        stack.callback(self._up.wait)
+        stack.callback(self._up.terminate)
+        while not (ready.exists() and ready.read_text()):
+            if self._up.poll() is not None:
+                raise SystemExit(self._log.read_text())
+            time.sleep(0.2)
+        self._environment["ZOOFLEET_ADDRESS"] = ready.read_text().strip()
+
+    def submit(self, row: str, inputs: str, count: int) -> Costs:
+        """Run a row's command on a folder of `write_inputs`, check its output, and return what it has cost."""
+        sources = {
+            "shards": ("--manifest", f"{inputs}/*.tar", "--output-uri"),
+            "listing": ("--manifest", f"{inputs}/files/", "--output-uri"),
+            "folder": (f"{inputs}/files", "--out"),
+        }
+        output, before = Path("output").resolve(), self._servers()
+        command = self._start("submit", *(ROWS | MORE_ROWS)[row], *sources[row.partition("-")[0]], str(output))
+        _, status, usage = os.wait4(command.pid, 0)
+        costs = {role: after - before[role] for role, after in self._servers().items()}
+        if status:
+            raise SystemExit(self._log.read_text()[-5000:])
+        rows = zoofleet.read_output(output, columns=["error", "boxes"])
+        assert len(rows) == rows["error"].null_count == count
+        assert pc.list_value_length(rows["boxes"]).unique().to_pylist() in ([None], [OBJECTS])
+        shutil.rmtree(output)
+        return costs | {"command": np.array([usage.ru_utime + usage.ru_stime, self._gil_seconds(command.pid)])}
+
+    def _start(self, *arguments: str) -> psutil.Popen:
+        with self._log.open("ab") as log:
+            command = [sys.executable, "-m", "zoofleet", *arguments]
+            return psutil.Popen(command, env=self._environment, stdout=log, stderr=log)
+
+    def _servers(self) -> Costs:
+        costs: Costs = defaultdict(lambda: np.zeros(2))
+        for server in self._up.children():
+            role = next((each for each in ("worker", "scheduler") if each in server.cmdline()), "Redis")
+            costs[role] += sum(server.cpu_times()[:2]), self._gil_seconds(server.pid)
+            costs["children"][0] += sum(server.cpu_times()[2:4])
+            for child in server.children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    costs["children"][0] += sum(child.cpu_times()[:4])
+        return costs
+
+    def _gil_seconds(self, pid: int) -> float:
+        file = self._clocks / str(pid)
+        return np.fromfile(file, np.int64)[1::3].sum() / 1e9 if file.exists() else 0.0
 
 
-def by_thread_name(pid: int, counts: np.ndarray[Any, Any]) -> str:
-    """Return the GIL milliseconds of rows of (thread id, nanoseconds), summed by the threads' names."""
-    totals: Counter[str] = Counter()
-    for thread, nanoseconds in counts:
-        with suppress(FileNotFoundError):  # an unused row, or a thread that has ended
-            name = "main" if thread == pid else Path(f"/proc/{pid}/task/{thread}/comm").read_text().strip()
-            totals[name] += nanoseconds
-    return ", ".join(f"{name} {total / 1e6:.3f}" for name, total in totals.most_common() if total >= 1000)
+def write_inputs(folder: Path, photos: Sequence[Path], count: int) -> None:
+    """Repeat the photos as files, and as tar shards."""
+    (folder / "files").mkdir(parents=True)
+    with tarfile.open(folder / "0.tar", "w", dereference=True) as shard:
+        for number, photo in enumerate(islice(cycle(photos), min(count, SHARD_IMAGES))):
+            shard.add(shutil.copyfile(photo, folder / f"files/{number}.jpg"), f"{number}.jpg")
+    for number in range(SHARD_IMAGES, count):
+        os.link(folder / f"files/{number % SHARD_IMAGES}.jpg", folder / f"files/{number}.jpg")
+    for number in range(1, count // SHARD_IMAGES):
+        os.link(folder / "0.tar", folder / f"{number}.tar")
 
 
-def measure(files: Sequence[Path], count: int, decode_threads: int, folder: Path, stack: ExitStack) -> None:
-    """Print a row for each precision."""
-    clock = folder / "gil_clock.so"
-    source = Path(noop_model.__file__).with_name("gil_clock.c")
-    subprocess.run([os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", source, "-o", clock, "-ldl"], check=True)
-    counters = np.memmap(folder / "counters", np.int64, "w+", shape=COUNTERS)
-    address = f"127.0.0.1:{noop_model.free_port()}"
-    redis = stack.enter_context(RedisServer(folder / "redis"))
-    settings: dict[str, Any] = {"address": address, "redis_url": redis.url}
-    scheduler = noop_model.start(stack, ["-c", noop_model.SCHEDULER, json.dumps(settings)], folder / "scheduler.log")
-    settings = {"schedulers": [address], "decode_threads": decode_threads, "counters": str(folder / "counters")}
-    with mock.patch.dict(os.environ, LD_PRELOAD=str(clock)):
-        command = ["-m", "benchmarks.serving.feeding", "--worker", json.dumps(settings)]
-        process = noop_model.start(stack, command, folder / "worker.log")
-    roles = {"client": psutil.Process(), "scheduler": scheduler, "Redis": psutil.Process(redis.pid), "worker": process}
-    client = stack.enter_context(Client(address))
-    client.wait_ready(300)
-    run_job(client, files, max(count // 4, 1), Precision.EXACT)
-    print(f"| precision | {' | '.join(roles)} | all | worker's GIL | GIL by thread | GIL handovers | images/s |")
-    print("| --- " * (len(roles) + 6) + "|")
-    for precision in (Precision.EXACT, Precision.FAST):
-        before, held = [noop_model.process_seconds(each) for each in roles.values()], counters.copy()
-        began = time.perf_counter()
-        run_job(client, files, count, precision)
-        rate = count / (time.perf_counter() - began)
-        cpu = (np.array([noop_model.process_seconds(each) for each in roles.values()]) - before) / count * 1e3
-        _, nanoseconds, holds = (counters - held).T
-        threads = by_thread_name(process.pid, np.stack([counters[:, 0], nanoseconds // count], axis=1))
-        cells = [f"{value:.2f}" for value in (*cpu, cpu.sum())]
-        gil = f"{nanoseconds.sum() / count / 1e6:.3f} | {threads} | {holds.sum() / count:.1f}"
-        print(f"| {precision.name} | {' | '.join(cells)} | {gil} | {rate:.0f} |", flush=True)
+def write_yolo(path: Path) -> None:
+    """Write a model with YOLO11n's shapes that finds the same objects in any image, each with ten anchors."""
+    random = np.random.default_rng(0)
+    columns = np.zeros((1, 84, 8400), np.float32)
+    columns[0, :4] = random.uniform(200, 400, (4, 840)).repeat(10, axis=1)
+    anchors = np.arange(10 * OBJECTS)
+    columns[0, 4 + anchors // 10, anchors] = random.uniform(0.6, 0.9, len(anchors))
+    model = onnx.parser.parse_model("""
+        <ir_version: 9, opset_import: ["" : 17]>
+        yolo (float[N, 3, 640, 640] images) => (float[N, 84, 8400] output0)
+        <int64[3] starts = {0, 320, 320}, int64[3] ends = {1, 321, 321}, int64[3] axes = {1, 2, 3},
+         float scale = {0.01}>
+        {
+            pixel = Slice(images, starts, ends, axes)
+            level = ReduceMax<axes = [3], keepdims = 0>(pixel)
+            change = Mul(level, scale)
+            output0 = Add(change, columns)
+        }""")
+    model.graph.initializer.append(onnx.numpy_helper.from_array(columns, "columns"))
+    names = str({label: f"class {label}" for label in range(80)})
+    onnx.helper.set_model_props(model, {"stride": "32", "task": "detect", "imgsz": "[640, 640]", "names": names})
+    onnx.save(model, path)
+
+
+def built_tree(revision: str, folder: Path) -> Path:
+    extract(revision, folder)
+    for arguments in (("-S", "csrc", "-B", "build/ops"), ("--build", "build/ops", "--parallel")):
+        subprocess.run(["cmake", *arguments], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    return folder
+
+
+def measure(clusters: dict[str, Cluster], row: str, count: int, rounds: int) -> None:
+    """Print each cluster's medians. The start of the command, as in a job of one image, does not count."""
+    runs: dict[str, list[Costs]] = defaultdict(list)
+    starts = {}
+    for name, cluster in clusters.items():
+        cluster.submit(row, "warm-up", 2 * SHARD_IMAGES)
+        starts[name] = cluster.submit(row, "start", 1)["command"]
+    for _ in range(rounds):
+        for name, cluster in clusters.items():
+            costs = cluster.submit(row, "all", count)
+            runs[name].append(costs | {"command": np.maximum(costs["command"] - starts[name], 0)})
+    for name, found in runs.items():
+        cpu, gil = np.median([[costs[role] for role in ROLES] for costs in found], axis=0).T / count * 1e6
+        cells = [f"{total:,.0f} / {held:,.0f}" for total, held in zip(cpu[:3], gil, strict=False)]
+        cells += [f"{each:,.0f}" for each in (*cpu[3:], 1e6 / gil[0], 1e6 / max(*gil[1:], cpu[3]))]
+        print(f"| {row} | {name} | {' | '.join(cells)} |", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("photos", type=Path, nargs="?", help="a folder of JPEGs")
-    parser.add_argument("--items", type=int, default=3000, help="images per job; files are repeated")
-    parser.add_argument("--decode-threads", type=int, default=2)
-    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    parser.add_argument("photos", type=Path, help="a folder of JPEGs, which are repeated")
+    parser.add_argument("--items", type=int, default=8000, help=f"images per job, a multiple of {SHARD_IMAGES}")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rows", nargs="+", choices=[*ROWS, *MORE_ROWS], default=[*ROWS])
+    parser.add_argument("--baseline", metavar="COMMIT")
     arguments = parser.parse_args()
-    if arguments.worker:
-        worker(json.loads(arguments.worker))
-        return
-    files = sorted(arguments.photos.glob("*.[jJ][pP]*[gG]")) if arguments.photos else []
-    if not files:
-        parser.error("name a folder that contains JPEG files")
-    print(f"On: {Machine.here()}\nCPU milliseconds per image, over {len(files)} files\n")
+    photos = sorted(arguments.photos.resolve().glob("*.[jJ][pP]*[gG]"))
+    if not photos or arguments.items < 1 or arguments.items % SHARD_IMAGES:
+        parser.error(f"name a folder that contains JPEG files, and a multiple of {SHARD_IMAGES} items")
+    print(f"On: {Machine.here()}\nµs per image: CPU time / of which with the GIL. Limits are in images/s.\n")
     with tempfile.TemporaryDirectory(prefix="zf-feeding-") as name, ExitStack() as stack:
-        measure(files, arguments.items, arguments.decode_threads, Path(name), stack)
-    print(f"\nA script with Pillow's draft mode: {script_milliseconds(files):.2f}")
+        clocks, work = Path(name), Path(name, "work")
+        compiler = [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", HERE.parent / "harness/gil_clock.c"]
+        subprocess.run([*compiler, "-o", clocks / "gil_clock.so", "-ldl"], check=True)
+        for inputs, count in (("start", 1), ("warm-up", 2 * SHARD_IMAGES), ("all", arguments.items)):
+            write_inputs(work / inputs, photos, count)
+        write_yolo(work / "yolo.onnx")
+        stack.enter_context(chdir(work))
+        clusters = {"this tree": Cluster(stack, clocks, None)}
+        if arguments.baseline:
+            clusters[arguments.baseline] = Cluster(stack, clocks, built_tree(arguments.baseline, clocks / "baseline"))
+        print(f"| command | version | {' | '.join(ROLES)} | limit per worker | limit per job |")
+        print("| --- " * (len(ROLES) + 4) + "|")
+        for row in arguments.rows:
+            measure(clusters, row, arguments.items, arguments.rounds)
 
 
 if __name__ == "__main__":

@@ -358,7 +358,7 @@ class WorkerConfig(LimitSettings):
         "Maximum items in flight per stream.",
         unit="items",
         minimum=1,
-        unset=f"{_STREAM_ITEMS}, on a CUDA device {_CUDA_STREAM_ITEMS}",
+        unset=f"{_STREAM_ITEMS}, on a CUDA device {_CUDA_STREAM_ITEMS}; a quarter of that for large results",
         panel=_LIMITS,
     )
     max_streams: int = setting(
@@ -434,9 +434,10 @@ class WorkerConfig(LimitSettings):
         """Return the most items that are worked on at once over all streams."""
         return self.max_inflight_items or (_CUDA_INFLIGHT_ITEMS if self.on_cuda else _INFLIGHT_ITEMS)
 
-    def resolved_stream_items(self) -> int:
-        """Return the most items of one stream that are worked on at once."""
-        return self.max_stream_items or (_CUDA_STREAM_ITEMS if self.on_cuda else _STREAM_ITEMS)
+    def resolved_stream_items(self, *, large_results: bool = False) -> int:
+        """Return the most items of one stream that are worked on at once, given whether results may take megabytes."""
+        default = _CUDA_STREAM_ITEMS if self.on_cuda else _STREAM_ITEMS
+        return self.max_stream_items or (default // 4 if large_results else default)
 
     def resolved_image_pixels(self) -> int:
         """Return the maximum pixels of an image."""
@@ -454,9 +455,9 @@ class WorkerConfig(LimitSettings):
         """Return the number of threads that decode and preprocess."""
         return self.decode_threads or min(available_cores(), _CUDA_DECODE_THREADS if self.on_cuda else _DECODE_THREADS)
 
-    def resolved_run_items(self) -> int:
+    def resolved_run_items(self, *, large_results: bool = False) -> int:
         """Return the maximum bulk items that one thread decodes together. A stream has runs for all threads."""
-        items = min(self.resolved_stream_items(), self.resolved_inflight_items())
+        items = min(self.resolved_stream_items(large_results=large_results), self.resolved_inflight_items())
         threads = self.resolved_decode_threads()
         # A third of the items wait for the device or are on it.
         return max(min(2 * items // (3 * max(threads, 2)), _RUN_ITEMS), 1)

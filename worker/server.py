@@ -13,6 +13,7 @@ import dataclasses
 import gc
 import logging
 import os
+import resource
 import secrets
 import socket
 import time
@@ -66,6 +67,9 @@ _LAST_WORDS_SECONDS: Final = 0.5
 
 _WATCH_SECONDS: Final = 1.0
 """How often the device is looked at; it is looked at more often where `hang_timeout` is below 10 s."""
+
+_FILES_PER_ITEM: Final = 8
+"""Open files per item in flight. Each store has a pool with a connection for each, and the usual limit is 1,024."""
 
 _YOUNG_OBJECTS: Final = 10_000
 """New objects that start a garbage collection. With the default, every run of items would cause one."""
@@ -347,6 +351,11 @@ def _host_id() -> str:
     return name[:40] or "host"
 
 
+def _allow_open_files(count: int) -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(count, hard)), hard))
+
+
 async def serve(config: WorkerConfig) -> None:
     """Run a worker until SIGTERM or SIGINT, then stop it in good order. Where the device hangs, this ends the process.
 
@@ -358,6 +367,7 @@ async def serve(config: WorkerConfig) -> None:
     if not config.on_cuda:
         reuse_large_blocks()
     gc.set_threshold(_YOUNG_OBJECTS)
+    _allow_open_files(_FILES_PER_ITEM * config.resolved_inflight_items())
     try:
         await serve_until_signal(Worker(config))
     except DeviceHungError:

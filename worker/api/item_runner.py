@@ -21,6 +21,7 @@ from zoofleet._values.result_batch import ResultBatch
 from zoofleet._values.results import Outcome
 from zoofleet._values.tasks import Precision
 from zoofleet._wire.deadlines import deadline_of
+from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, item_too_large
 from zoofleet._wire.splice import string_field
 from zoofleet._wire.tracing import is_traced, trace_of
@@ -132,9 +133,13 @@ class ItemRunner:
         self._fetch_timeout = fetch_timeout
         self._as_rows = as_rows
         self._spec = Spec(task.model, task.options, task.precision, task.bulk, encode_batch=self._encode_batch)
-        self.run_items = pipeline.run_items if task.bulk else 1
         self._media_count = task.kind.media_count
         self._takes_runs = task.subimages is None and not task.message.HasField("video")
+        is_large = not self._takes_runs or task.kind not in (TaskKind.CLASSIFY, TaskKind.DETECT)
+        self.stream_items = config.resolved_stream_items(large_results=is_large)
+        """The maximum items that the caller should have in flight."""
+        self.run_items = config.resolved_run_items(large_results=is_large) if task.bulk else 1
+        """How many of them it should start together."""
         self._items: dict[int, _Pending] = {}
         """The items that hold a slot, by their positions."""
         self._unwanted: set[int] = set()

@@ -52,7 +52,7 @@ class ItemStream:
         self._changed = asyncio.Event()
         """Set when there are results, or nothing more is read."""
         # Taken when an item is read, given back when its result is written; they end with the stream.
-        self._slots = Slots(config.resolved_stream_items())
+        self._slots = Slots(self._runner.stream_items)
         self._written_count = 0
 
     async def run(self, requests: AsyncIterator[Any], draining: asyncio.Event) -> None:

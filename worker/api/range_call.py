@@ -184,7 +184,7 @@ class RangeCall:
         capacity = max(request.max_part_results // len(self._runners), 1)
         while True:
             # A page is started whole, so it is a small share of the time for which items may be in flight.
-            count = min(max(self._wanted() // 4, 1), 2 * self._limit(), _PAGE_ITEMS, capacity - len(batch.items))
+            count = min(max(self._wanted() // 4, 1), self._limit(), _PAGE_ITEMS, capacity - len(batch.items))
             page = await self._blocking(functools.partial(reader.take, count, _PAGE_BYTES))
             while page:
                 while (free := self._free()) < 1:
@@ -209,12 +209,13 @@ class RangeCall:
         return max(round(_INFLIGHT_SECONDS / sum(costs)), _MIN_INFLIGHT) if all(costs) else _UNMEASURED_INFLIGHT
 
     def _limit(self) -> int:
-        return max(min(self._wanted(), self._config.resolved_stream_items(), self._request.max_inflight_items), 1)
+        stream_items = min(runner.stream_items for runner in self._runners)
+        return max(min(self._wanted(), stream_items, self._request.max_inflight_items), 1)
 
     def _free(self) -> int:
         """Return how many items to start now: a whole run, or none."""
         limit = self._limit()
-        run = min(self._pipeline.run_items, max(limit // 3, 1))
+        run = min(self._runners[0].run_items, max(limit // 3, 1))
         is_free = len(self._running) + run <= limit and self._running_bytes < self._request.max_inflight_bytes
         return run if is_free else 0
 

@@ -122,8 +122,6 @@ class Pipeline:
         slots = config.resolved_inflight_items()
         self.slots = Slots(slots, reserved=max(slots // _RESERVED_SHARE, min(slots - 1, 1)))
         """Callers of `post` and `run` hold one for each item."""
-        self.run_items = config.resolved_run_items()
-        """The maximum items of a bulk run."""
         self._encoders: Encoders[Callable[[], None]] = Encoders(threads, lambda hand_over: hand_over())
         serving = None
         if device.type == "cuda":

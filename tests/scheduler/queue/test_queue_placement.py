@@ -84,8 +84,8 @@ def test_a_slow_worker_holds_little_and_a_fast_one_much() -> None:
 
 def test_a_large_window_fills_only_with_items_of_known_cost() -> None:
     gpu, new = Pace({MODEL: 1 / 5000}, 0.5, 256), Pace({}, 0.5, 256)
-    assert (new.window(1024), new.chunk(new.window(1024))) == (256, 64)
-    assert gpu.is_busy({OTHER_MODEL: 256}, 1024)
+    assert (new.window(1024), new.chunk(new.window(1024))) == (64, 16)
+    assert gpu.is_busy({OTHER_MODEL: 64}, 1024)
     assert gpu.window(1024) == 1024
     assert not gpu.is_busy({MODEL: 1024}, 1024)
 

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 _SHOWN_ERRORS: Final = 20
 
+_QUIET_SECONDS: Final = 2.0
+"""How long after its latest results a job is not polled."""
+
 _POLL_SECONDS: Final = 0.5
 _SLOW_OUTPUT_SECONDS: Final = 5.0
 _SLOW_QUEUEING_POLLS: Final = 8
@@ -118,6 +121,7 @@ class JobMonitor:
         self._client = client
         self._notices = WaitNotices()
         self._stop = threading.Event()
+        self._quiet_until = 0.0
 
     def __enter__(self) -> Self:
         self._notices.show(self.job)
@@ -127,8 +131,15 @@ class JobMonitor:
     def __exit__(self, *_: object) -> None:
         self._stop.set()
 
+    def note_results(self) -> None:
+        """Pause polling: a job that delivers results does not wait, and its size changes only while it expands."""
+        if not self.job.expanding:
+            self._quiet_until = time.monotonic() + _QUIET_SECONDS
+
     def _poll(self) -> None:
         while not self.job.finished and not self._stop.wait(_POLL_SECONDS):
+            if time.monotonic() < self._quiet_until:
+                continue
             # Whoever reads the results reports a lost connection. Closing the client cancels a call in progress.
             with suppress(ZoofleetError, CancelledError):
                 self.job = self._client.get_job(self.job.name)

@@ -60,6 +60,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     with progress() as bars, JobMonitor(client, job) as monitor:
         bar = Bar(bars, "Results", job.result_count or None, "results")
         for results in result_batches(client, job.name, follow=follow):
+            monitor.note_results()
             writer.expect(monitor.job.result_count, sum(job.skipped.values()))
             for result in results:
                 count += 1

@@ -16,7 +16,7 @@ from zoofleet._cli import app
 from zoofleet.errors import PermissionDeniedError
 
 PACKAGE = Path(zoofleet.__file__).parent
-SERVERS = {"_gpu_check", "_local", "_serving", "models", "scheduler", "worker", "inference", "v1"}
+SERVERS = {"_gpu_check", "_local", "_serving", "_storage", "models", "scheduler", "worker", "inference", "v1"}
 POSIX_MODULES = ("fcntl", "grp", "pty", "pwd", "resource", "termios", "tty")
 POSIX_ONLY = re.compile(
     rf"(import|from) ({'|'.join(POSIX_MODULES)})\b"

@@ -16,9 +16,8 @@ from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, item_key, model_name_of, without_columns
 from zoofleet._values.columns import values_of
 from zoofleet.errors import InvalidArgumentError
-from zoofleet.scheduler.outputs.delta.rows import Mask, keys_in, mask_of, name_keys, of_models, with_column
+from zoofleet.scheduler.outputs.delta.rows import Mask, NewRows, keys_in, mask_of, name_keys, of_models, with_column
 from zoofleet.scheduler.outputs.delta.table import Change, Table, selected
-from zoofleet.scheduler.outputs.names import HashSet
 from zoofleet.v1 import vision_pb2
 
 _ROW_BYTES: Final = 256
@@ -32,16 +31,15 @@ class Carried:
     Args:
         table: the job's table.
         snapshot: the version that is changed.
-        keys: the keys of the new rows.
-        names: the keys that they would have if their ids alone identified them.
+        new: the new rows.
         charge: accounts for the values.
 
     Attributes:
         look: takes the removed rows; None if the table has no such columns.
     """
 
-    def __init__(self, table: Table, snapshot: Snapshot, keys: HashSet, names: HashSet, charge: Charge) -> None:
-        self._table, self._snapshot, self._keys, self._names, self._charge = table, snapshot, keys, names, charge
+    def __init__(self, table: Table, snapshot: Snapshot, new: NewRows, charge: Charge) -> None:
+        self._table, self._snapshot, self._new, self._charge = table, snapshot, new, charge
         self._columns = [name for name in snapshot.schema.names if name not in table.schema.names]
         self._batches: list[Any] = []
         self._places: dict[tuple[bytes, int | None], int] = {}
@@ -50,8 +48,8 @@ class Carried:
 
     def _look(self, rows: Any) -> None:
         rows = rows.filter(np.any([mask_of(rows[name].is_valid()) for name in self._columns], axis=0))
-        keys = np.where(self._keys.has(keys_in(rows)), keys_in(rows), name_keys(rows))
-        has_successor = self._keys.has(keys) | self._names.has(keys)
+        keys = np.where(self._new.keys.has(keys_in(rows)), keys_in(rows), name_keys(rows))
+        has_successor = self._new.keys.has(keys) | self._new.by_name.has(keys)
         rows = rows.filter(has_successor)
         for key in zip(keys[has_successor].tolist(), rows["frame"].to_pylist(), strict=True):
             self._places[key], self._count = self._count, self._count + 1

@@ -25,9 +25,12 @@ from zoofleet._wire.sources import uri_name
 from zoofleet.scheduler.outputs.amend import Requeued
 from zoofleet.scheduler.outputs.delta.columns import Carried, Refill
 from zoofleet.scheduler.outputs.delta.history import END, collect_attachments, ended_jobs, newer_jobs
+from zoofleet.scheduler.outputs.delta.overlap import FingerprintSet, OverlapIndex
 from zoofleet.scheduler.outputs.delta.prune import Pruner
 from zoofleet.scheduler.outputs.delta.rows import (
     Mask,
+    NewRows,
+    failed_rows,
     item_parts,
     keys_in,
     mask_of,
@@ -63,6 +66,7 @@ class JobTable:
         self._layout = Layout.of_job(job.spec)
         self._manifest = uri_name(job.spec.manifest_uri)
         self._succeeded = job.state == jobs_pb2.Job.STATE_SUCCEEDED
+        self._index = OverlapIndex(folder, job.job_id)
         self.table = Table(folder, self._layout, self._report)
 
     def completed(self) -> Ending | None:
@@ -101,7 +105,7 @@ class JobTable:
     def add_file(self, earlier: Sequence[PartEntry], file: DataFile, *, waits: bool = False) -> PartEntry:
         """Take a data file with the job's columns as the next part, and commit unless it `waits` for `finish`."""
         waiting = [*_uncommitted(earlier), file]
-        # A commit reads all keys, so commits get rarer as the job grows. Videos are replaced whole, at the end.
+        # Commits get rarer as the job grows, which keeps their cost linear. Videos are replaced whole, at the end.
         if waits or 4 * len(waiting) <= len(earlier) - len(waiting):
             return {"file": astuple(file), "committed": False}
         change = self._commit(self._name(waiting), lambda now, change: self._merge(now, change, waiting))
@@ -127,6 +131,7 @@ class JobTable:
 
         change = self._commit(self._name(waiting) + END, plan)
         self.table.delete([*change.obsolete, *(name for part in parts for name in part.get("obsolete", ()))])
+        self._index.delete()
         collect_attachments(self.table)
         kept = change.kept_rows + sum(part.get("kept", 0) for part in parts)
         notes = [kept_notice(kept, job_name(self._job.job_id))] if kept else []
@@ -176,10 +181,17 @@ class JobTable:
         """Plan a commit that adds data files, and removes the rows that they replace and those that are gone."""
         present = {file.name for file in snapshot.files}
         staged = [file for file in staged if file.name not in present]
-        added = (self._whole_videos if self._layout.of_frames else self._distinct)(snapshot, change, staged)
+        added = self._whole_videos(snapshot, change, staged) if self._layout.of_frames else staged
+        by_file = {file: self._index.compute(snapshot, file, is_own=True) for file in added}
+        fingerprints = FingerprintSet(by_file[file] for file in added)
+        if not self._layout.of_frames and (fingerprints.has_repeats or not all(map(len, by_file.values()))):
+            added = self._distinct(snapshot, change, added)
         newer = self._newer(snapshot)
-        added, new = self._admitted(snapshot, change, added, newer)
         gone = pruner.gone(snapshot, newer) if pruner else HashSet([])
+        stored = snapshot.files if len(gone) else self._index.overlapping(snapshot, fingerprints)
+        if not is_last:
+            self._index.save(by_file)
+        added, new = self._admitted(snapshot, change, stored, added, newer)
         reruns_errors = is_last and self._succeeded and bool(self._manifest or pruner)
 
         def select(rows: Any) -> Mask:
@@ -187,7 +199,7 @@ class JobTable:
             has_no_source = mask_of(rows["source"].is_null())
             same_input = mask_of(pc.equal(pc.fill_null(rows[MANIFEST], ""), self._manifest))
             is_older = ~mask_of(pc.is_in(rows[JOB], newer))
-            replaced = new.keys.has(keys) | (has_no_source & new.by_name.has(keys))
+            replaced = new.keys.has(keys) | where(rows, has_no_source, lambda some: new.by_name.has(keys_in(some)))
             # Ids are unique within a manifest, and a source that cannot be read may have another name or none.
             by_id = same_input & is_older & bool(self._manifest)
             replaced |= where(rows, by_id & ~conclusive_rows(rows), lambda some: new.by_name.has(name_keys(some)))
@@ -201,35 +213,35 @@ class JobTable:
             change.note += int(pruned.sum())
             return replaced | pruned
 
-        self._replace(snapshot, change, select, new, lambda: added)
+        self._replace(snapshot, change, stored, select, new, lambda: added)
 
     def _replace(
         self,
         snapshot: Snapshot,
         change: Change,
+        stored: Sequence[DataFile],
         select: Callable[[Any], Mask],
-        new: _NewRows,
+        new: NewRows,
         files: Callable[[], list[DataFile]],
     ) -> None:
-        """Remove the rows that `select` chooses, then add `files` with those rows' values of other columns."""
+        """Remove the `stored` rows that `select` chooses, then add `files` with those rows' values of other columns."""
         with WITHIN_BUDGET.memory("the other columns of the replaced rows") as charge:
-            carried = Carried(self.table, snapshot, new.keys, new.by_name, charge)
-            self.table.remove_rows(snapshot, select, change, carried.look)
+            carried = Carried(self.table, snapshot, new, charge)
+            self.table.remove_rows(snapshot, stored, select, change, carried.look)
             change.added += carried.into(files(), change)
 
-    def _new_rows(self, snapshot: Snapshot, files: Sequence[DataFile]) -> _NewRows:
-        batches = (batch for file in files for batch in snapshot.batches(file, KEY_COLUMNS))
-        return _NewRows(batches, ended_early=self._job.finished and not self._succeeded)
+    def _new_rows(self, snapshot: Snapshot, files: Sequence[DataFile]) -> NewRows:
+        return NewRows(snapshot, files, ended_early=self._job.finished and not self._succeeded)
 
     def _admitted(
-        self, snapshot: Snapshot, change: Change, files: list[DataFile], newer: Any
-    ) -> tuple[list[DataFile], _NewRows]:
+        self, snapshot: Snapshot, change: Change, stored_files: Sequence[DataFile], files: list[DataFile], newer: Any
+    ) -> tuple[list[DataFile], NewRows]:
         """Return the files without the rows that `precedence` drops. One frame decides for its whole video."""
-        new = self._new_rows(snapshot, files)
+        new = self._new_rows(snapshot, files if stored_files else ())  # only stored rows are compared with them
         if not len(new.inconclusive) and not len(newer):
             return files, new
         keys, names = [], []
-        for rows in snapshot.scan(KEY_COLUMNS):
+        for rows in (batch for file in stored_files for batch in snapshot.batches(file, KEY_COLUMNS)):
             stored, is_newer = keys_in(rows), mask_of(pc.is_in(rows[JOB], newer))
             is_conclusive, is_match = conclusive_rows(rows), new.keys.has(stored)
             conclusive = ~new.inconclusive.has(stored)
@@ -240,10 +252,12 @@ class JobTable:
             found = name_keys(rows.filter(by_id & bool(len(new.unidentified))))
             names.append(found[new.unidentified.has(found)])
         kept_keys, kept_names = HashSet(keys), HashSet(names)
+        if not len(kept_keys) and not len(kept_names):
+            return files, new
 
         def is_dropped(rows: Any) -> Mask:
             dropped = kept_keys.has(keys_in(rows))
-            return dropped | where(rows, _failed(rows) & ~dropped, lambda some: kept_names.has(name_keys(some)))
+            return dropped | where(rows, failed_rows(rows) & ~dropped, lambda some: kept_names.has(name_keys(some)))
 
         admitted = []
         for file in files:
@@ -333,34 +347,13 @@ class JobTable:
 
         new = self._new_rows(snapshot, [staged])
         self._replace(
-            snapshot, change, select, new, lambda: self._with_keys(snapshot, change, [staged], keys_of, manifest)
+            snapshot,
+            change,
+            snapshot.files,
+            select,
+            new,
+            lambda: self._with_keys(snapshot, change, [staged], keys_of, manifest),
         )
-
-
-class _NewRows:
-    """The rows that a commit adds.
-
-    Attributes:
-        keys: their keys.
-        by_name: the keys that they would have without a source, as some errors are.
-        without_source: the keys of those that are such errors.
-        inconclusive: the keys of those that are not conclusive.
-        unidentified: the `by_name` of these.
-    """
-
-    def __init__(self, batches: Iterator[Any], *, ended_early: bool) -> None:
-        found: list[tuple[Any, ...]] = []
-        for rows in batches:
-            own, names = keys_in(rows), name_keys(rows)
-            no_source = (own == names) & mask_of(rows["source"].is_null()) & _failed(rows)
-            doubtful = ~conclusive_rows(rows, ended_early=ended_early)
-            found.append((np.unique(own), np.unique(names), own[no_source], own[doubtful], names[doubtful]))
-        sets = (HashSet(each[place] for each in found) for place in range(5))
-        self.keys, self.by_name, self.without_source, self.inconclusive, self.unidentified = sets
-
-
-def _failed(rows: Any) -> Mask:
-    return mask_of(rows["error"].is_valid())
 
 
 def _uncommitted(parts: Sequence[PartEntry]) -> list[DataFile]:

@@ -9,8 +9,7 @@ from urllib.parse import unquote
 import numpy as np
 from pyarrow import compute as pc
 
-from zoofleet._outputs.delta.data_files import KEY_COLUMNS
-from zoofleet._outputs.delta.log import JOB, MANIFEST, Snapshot
+from zoofleet._outputs.delta.log import JOB, KEY, MANIFEST, Snapshot
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed, model_name_of
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import filters, split_pattern
@@ -65,12 +64,12 @@ class Pruner:
         """
         self.others, self.warning = 0, ""
         unnamed = []
-        for rows in snapshot.scan(KEY_COLUMNS):
+        for rows in snapshot.scan(("item", "video", "source", KEY, JOB, MANIFEST)):
             of_kind = mask_of(rows["video"].is_valid()) == self._spec.tasks[0].HasField("video")
             if (of_kind & mask_of(pc.is_in(rows[JOB], newer_jobs))).any():
                 self.others, self.warning = 0, "a newer job has written to the table"
                 return HashSet([])
-            unnamed.append(self._unnamed_in(rows.filter(of_kind)))
+            unnamed.append(self._unnamed_in(rows if of_kind.all() else rows.filter(of_kind)))
         found = np.concatenate([np.empty(0, _UNNAMED), *unnamed])
         items, is_gone = found["item"], found["is_gone"]
         if len(found) and not (self._is_listing or self._spec.output.prune_all):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -11,8 +12,10 @@ from numpy.typing import NDArray
 from pyarrow import compute as pc
 
 from zoofleet._outputs.delta.data_files import MODEL_DIGITS, model_part
-from zoofleet._outputs.delta.log import KEY, check_keys
+from zoofleet._outputs.delta.log import KEY, DataFile, Snapshot, check_keys
 from zoofleet._outputs.updates.identity import ITEM_DIGITS, hashed
+from zoofleet._outputs.updates.precedence import conclusive_rows
+from zoofleet.scheduler.outputs.names import HashSet
 
 Mask = NDArray[np.bool_]
 
@@ -59,3 +62,40 @@ def of_models(rows: Any, models: Iterable[str]) -> Mask:
     """Return which rows belong to one of the models."""
     endings = pc.utf8_slice_codeunits(rows[KEY], ITEM_DIGITS)
     return mask_of(pc.is_in(endings, pa.array(map(model_part, models), pa.string())))
+
+
+def failed_rows(rows: Any) -> Mask:
+    """Return which rows are errors."""
+    return mask_of(rows["error"].is_valid())
+
+
+class NewRows:
+    """The rows that a commit adds.
+
+    Attributes:
+        keys: their keys.
+        without_source: the keys of the errors that have no source.
+        inconclusive: the keys of those that are not conclusive.
+        unidentified: the `by_name` of these.
+    """
+
+    def __init__(self, snapshot: Snapshot, files: Sequence[DataFile], *, ended_early: bool) -> None:
+        self._snapshot, self._files = snapshot, files
+        found: list[tuple[Any, ...]] = []
+        for rows in self._batches((KEY, "item", "video", "source", "source_version", "error")):
+            errors = rows.filter(failed_rows(rows))
+            own, names = keys_in(errors), name_keys(errors)
+            no_source = (own == names) & mask_of(errors["source"].is_null())
+            doubtful = ~conclusive_rows(errors, ended_early=ended_early)
+            distinct = keys_in(pa.record_batch({KEY: rows[KEY].unique()}))
+            found.append((distinct, own[no_source], own[doubtful], names[doubtful]))
+        sets = (HashSet(each[place] for each in found) for place in range(4))
+        self.keys, self.without_source, self.inconclusive, self.unidentified = sets
+
+    @cached_property
+    def by_name(self) -> HashSet:
+        """The keys that they would have without a source, as some errors are. Few commits need to hash them."""
+        return HashSet(np.unique(name_keys(rows)) for rows in self._batches(("item", "video", KEY)))
+
+    def _batches(self, columns: Sequence[str]) -> Iterator[Any]:
+        return (batch for file in self._files for batch in self._snapshot.batches(file, columns))

@@ -177,12 +177,13 @@ class Table:
     def remove_rows(
         self,
         snapshot: Snapshot,
+        files: Iterable[DataFile],
         select: Callable[[Any], Mask],
         change: Change,
         look: Callable[[Any], None] | None = None,
     ) -> None:
-        """Rewrite each data file of which `select` chooses rows. It is given record batches of `KEY_COLUMNS`."""
-        for file in snapshot.files:
+        """Rewrite those files of which `select` chooses rows. It is given record batches of `KEY_COLUMNS`."""
+        for file in files:
             if (dropped := selected(snapshot, file, select)).any():
                 change.added += self.without(snapshot, file, dropped, change, look)
                 change.removed.append(file)

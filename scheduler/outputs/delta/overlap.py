@@ -1,0 +1,157 @@
+"""Finds the data files whose rows a commit may replace, without opening the others.
+
+A row has two fingerprints: of its key, and of its id and model. A job computes them once per data file, and keeps
+them in the table's folder until it ends, so that any scheduler can make its next commit. They only rule files out: a
+collision or a lost index costs a read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+import uuid
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, BinaryIO, Final
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute as pc
+
+from zoofleet._outputs.delta.log import KEY, DataFile, Snapshot
+from zoofleet.errors import NotFoundError, ZoofleetError
+from zoofleet.scheduler.outputs.delta.rows import keys_in
+from zoofleet.scheduler.outputs.folder import TABLE_FILES, Folder
+
+Fingerprints = NDArray[np.uint64]
+
+_INDEX: Final = f"{TABLE_FILES}/fingerprints-1"
+"""The folder of the index files. Change its number with their layout or with the hash function."""
+
+_HEADER: Final = struct.Struct("<32sQ")
+"""Precedes the fingerprints of a data file: its `_digest`, and their size in bytes."""
+
+_COLUMNS: Final = ("item", "video", KEY)
+_INDEX_BYTES: Final = 8 * 1024 * 1024
+_NAME_BYTES: Final = 256
+_FACTORS: Final = np.frombuffer(hashlib.shake_128(b"zoofleet").digest(_NAME_BYTES), "<u8") | 1
+
+_ANY: Final = np.zeros(1, np.uint64)
+"""A fingerprint that matches every commit."""
+
+
+class OverlapIndex:
+    """The fingerprints that one job has computed. Its methods block."""
+
+    def __init__(self, folder: Folder, job_id: str) -> None:
+        self._folder = folder
+        self._job_id = job_id
+        self._unsaved = bytearray()
+
+    def compute(self, snapshot: Snapshot, file: DataFile, *, is_own: bool) -> Fingerprints:
+        """Read a data file, and return its fingerprints. `is_own` says that this job has made all of its rows."""
+        found = []
+        for rows in snapshot.batches(file, _COLUMNS if is_own else (*_COLUMNS, "source")):
+            keys = keys_in(rows).view("<u8").reshape(-1, 4)  # (N, 4), of which the last is the model
+            names = _hash(_words(pc.coalesce(rows["video"], rows["item"], "")))
+            found += [_hash(keys), _hash(np.column_stack([names, keys[:, -1]]))]
+            # An earlier row without a source may go although neither its key nor its id recurs.
+            if not is_own and rows["source"].null_count:
+                found.append(_ANY)
+        return _joined(found)
+
+    def overlapping(self, snapshot: Snapshot, new: FingerprintSet) -> list[DataFile]:
+        """Return the table's files that may have a row with the key or the id of a new one."""
+        matches = dict(self._saved_matches(new))
+        for file in snapshot.files:
+            if _digest(file) not in matches:
+                values = self.compute(snapshot, file, is_own=False)
+                matches[_digest(file)] = new.has_any(values)
+                self._add(file, values)
+        return [file for file in snapshot.files if matches[_digest(file)]]
+
+    def save(self, files: Mapping[DataFile, Fingerprints]) -> None:
+        """Store the fingerprints of new files, and those that `overlapping` had to compute."""
+        for file, values in files.items():
+            self._add(file, values)
+        self._flush()
+
+    def delete(self) -> None:
+        """Delete the index, and any that an abandoned job has left, as far as possible."""
+        with suppress(ZoofleetError):
+            for name in list(self._folder.list(f"{_INDEX}/*")):
+                self._folder.delete(name)
+
+    def _add(self, file: DataFile, values: Fingerprints) -> None:
+        self._unsaved += _HEADER.pack(_digest(file), values.nbytes) + values.astype("<u8").tobytes()
+        if len(self._unsaved) >= _INDEX_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._unsaved:
+            self._folder.write(f"{_INDEX}/{self._job_id}-{uuid.uuid4().hex}", bytes(self._unsaved))
+            self._unsaved.clear()
+
+    def _saved_matches(self, new: FingerprintSet) -> Iterator[tuple[bytes, bool]]:
+        for name in self._folder.list(f"{_INDEX}/{self._job_id}-*"):
+            with suppress(NotFoundError, EOFError), self._folder.open(name) as file:
+                while True:
+                    digest, size = _HEADER.unpack(_read(file, _HEADER.size))
+                    is_match = False
+                    for start in range(0, size, _INDEX_BYTES):
+                        data = _read(file, min(size - start, _INDEX_BYTES))
+                        is_match = is_match or new.has_any(np.frombuffer(data, "<u8", len(data) // 8))
+                    yield digest, is_match
+
+
+class FingerprintSet:
+    """The fingerprints of a commit's new rows.
+
+    Attributes:
+        has_repeats: whether two of the rows may have the same key.
+    """
+
+    def __init__(self, arrays: Iterable[Fingerprints]) -> None:
+        self._sorted = _joined([_ANY, *arrays])
+        self._sorted.sort()
+        self.has_repeats = bool((self._sorted[1:] == self._sorted[:-1]).any())
+        # A table of the leading bits spares most values the binary search and its cache misses.
+        bits = len(self._sorted).bit_length() + 3
+        self._shift = 64 - bits
+        self._leading = np.zeros(1 << bits, np.bool_)
+        self._leading[self._sorted >> self._shift] = True
+
+    def has_any(self, values: Fingerprints) -> bool:
+        """Return whether one of some fingerprints is in the set."""
+        values = np.sort(values[self._leading[values >> self._shift]])
+        return bool((self._sorted.take(np.searchsorted(self._sorted, values), mode="clip") == values).any())
+
+
+def _joined(arrays: Iterable[Fingerprints]) -> Fingerprints:
+    return np.concatenate([np.empty(0, np.uint64), *arrays])
+
+
+def _digest(file: DataFile) -> bytes:
+    return hashlib.sha256(f"{file.size} {file.name}".encode()).digest()
+
+
+def _read(file: BinaryIO, size: int) -> bytes:
+    if len(data := file.read(size)) < size:
+        raise EOFError
+    return data
+
+
+def _words(texts: Any) -> NDArray[np.uint64]:
+    """Return the starts of N Arrow strings, padded with zeros, as shape (N, W)."""
+    starts = pc.binary_slice(texts.view(pa.binary()), 0, _NAME_BYTES)
+    width = -(-(pc.max(pc.binary_length(starts)).as_py() or 1) // 8)
+    padded = pc.ascii_rpad(starts.view(pa.string()), 8 * width, "\0")
+    return np.frombuffer(padded.buffers()[2], "<u8", len(texts) * width).reshape(-1, width)
+
+
+def _hash(words: NDArray[np.uint64]) -> Fingerprints:
+    """Hash each row of shape (N, W). Trailing zeros do not change the result."""
+    factors = _FACTORS[: words.shape[1]]
+    mixed = (words ^ (words >> 32)) * factors
+    return np.asarray((mixed ^ (mixed >> 29)) @ factors)

@@ -8,7 +8,7 @@ import io
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain, groupby, islice
+from itertools import accumulate, chain, groupby, islice
 from typing import BinaryIO, Final, cast
 
 from zoofleet._inputs.cursors import Cursor, SkipCounts
@@ -97,12 +97,13 @@ class Estimate:
 
     def note(self, first: int, items: Sequence[StagedItem]) -> None:
         """Take in the items that the job has got, from the index `first` on."""
-        for _, group in groupby(enumerate(items, first), lambda pair: pair[1].cursor and pair[1].cursor.shard):
+        indexes = (first + count - 1 for count in accumulate(item.count for item in items))
+        for _, group in groupby(zip(indexes, items, strict=True), lambda pair: pair[1].cursor and pair[1].cursor.shard):
             run = list(group)
             (shard, start), (_, end) = (_place_of(at, item.skipped, item.cursor) for at, item in (run[0], run[-1]))
             if shard != self._shard and (sizes := self._sizes.get(hash(self._shard))):
                 self._density.add(self._place + 1, sizes[0])
-            self._share.add(len(run) - 1, end - start)
+            self._share.add(run[-1][0] - run[0][0], end - start)
             self._shard, self._place, self._cursor = shard, end, run[-1][1].cursor
 
     def of_shard(self, uri: str) -> tuple[float, float] | None:

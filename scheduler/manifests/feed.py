@@ -209,10 +209,10 @@ class Feed:
             done = done_count(found) + done_count(self._job.spec.skipped)
             if not was_complete:
                 self._counts.skipped.update({reason: found.get(reason, 0) for reason in DONE_REASONS})
-        if reader.is_complete and not reader.first + len(reader.page) + done:
+        if reader.is_complete and not reader.first + reader.count + done:
             skipped = reader.listing.describe_skipped() if reader.listing else ""
             raise ReadError(InvalidArgumentError(f"{reader.uri} lists no items{skipped}; accepted: 1 or more"))
-        self.check_count(reader.first + len(reader.page))
+        self.check_count(reader.first + reader.count)
 
     def check_count(self, items: int) -> None:
         """Raise ReadError if a manifest may not have so many items."""

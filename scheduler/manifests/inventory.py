@@ -2,27 +2,62 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, Protocol
 
 from google.rpc import status_pb2
 
 from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._inputs.identities import Identities
+from zoofleet._inputs.source import ManifestItem
 from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import redacted
 from zoofleet._wire.status import from_status
 from zoofleet.errors import DataLossError, ItemTooLargeError
 from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.manifests.range_sources import UriRun
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.selection import without_skip_done
-from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import vision_pb2
 
-_PAGE_ITEMS: Final = 1024
+_PAGE_ITEMS: Final = 4096
+
+
+class Collector(Protocol):
+    """Takes the items that need no message, which is several times faster. It is called in the reading thread."""
+
+    def add_file(self, uri: str, name: str) -> None:
+        """Take a folder's file, with the name of its source."""
+
+    def add_run(self, ids: Sequence[str], names: Sequence[str], versions: Sequence[str]) -> None:
+        """Take rows of a list, with the names and versions of their sources."""
+
+
+class _CollectingReader(ManifestReader):
+    """Gives a collector all items that it can take, and reads the others."""
+
+    _in_runs = True
+
+    def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, collector: Collector) -> None:
+        super().__init__(storage, job, config, Turns())
+        self._identities = Identities(storage)
+        self._collector = collector
+        self.skips_file = self._collect_file
+
+    def _collect_file(self, uri: str) -> bool:
+        self._collector.add_file(uri, self._identities.name_of(uri))
+        progress()
+        return True
+
+    def _stage(self, entry: ManifestItem) -> StagedItem:
+        if (run := entry.run) is None:
+            return super()._stage(entry)
+        self._collector.add_run(run.ids, *self._identities.of_all(run.uris, run.ids))
+        return UriRun.at(entry, run.ids, run.uris)
 
 
 async def named_items(
@@ -30,11 +65,11 @@ async def named_items(
     config: SchedulerConfig,
     *,
     skips_errors: bool = False,
-    on_file: Callable[[str, str], None] | None = None,
+    collector: Collector | None = None,
 ) -> AsyncGenerator[tuple[str, vision_pb2.Source]]:
     """Yield the id and source of every item of a job's manifest, including those that the job skipped as done.
 
-    If `on_file` is given, it gets the id and source name of a folder's files instead, which is several times faster.
+    The items that a `collector` takes are not yielded.
 
     Raises:
         DataLossError: the manifest has an invalid line, a damaged shard or uncommitted files, which may stand for any
@@ -44,20 +79,14 @@ async def named_items(
     spec = without_skip_done(job.spec)
     storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes).of(spec.tenant)
     unread = replace(job, spec=spec, items=0, tail="", last="", skipped=UNCOUNTED, cursor=None)
-    reader = ManifestReader(storage, unread, config, Turns())
-    identities = Identities(storage)
-
-    def take(uri: str) -> bool:
-        if on_file is not None:
-            on_file(uri, identities.name_of(uri))
-            progress()
-        return on_file is not None
-
-    reader.skips_file = take
+    arguments = (storage, unread, config)
+    reader = ManifestReader(*arguments, Turns()) if collector is None else _CollectingReader(*arguments, collector)
     try:
         while not reader.is_complete:
             await reader.read(_PAGE_ITEMS)
             for item in reader.page:
+                if isinstance(item, UriRun):
+                    continue
                 error = from_status(status_pb2.Status.FromString(item.status)) if item.status else None
                 if error is not None and not isinstance(error, ItemTooLargeError):
                     if skips_errors:

@@ -62,6 +62,7 @@ class Listing:
         job: the job's spec.
         max_item_bytes: the size above which a member of a shard is not read.
         choices: the job's options and findings; None for those of `job`.
+        in_runs: as in `read_manifest`.
 
     Attributes:
         total: `Job.skipped`, once `items` has reached the end.
@@ -75,8 +76,11 @@ class Listing:
         job: jobs_pb2.Job,
         max_item_bytes: int = DEFAULT_MAX_ITEM_BYTES,
         choices: Choices | None = None,
+        *,
+        in_runs: bool = False,
     ) -> None:
         self._storage = storage
+        self._in_runs = in_runs
         self._uri = job.manifest_uri
         self._max_item_bytes = max_item_bytes
         self._choices = choices or Choices(job)
@@ -242,8 +246,10 @@ class Listing:
         counts: Counter[str] = Counter()
         is_part = is_list if self._names_lists else lambda uri: is_shard(uri) or _is_part(uri)
         self._find_types(self._parts(Counter(), is_part))
-        for entry in read_parts(self._storage, self._parts(counts, is_part), self._root, start, self._choices):
-            yield ManifestItem(entry.item_id, entry.content, _NOTHING, _LISTS_CURSOR, entry.uris, entry.columns)
+        parts = self._parts(counts, is_part)
+        for entry in read_parts(self._storage, parts, self._root, start, self._choices, in_runs=self._in_runs):
+            entry.skipped, entry.cursor = _NOTHING, _LISTS_CURSOR
+            yield entry
         self.total = SkipCounts(dict(counts))
 
     def _find_types(self, parts: Iterator[str]) -> None:

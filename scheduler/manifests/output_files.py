@@ -10,7 +10,7 @@ from typing import Any, BinaryIO, Final, cast
 from zoofleet._inputs.reading.budget import JSON_COPIES, SETTING, current_budget, keep, reserve
 from zoofleet._inputs.reading.parquet_file import ParquetFile, UnreadableError
 from zoofleet._outputs.updates.done_items import DoneItems
-from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._outputs.updates.whole_videos import added_bytes
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
@@ -61,8 +61,8 @@ class OutputFile(io.BufferedIOBase):
             reserve(0)
         super().close()
 
-    def parquet_records(self, names: Sequence[str]) -> Iterator[dict[str, Any]]:
-        """Yield the rows, with those of these columns that the file has. Raises ValueError if it cannot be read."""
+    def parquet_columns(self, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+        """Yield blocks of those of these columns that the file has. Raises ValueError if it cannot be read."""
         try:
             table = ParquetFile(self._file)
         except UnreadableError as error:
@@ -71,7 +71,7 @@ class OutputFile(io.BufferedIOBase):
         for _, _, columns in table.read(present or [table.columns[0].name]):
             if isinstance(columns, ZoofleetError):
                 raise ValueError(columns)
-            yield from (dict(zip(present, values, strict=True)) for values in zip(*columns, strict=True))
+            yield dict(zip(present, columns, strict=True))
 
     def _read(self, read: Any, size: int | None, end: bytes | tuple[()] = ()) -> bytes:
         if self._has_reserved:
@@ -93,7 +93,7 @@ class OutputFile(io.BufferedIOBase):
         return data
 
 
-def index_of(tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]], **options: Any) -> DoneItems:
+def index_of(tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[EntryBlock]], **options: Any) -> DoneItems:
     """Return `DoneItems`, whose memory is charged to the budget while it lives. Raises as it and `keep` do."""
     charge = _Charge()
     done = DoneItems(tasks, map(charge.charged, outputs), **options)
@@ -104,16 +104,16 @@ def index_of(tasks: Sequence[vision_pb2.Task], outputs: Iterable[Iterable[Entry]
 class _Charge:
     """Stands for the memory of an index of results, which is charged to the budget while this object lives."""
 
-    def charged(self, entries: Iterable[Entry]) -> Iterator[Entry]:
+    def charged(self, blocks: Iterable[EntryBlock]) -> Iterator[EntryBlock]:
         """Yield results, and charge for each. Raises as `keep`."""
         size = 0
         videos: set[tuple[str, str]] = set()
-        for entry in entries:
-            size += _RESULT_BYTES
-            if entry.frame is not None:
+        for block in blocks:
+            size += _RESULT_BYTES * block.size
+            for entry in block.split_frames()[1]:
                 size += added_bytes(entry, is_first=(entry.name, entry.model) not in videos)
                 videos.add((entry.name, entry.model))
             if size >= _KEPT_AT_ONCE:
                 keep(self, size)
                 size = 0
-            yield entry
+            yield block

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import ClassVar, Final, Generic, TypeVar
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._inputs.formats.choices import Choices
@@ -36,6 +36,7 @@ class ListedShard:
 
     shard: ranges_pb2.Shard
     skipped: SkipCounts
+    count: ClassVar[int] = 1
 
     @property
     def cursor(self) -> Cursor:
@@ -76,6 +77,11 @@ class PagedReader(ABC, Generic[_Entry]):
         self._needs_turn = False
         self._items: Iterator[_Entry] | None = None
         self._batch: _Batch[_Entry] | None = None
+
+    @property
+    def count(self) -> int:
+        """The number of items in the page. An entry may stand for several."""
+        return sum(entry.count for entry in self.page)
 
     @property
     def skipped(self) -> SkipCounts:
@@ -121,7 +127,7 @@ class PagedReader(ABC, Generic[_Entry]):
                 self._account.budget.release(self._account)
             room = PAGE_BYTES - sum(item.size for item in self.page)
             read = functools.partial(self._next, self._items)
-            self._batch = _Batch(read, most - len(self.page), room, self._account)
+            self._batch = _Batch(read, most - self.count, room, self._account)
             self._batch.ended.add_done_callback(lambda _: end_turn())
         batch = self._batch
         while True:
@@ -144,12 +150,12 @@ class PagedReader(ABC, Generic[_Entry]):
                 raise
 
     def drop(self, count: int) -> None:
-        """Take items off the page that the job has now."""
+        """Take entries off the page that the job has now."""
         if count:
             last = self.page[count - 1]
             self._skipped, self.cursor = last.skipped, last.cursor
+            self.first += sum(entry.count for entry in self.page[:count])
             del self.page[:count]
-            self.first += count
 
     def rest(self) -> None:
         """Close the manifest until it is read on. Files and connections are scarce, and jobs may wait for days."""
@@ -202,6 +208,6 @@ class _Batch(Generic[_Entry]):
             if (item := read()) is None:
                 return True
             self.items.append(item)
-            most, max_bytes = most - 1, max_bytes - item.size
+            most, max_bytes = most - item.count, max_bytes - item.size
             progress()
         return False

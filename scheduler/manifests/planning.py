@@ -15,6 +15,7 @@ from zoofleet.errors import AbortedError, ResourceExhaustedError, UnavailableErr
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.manifests.estimate import WAIT_SECONDS
 from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, Reading
+from zoofleet.scheduler.manifests.paging import ListedShard
 from zoofleet.scheduler.manifests.range_sources import ListReader, ShardReader, list_ranges, shard_ranges
 from zoofleet.scheduler.manifests.reader import digest
 from zoofleet.scheduler.queue.range_state import range_items
@@ -57,7 +58,7 @@ class Planner:
                     room = await self._wait_for_room()
                     feed.check_count(self._job.item_count)
                     await feed.read(room)
-                    await self._plan_page()
+                    await self._plan_page(room)
                     if self._reader.is_complete:
                         break
             await self._wait_for_ranges()
@@ -79,8 +80,8 @@ class Planner:
             return min(min(room, _PLANNED_RANGES) * max(size // self._shard_items, 1), PAGE_ITEMS)
         return size * min(room, _PLANNED_RANGES, max(_PLANNED_ITEMS // size, 1))
 
-    async def _plan_page(self) -> None:
-        """Queue the reader's page as ranges."""
+    async def _plan_page(self, room: int) -> None:
+        """Queue the reader's page as ranges, up to `room` entries of the manifest unless that has ended."""
         reader = self._reader
         if not reader.page:
             return
@@ -89,29 +90,38 @@ class Planner:
         if not self._is_estimated:
             self._is_estimated, self._range_items = True, self._size_of_ranges()
         if isinstance(reader, ShardReader):
-            await self._plan_shards([entry.shard for entry in reader.page], reader.done_options)
+            await self._plan_shards(reader.page, reader.done_options)
         else:
-            await self._plan_items(reader.page)
-        reader.drop(len(reader.page))
+            await self._plan_items(reader.page[:] if reader.is_complete else reader.head(room))
 
-    async def _plan_shards(self, shards: Sequence[ranges_pb2.Shard], done_options: str) -> None:
+    async def _plan_shards(self, entries: Sequence[ListedShard], done_options: str) -> None:
+        shards = [entry.shard for entry in entries]
         counts = []
         for shard in shards:
             if known := self._estimate.of_shard(shard.uri):
                 self._shard_items = max(round(known[0]), 1)
             counts.append(self._shard_items)
         ranges = await in_thread(partial(shard_ranges, self._storage, shards, counts, self._range_items, done_options))
-        await self._store(ranges, last=shards[-1].uri)
+        await self._store(ranges, entries, last=shards[-1].uri)
+        self._reader.drop(len(entries))
 
     async def _plan_items(self, items: Sequence[StagedItem]) -> None:
         limit = self._config.max_item_bytes
         ranges = await in_thread(partial(list_ranges, self._storage, self._job.spec, items, self._range_items, limit))
-        await self._store(ranges, last=items[-1].item_id, tail=digest(items[-1]))
+        await self._store(ranges, items, last=items[-1].item_id, tail=digest(items[-1]))
         self._estimate.note(self._reader.first, items)
+        self._reader.drop(len(items))
 
-    async def _store(self, ranges: Sequence[ranges_pb2.Range], *, last: str, tail: str = "") -> None:
-        """Queue the page's ranges, together with the place from which another scheduler would continue."""
-        reader, end = self._reader, self._reader.page[-1]
+    async def _store(
+        self,
+        ranges: Sequence[ranges_pb2.Range],
+        entries: Sequence[StagedItem | ListedShard],
+        *,
+        last: str,
+        tail: str = "",
+    ) -> None:
+        """Queue the ranges of entries, together with the place from which another scheduler would continue."""
+        reader, end = self._reader, entries[-1]
         notes = {
             "tail": tail,
             "last": last,
@@ -121,7 +131,7 @@ class Planner:
             "unread": str(self._unread() or ""),
         }
         given = {field: value for field, value in notes.items() if value}
-        await self._queue.plan(self._job.job_id, reader.first, len(reader.page), ranges, given)
+        await self._queue.plan(self._job.job_id, reader.first, sum(entry.count for entry in entries), ranges, given)
 
     async def _wait_for_ranges(self) -> None:
         """Mark the manifest as complete once no range is open, because ranges may add items."""
@@ -140,7 +150,7 @@ class Planner:
         job, view = self._job, self._fleet.view
         measured = next(iter(view.values())).item_seconds if view else {}
         rate = (job.ranges and job.ranges.rate) or expected_rate(measured, [task.model for task in job.spec.tasks])
-        return range_items(job.item_count, max(self._unread(), len(self._reader.page)), len(view), rate)
+        return range_items(job.item_count, max(self._unread(), self._reader.count), len(view), rate)
 
     def _unread(self) -> int:
         """Return the estimated items that the job does not count yet."""

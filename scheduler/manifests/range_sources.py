@@ -2,43 +2,87 @@
 
 from __future__ import annotations
 
-import gzip
 import json
-import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import cached_property
-from typing import Final
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from itertools import compress, repeat
+from operator import add
 
 from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import Row, location
-from zoofleet._inputs.ranges import MAX_RANGE_BYTES, RangeReader, pack, shard_of, witness_of
-from zoofleet._inputs.reading.budget import keep
+from zoofleet._inputs.ranges import MAX_RANGE_BYTES, RangeReader, pack, range_of, shard_of, witness_of
 from zoofleet._inputs.source import ManifestItem
-from zoofleet._media.discovery import SHARD_SUFFIXES
 from zoofleet._outputs.updates.done_items import done_count
-from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
-from zoofleet._wire.splice import bytes_field, string_field
+from zoofleet._wire.splice import bytes_field
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.paging import ListedShard, PagedReader
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.selection import done_options, earlier_outputs
+from zoofleet.scheduler.manifests.shard_results import ShardResults
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
 from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
 
-_SHARD_END: Final = re.compile(rf"(?i)(?:{'|'.join(map(re.escape, SHARD_SUFFIXES))})(?=[/#]|$)")
-_BUFFERED_RESULTS: Final = 50_000
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UriRun(StagedItem):
+    """Consecutive items that are plain URIs. The inherited fields are those of the last."""
+
+    ids: Sequence[str]
+    uris: Sequence[str]
+
+    @classmethod
+    def at(cls, place: ManifestItem | StagedItem, ids: Sequence[str], uris: Sequence[str]) -> UriRun:
+        """Make a run that has the counts and the cursor of `place`."""
+        (data,) = _serialized(uris[-1:])
+        return cls(ids[-1], data, b"", place.skipped, place.cursor, ids=ids, uris=uris)
+
+    @property
+    def count(self) -> int:
+        """The number of items."""
+        return len(self.ids)
+
+    @property
+    def size(self) -> int:
+        """The approximate bytes of all items."""
+        return len("".join(self.uris).encode())
+
+
+def _serialized(uris: Sequence[str]) -> Iterator[bytes]:
+    """Return the serialized `Item` of each URI."""
+    encoded = list(map(str.encode, uris))
+    return map(add, map(_item_prefix, map(len, encoded)), encoded)
+
+
+@lru_cache(1024)
+def _item_prefix(size: int) -> bytes:
+    """Return what precedes a URI of so many bytes in a serialized `Item`."""
+    media = bytes_field(vision_pb2.Media.URI_FIELD_NUMBER, bytes(size))
+    return bytes_field(vision_pb2.Item.MEDIA_FIELD_NUMBER, media)[:-size]
 
 
 class ListReader(ManifestReader):
     """Reads a list or a folder. Unless items may be done, the reader of a range finds a plain URI's source."""
 
+    _in_runs = True
+
+    def head(self, count: int) -> list[StagedItem]:
+        """Return the entries with the page's first `count` items, and split a run that goes beyond them."""
+        for place, entry in enumerate(self.page):
+            if isinstance(entry, UriRun) and entry.count > count:
+                halves = slice(count), slice(count, None)
+                self.page[place : place + 1] = [UriRun.at(entry, entry.ids[each], entry.uris[each]) for each in halves]
+            if (count := count - entry.count) <= 0:
+                return self.page[: place + 1]
+        return self.page[:]
+
     def _select(self, entries: Iterator[ManifestItem], skipped: SkipCounts) -> Iterator[ManifestItem]:
         if self._selection.done or done_count(skipped.by_reason):
-            yield from super()._select(entries, skipped)
+            yield from self._selection.select(self._selection.without_runs(self._typed(entries)), skipped)
             return
         for entry in entries:
             row = entry.content
@@ -49,10 +93,11 @@ class ListReader(ManifestReader):
             yield entry
 
     def _stage(self, entry: ManifestItem) -> StagedItem:
+        if entry.run is not None:
+            return UriRun.at(entry, entry.run.ids, entry.run.uris)
         if type(entry.content) is not Row:
             return super()._stage(entry)
-        media = string_field(vision_pb2.Media.URI_FIELD_NUMBER, entry.uris[0])
-        data = bytes_field(vision_pb2.Item.MEDIA_FIELD_NUMBER, media)
+        (data,) = _serialized(entry.uris)
         return StagedItem(entry.item_id, data, b"", entry.skipped, entry.cursor, unresolved_uri=entry.uris[0])
 
 
@@ -60,20 +105,34 @@ def list_ranges(
     storage: Storage, job: jobs_pb2.Job, items: Sequence[StagedItem], size: int, max_item_bytes: int
 ) -> list[ranges_pb2.Range]:
     """Return ranges of at most `size` of a `ListReader`'s items. This blocks."""
+    ids: list[str] = []
+    uris: list[str] = []
+    data: list[bytes] = []
+    statuses: list[bytes] = []
+    for item in items:
+        ids += item.ids if isinstance(item, UriRun) else [item.item_id]
+        uris += item.uris if isinstance(item, UriRun) else [item.unresolved_uri]
+        data += _serialized(item.uris) if isinstance(item, UriRun) else [item.data]
+        statuses += [item.status] * item.count
     ranges, start = [], 0
-    while start < len(items):
-        run = items[start : start + size]
-        while len(run) > 1 and sum(len(i.item_id) + len(i.data) + len(i.status) for i in run) > MAX_RANGE_BYTES:
-            run = run[: len(run) // 2]
-        made, start = pack(run), start + len(run)
-        if local := next((item for item in run if item.unresolved_uri.startswith("file:")), None):
-            witness = witness_of(storage, local.unresolved_uri)
+    while count := min(size, len(ids) - start):
+        while count > 1 and _length(slice(start, start + count), ids, data, statuses) > MAX_RANGE_BYTES:
+            count //= 2
+        run, start = slice(start, start + count), start + count
+        errors = dict(compress(enumerate(statuses[run]), statuses[run]))
+        made = range_of(ranges_pb2.RangeItems(item_ids=ids[run], items=data[run], statuses=errors))
+        if local := next(compress(uris[run], map(str.startswith, uris[run], repeat("file:"))), None):
+            witness = witness_of(storage, local)
             if witness.version:
                 made.witness.CopyFrom(witness)
             else:  # workers may see files that the scheduler does not, and a second run must find the same sources
-                made = pack(RangeReader(storage, job, made, "", max_item_bytes).take(len(run), 1 << 62))
+                made = pack(RangeReader(storage, job, made, "", max_item_bytes).take(count, 1 << 62))
         ranges.append(made)
     return ranges
+
+
+def _length(run: slice, *columns: Sequence[str | bytes]) -> int:
+    return sum(sum(map(len, column[run])) for column in columns)
 
 
 class ShardReader(PagedReader[ListedShard]):
@@ -111,35 +170,13 @@ class ShardReader(PagedReader[ListedShard]):
         if self._done:
             self.done_options = self.done_options or json.dumps(done_options(self._spec, self._config))
             names = {location(shard.uri), witness_of(self._storage, shard.uri).name}
-            found = (b"".join(output.get(name, b"") for name in names) for output in self._done)
+            found = (b"".join(output.packed.get(name, b"") for name in names) for output in self._done)
             shard.done.extend(filter(None, found))
         return shard
 
     @cached_property
-    def _done(self) -> list[dict[str, bytearray]]:
-        """For each earlier output, `Shard.done` by the shard's name. Only a worker can compare a member's checksum."""
-        outputs = []
-        for entries in earlier_outputs(self._spec, self._config):
-            packed: defaultdict[str, bytearray] = defaultdict(bytearray)
-            lines: defaultdict[str, list[str]] = defaultdict(list)
-            for count, entry in enumerate(entries, 1):
-                text = entry.source if _SHARD_END.search(entry.source) else entry.name
-                # A folder may be named like a shard, and so may a member.
-                for end in _SHARD_END.finditer(text) if entry.frame is None else ():
-                    lines[text[: end.end()]].append(json.dumps(entry))
-                if not count % _BUFFERED_RESULTS:
-                    self._compress(lines, packed)
-            self._compress(lines, packed)
-            outputs += [packed] if packed else []
-        return list(outputs)
-
-    def _compress(self, lines: dict[str, list[str]], packed: defaultdict[str, bytearray]) -> None:
-        for name, texts in lines.items():
-            progress()
-            data = gzip.compress("\n".join([*texts, ""]).encode(), 1)
-            keep(self, len(data))
-            packed[name] += data
-        lines.clear()
+    def _done(self) -> list[ShardResults]:
+        return [each for each in map(ShardResults, earlier_outputs(self._spec, self._config)) if each.packed]
 
 
 def shard_ranges(

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
-from typing import Final
+from typing import ClassVar, Final
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
 from zoofleet._inputs.formats import is_list, is_listing, is_shard, is_tar
@@ -98,13 +98,18 @@ class ManifestReader(PagedReader[StagedItem]):
         turns: admits its reads.
     """
 
+    _in_runs: ClassVar[bool] = False
+    """Whether `_select` accepts runs of rows."""
+
     def __init__(self, storage: Storage, job: JobRecord, config: SchedulerConfig, turns: Turns) -> None:
         super().__init__(job, config, turns)
         # Older schedulers take every file and count none. A job that one of them began must keep its items' positions.
         is_filtered = is_listing(job.spec.manifest_uri) and (job.skipped.is_counted or not job.items)
         has_parts = is_tar(job.spec.manifest_uri) or is_brace_pattern(job.spec.manifest_uri)
         is_filtered |= bool(job.cursor) or (has_parts and not job.items)
-        self._new_listing = functools.partial(Listing, storage, job.spec, config.max_item_bytes, self.choices)
+        self._new_listing = functools.partial(
+            Listing, storage, job.spec, config.max_item_bytes, self.choices, in_runs=self._in_runs
+        )
         self.listing = self._new_listing() if is_filtered else None
         self._selection = Selection(storage, functools.partial(done_items, job.spec, config))
         self.skips_file: Callable[[str], bool] = self._selection.skips_file
@@ -129,7 +134,7 @@ class ManifestReader(PagedReader[StagedItem]):
     def _unread(self) -> Iterator[StagedItem]:
         last = (self.page[-1].item_id, digest(self.page[-1])) if self.page else (self._last, self._tail)
         skipped, cursor = self._place()
-        start = self.first + len(self.page) + done_count(skipped.by_reason)
+        start = self.first + self.count + done_count(skipped.by_reason)
         return map(self._stage, self._select(self._after(start, *last, skipped, cursor), skipped))
 
     def _typed(self, entries: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
@@ -158,7 +163,9 @@ class ManifestReader(PagedReader[StagedItem]):
             yield from read_manifest(self._storage, self._manifest_uri, start, after)
         else:
             try:
-                yield from read_manifest(self._storage, self._manifest_uri, start, choices=self.choices)
+                yield from read_manifest(
+                    self._storage, self._manifest_uri, start, choices=self.choices, in_runs=self._in_runs
+                )
             except (EmbeddedImagesError, ShardListError) as error:
                 if self.first:  # an older scheduler has begun to read the file's column of URIs
                     raise DataLossError(f"{self.uri} is now read as a shard; submit the job again") from None

@@ -13,7 +13,8 @@ from zoofleet._outputs.delta.log import has_empty_column, has_table
 from zoofleet._outputs.records import column_keys
 from zoofleet._outputs.updates.done_items import DoneItems
 from zoofleet._outputs.updates.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
-from zoofleet._outputs.updates.identity import Entry, model_name_of
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
+from zoofleet._outputs.updates.identity import model_name_of
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.folder_files import FolderFiles
 from zoofleet._storage.storage import Storage
@@ -28,11 +29,11 @@ _CHECK_SECONDS: Final = 5.0
 """How long a client waits for the earlier outputs to be opened. Later errors fail the job."""
 
 
-def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator[Entry]]:
+def earlier_outputs(job: jobs_pb2.Job, config: SchedulerConfig) -> list[Iterator[EntryBlock]]:
     """Return lazy readers of a job's `skip_done`. They may be wherever its tenant may read or write."""
     storage = _storage_of(job, config)
 
-    def read(uri: str) -> Iterator[Entry]:
+    def read(uri: str) -> Iterator[EntryBlock]:
         is_own = uri.rstrip("/") == job.output.uri and job.output.format == jobs_pb2.Output.FORMAT_DELTA
         folder = FolderFiles(storage, uri)
         if not is_own or has_table(folder.open, folder.list):  # a first job has none yet

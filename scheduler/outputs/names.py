@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import threading
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from zoofleet._outputs.updates.identity import ITEM_DIGITS, covers_content, hashed, item_key
+from zoofleet._outputs.updates.identity import ITEM_DIGITS, covers_content, hashed, item_keys
 from zoofleet.scheduler.outputs.folder import TABLE_FILES
 from zoofleet.v1 import vision_pb2
 
@@ -35,8 +36,10 @@ class HashSet:
         """Return whether each of N hashes is in the set, shape (N,)."""
         if not len(self):
             return np.zeros(len(hashes), np.bool_)
-        places = np.minimum(np.searchsorted(self._sorted, hashes), len(self) - 1)
-        return np.asarray(self._sorted[places] == hashes)
+        order = np.argsort(hashes.astype("S8").view(">u8"))  # searches in order have fewer cache misses
+        places = np.empty_like(order)
+        places[order] = np.searchsorted(self._sorted, hashes[order])
+        return np.asarray(self._sorted.take(places, mode="clip") == hashes)
 
 
 class Inventory:
@@ -53,24 +56,32 @@ class Inventory:
     def __init__(self, data: bytes = b"") -> None:
         self.data = bytearray(data)
         self.count = 0
+        self._lock = threading.Lock()  # a manifest's reading thread adds items too
 
     def add(self, item_id: str, source: vision_pb2.Source) -> None:
         """Add an item, or a video by its name."""
-        name = source.name or item_id
-        for each in {name, item_key(item_id, name), item_key(item_id, name, by_source=True)}:
-            self.data += hashed(each).encode()
-        if name.startswith("file:") and not covers_content(source.version):
-            self.data += hashed(UNREADABLE_MARK + item_id).encode()
-        self.count += 1
+        self.add_run([item_id], [source.name or item_id], [source.version])
+
+    def add_run(self, ids: Sequence[str], names: Sequence[str], versions: Sequence[str]) -> None:
+        """Add items by their ids, and the names and versions of their sources."""
+        texts = {*names, *item_keys(ids, names, [False] * len(ids)), *item_keys(ids, names, [True] * len(ids))}
+        for item_id, name, version in zip(ids, names, versions, strict=True) if "file:" in "".join(names) else ():
+            if name.startswith("file:") and not covers_content(version):
+                texts.add(UNREADABLE_MARK + item_id)
+        self._extend("".join(map(hashed, texts)), len(ids))
 
     def add_file(self, uri: str, name: str) -> None:
         """Add a file of a folder by its URI and the name of its source."""
         if uri == name:
-            self.data += hashed(name).encode()
-            self.count += 1
+            self._extend(hashed(name), 1)
         else:
-            self.add(uri, vision_pb2.Source(name=name))
+            self.add_run([uri], [name], [""])
 
     def to_set(self) -> HashSet:
         """Return the hashes as a set."""
         return HashSet([np.frombuffer(self.data, f"S{ITEM_DIGITS}")])
+
+    def _extend(self, hashes: str, count: int) -> None:
+        with self._lock:
+            self.data += hashes.encode()
+            self.count += count

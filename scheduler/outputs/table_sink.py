@@ -111,7 +111,7 @@ class TableSink(Sink):
                 read = partial(self._folder.read, inventory_name(job.job_id))
                 return Inventory(await read_within_budget(self._config, job.spec.tenant, read)), ""
             inventory = Inventory()
-            async with aclosing(named_items(job, self._config, on_file=inventory.add_file)) as items:
+            async with aclosing(named_items(job, self._config, collector=inventory)) as items:
                 async for item_id, source in items:
                     inventory.add(item_id, source)
         except UnavailableError as error:

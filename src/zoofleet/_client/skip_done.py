@@ -16,6 +16,7 @@ from urllib.parse import quote
 from zoofleet._outputs.json_lines import entries_of
 from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
 from zoofleet._outputs.updates.earlier_outputs import OUTPUT_MARKS, RESULTS_FILE, read_output
+from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
 from zoofleet._outputs.updates.identity import Entry
 from zoofleet._outputs.updates.whole_videos import WholeVideos
 from zoofleet._portable import slashed
@@ -107,9 +108,9 @@ def read_done(paths: Sequence[Path | AnnotatedOutput], tasks: Sequence[vision_pb
     return DoneItems(tasks, map(_entries_in, paths))
 
 
-def _entries_in(path: Path | AnnotatedOutput) -> Iterator[Entry]:
+def _entries_in(path: Path | AnnotatedOutput) -> Iterator[EntryBlock]:
     if isinstance(path, AnnotatedOutput):
-        return path.entries()
+        return in_blocks(path.entries())
 
     def list_files(pattern: str) -> list[str]:
         return list(map(slashed, glob.glob(pattern, root_dir=path)))  # noqa: PTH207

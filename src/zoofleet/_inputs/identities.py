@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
@@ -46,6 +47,14 @@ class Identities:
         except (OSError, ValueError, ZoofleetError):
             return source, ""
         return source, file_version(status)
+
+    def of_all(self, uris: Sequence[str], ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the names and the versions of the files in one or more rows of a list."""
+        text = "".join(uris)
+        if not any(mark in text for mark in ("file:", "@", "?")):
+            return uris, [""] * len(uris)
+        names, versions = zip(*map(self.of, uris, ids), strict=True)
+        return names, versions
 
     def name_of(self, uri: str) -> str:
         """Return only the name of a file's identity, which usually takes no system call."""

@@ -26,6 +26,7 @@ from zoofleet._inputs.shards import Embedded, Shards
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.staged import StagedItem, plain_source_field
 from zoofleet._outputs.updates.done_items import DoneItems
+from zoofleet._outputs.updates.entry_blocks import in_blocks
 from zoofleet._outputs.updates.identity import Entry
 from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
@@ -100,18 +101,25 @@ def _uri_of(shard: ranges_pb2.Shard) -> str:
     return TableFile(shard.uri, shard.table_file) if shard.table_file else shard.uri
 
 
-def pack(items: Sequence[RangeItem | StagedItem], shard: str = "") -> ranges_pb2.Range:
-    """Return a range of items. They must be `RangeItem`s of `shard` if that is given."""
+def pack(items: Sequence[RangeItem], shard: str = "") -> ranges_pb2.Range:
+    """Return a range of items. They must be members of `shard` if that is given."""
     packed = ranges_pb2.RangeItems(
         item_ids=[item.item_id for item in items],
-        items=[item.stored if isinstance(item, RangeItem) else item.data for item in items],
+        items=[item.stored for item in items],
         statuses={place: item.status for place, item in enumerate(items) if item.status},
     )
-    if members := [item for item in items if isinstance(item, RangeItem)] if shard else []:
-        packed.positions.extend(item.position for item in members)
-        packed.offsets.extend(item.offset for item in members)
+    if shard:
+        packed.positions.extend(item.position for item in items)
+        packed.offsets.extend(item.offset for item in items)
+    return range_of(packed, shard)
+
+
+def range_of(packed: ranges_pb2.RangeItems, shard: str = "") -> ranges_pb2.Range:
+    """Return the range with these items."""
     shards = [shard_of(shard)] if shard else []
-    return ranges_pb2.Range(shards=shards, items=zlib.compress(packed.SerializeToString(), 1), item_count=len(items))
+    return ranges_pb2.Range(
+        shards=shards, items=zlib.compress(packed.SerializeToString(), 1), item_count=len(packed.items)
+    )
 
 
 def pack_by_shard(items: Iterable[RangeItem]) -> list[ranges_pb2.Range]:
@@ -309,7 +317,11 @@ class RangeReader:
 
     def _done_in(self, shard: ranges_pb2.Shard) -> DoneItems | None:
         outputs = ([Entry(*json.loads(line)) for line in gzip.decompress(each).splitlines()] for each in shard.done)
-        return DoneItems(self._job.tasks, outputs, **json.loads(self._range.done_options)) if shard.done else None
+        return (
+            DoneItems(self._job.tasks, map(in_blocks, outputs), **json.loads(self._range.done_options))
+            if shard.done
+            else None
+        )
 
     def _packed(self) -> Generator[RangeItem]:
         self._check_witness()

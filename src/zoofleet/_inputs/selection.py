@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import posixpath
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from urllib.parse import unquote
 
 from zoofleet._inputs.cursors import SkipCounts
+from zoofleet._inputs.formats import Row
 from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
@@ -69,7 +70,7 @@ class Selection:
         else:
             name, version = joined([self._identities.of(uri, entry.item_id) for uri in entry.uris])
         version = version_with_columns(version, item.source)
-        by_source = _is_listed_path(entry) and needs_by_source(entry.item_id, name)
+        by_source = _is_by_source(entry.item_id, entry.uris, name)
         done = self.done if may_skip else None
         if done is not None and (reason := done.reason(entry.item_id, name, version, by_source=by_source)):
             self.counts[reason] += 1
@@ -79,6 +80,21 @@ class Selection:
         if by_source:
             item.source.by_source = True
         return True
+
+    def without_runs(self, entries: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
+        """Yield single items for `select`. The rows of a run that are done are only counted."""
+        for entry in entries:
+            if (run := entry.run) is None:
+                yield entry
+                continue
+            progress()
+            done, (names, versions) = self.done, self._identities.of_all(run.uris, run.ids)
+            for line, item_id, uri, name, version in zip(run.lines, run.ids, run.uris, names, versions, strict=True):
+                by_source = _is_by_source(item_id, [uri], name)
+                if done is not None and (reason := done.reason(item_id, name, version, by_source=by_source)):
+                    self.counts[reason] += 1
+                else:
+                    yield ManifestItem(item_id, Row(line, item_id, [uri]), entry.skipped, entry.cursor, [uri])
 
     def skips_file(self, uri: str) -> bool:
         """Return whether a listed file is done, and count it if so. The entries given to `select` may call this."""
@@ -93,8 +109,8 @@ class Selection:
         return SkipCounts({**skipped.by_reason, **self.counts}) if self.counts else skipped
 
 
-def _is_listed_path(entry: ManifestItem) -> bool:
-    """Return whether an item's id is the path that its manifest lists it by, which may pass a link."""
-    if "/" not in entry.item_id or not entry.uris:
+def _is_by_source(item_id: str, uris: Sequence[str], source: str) -> bool:
+    """Return whether an id must be marked as the path that its manifest lists it by, which may pass a link."""
+    if "/" not in item_id or not uris or item_id == source or not needs_by_source(item_id, source):
         return False
-    return unquote(entry.uris[0]).endswith(posixpath.normpath(f"/{entry.item_id.lstrip('/')}"))
+    return unquote(uris[0]).endswith(posixpath.normpath(f"/{item_id.lstrip('/')}"))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import chain, islice
+from dataclasses import dataclass, replace
+from itertools import chain, islice, repeat
 from typing import Final
 from urllib.parse import unquote
 
@@ -14,10 +14,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
-from zoofleet._inputs.formats import Row, is_listing, is_shard, location, read_rows, shortened
+from zoofleet._inputs.formats import Row, is_listing, is_shard, location, read_rows, read_runs, shortened
 from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.members import Member
 from zoofleet._inputs.formats.rows import id_text, to_row
+from zoofleet._inputs.formats.runs import RowRun, grouped, rows_of
 from zoofleet._inputs.formats.table_rows import TableFile, TableRows
 from zoofleet._inputs.reading.budget import keep
 from zoofleet._inputs.reading.parquet_file import UnreadableError
@@ -47,6 +48,7 @@ class ManifestItem:
         uris: the item's URIs as they were listed.
         columns: if `item` is an error, the pass-through values of its result, from `Choices.encode`.
         member: the member of a shard that it is, if any.
+        run: all the rows that it stands for, of which it is the last. Only a reader that asks for runs gets one.
     """
 
     item_id: str
@@ -56,6 +58,7 @@ class ManifestItem:
     uris: Sequence[str] = ()
     columns: bytes = b""
     member: Member | None = None
+    run: RowRun | None = None
 
     @property
     def item(self) -> vision_pb2.Item | ZoofleetError:
@@ -77,7 +80,7 @@ class ShardListError(InvalidArgumentError):
 
 
 def read_manifest(
-    storage: Storage, uri: str, start: int, after: str = "", choices: Choices | None = None
+    storage: Storage, uri: str, start: int, after: str = "", choices: Choices | None = None, *, in_runs: bool = False
 ) -> Iterator[ManifestItem]:
     """Read the items of a manifest while they are asked for. docs/manifests.md describes the formats.
 
@@ -91,6 +94,7 @@ def read_manifest(
         after: the last one of these, where it is a file of a folder or pattern. These have no two files of one name, so
             that they are listed from there on.
         choices: the job's options; None for none.
+        in_runs: whether an item, other than the first, may stand for a run of rows.
 
     Raises:
         EmbeddedImagesError, ShardListError: the file is a shard, or a list of shards.
@@ -106,14 +110,14 @@ def read_manifest(
         with suppress(InvalidArgumentError):
             plain = next(read_rows(storage, uri), None)
         _refuse_shards(plain)
-    rows = read_rows(storage, uri, choices=choices)
-    if (first := next(rows, None)) is not None:
-        _refuse_shards(None if start else first)
-        yield from _unique_items(chain([first], rows), start, "line {}".format)
+    runs = read_runs(storage, uri, choices)
+    if (first := next(runs, None)) is not None:
+        _refuse_shards(None if start else next(rows_of([first])))
+        yield from _unique_items(chain([first], runs), start, "line {}".format, in_runs=in_runs)
 
 
 def read_parts(
-    storage: Storage, uris: Iterable[str], root: str, start: int, choices: Choices
+    storage: Storage, uris: Iterable[str], root: str, start: int, choices: Choices, *, in_runs: bool = False
 ) -> Iterator[ManifestItem]:
     """Read lists as one manifest, as `read_manifest` does. Ids that are relative paths start at the folder `root`."""
     firsts: list[int] = []
@@ -123,7 +127,7 @@ def read_parts(
         part = bisect_left(firsts, line) - 1
         return shortened(f"line {line - firsts[part]} of {names[part]}", MAX_ITEM_ID_BYTES)
 
-    def rows() -> Iterator[Row]:
+    def rows() -> Iterator[Row | RowRun]:
         line = 0
         for uri in uris:
             name = location(uri).removeprefix(root)
@@ -131,7 +135,12 @@ def read_parts(
             firsts.append(before := line)
             names.append(name)
             folder = "" if isinstance(uri, TableFile) else name[: name.rfind("/") + 1]
-            for row in read_rows(storage, uri, choices=choices):
+            runs = read_runs(storage, uri, choices)
+            for row in rows_of(runs) if folder else runs:
+                if isinstance(row, RowRun):
+                    line = before + row.lines[-1]
+                    yield replace(row, lines=range(before + row.lines[0], line + 1))
+                    continue
                 line = before + row.line
                 if row.error is not None:
                     yield row._replace(
@@ -142,7 +151,7 @@ def read_parts(
                 else:
                     yield row._replace(line=line)
 
-    return _unique_items(rows(), start, place)
+    return _unique_items(rows(), start, place, in_runs=in_runs)
 
 
 def require_unique_ids(storage: Storage, files: Iterable[TableFile]) -> None:
@@ -171,35 +180,60 @@ def _refuse_shards(first: Row | None) -> None:
         raise ShardListError("the file lists shards")
 
 
-def _unique_items(rows: Iterator[Row], start: int, place: Callable[[int], str]) -> Iterator[ManifestItem]:
+def _unique_items(
+    rows: Iterator[Row | RowRun], start: int, place: Callable[[int], str], *, in_runs: bool
+) -> Iterator[ManifestItem]:
     """Yield the items after the first `start`. `place` names a line."""
+    for each in _checked(rows, place):
+        count = len(each.ids) if isinstance(each, RowRun) else 1
+        if in_runs and start < 0 and isinstance(each, RowRun):
+            yield replace(to_item(Row(each.lines[-1], each.ids[-1], [each.uris[-1]])), run=each)
+        elif start < count:
+            yield from map(to_item, islice(rows_of([each]), max(start, 0), None))
+        start -= count
+
+
+def _checked(rows: Iterator[Row | RowRun], place: Callable[[int], str]) -> Iterator[Row | RowRun]:
+    """Turn the rows that repeat an id or name a shard into errors."""
     ids = _Ids()
-    while True:
-        block: list[Row] = []
-        failure: ZoofleetError | None = None
-        room = _BLOCK_BYTES
-        try:
-            for row in islice(rows, _BLOCK_ITEMS):
-                block.append(row)
-                if (room := room - len(row.columns) - sum(map(len, row.uris))) < 0:
-                    break
-        except ZoofleetError as error:
-            failure = error
-        earlier = ids.add([row.item_id for row in block], [row.line for row in block])
-        for position in range(min(start, len(block)), len(block)):
-            row = block[position]
-            if position in earlier and row.error is None:
-                problem = f"item_id {redacted(row.item_id)!r} is already used on {place(earlier[position])}"
-                row = row._replace(item_id=place(row.line), error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
-            elif row.uris and row.uris[0].endswith(SHARD_SUFFIXES):
-                problem = f"{redacted(row.uris[0])[:200]!r} is a shard; a list has either shards or items, not both"
-                row = row._replace(error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
-            yield to_item(row)
-        start -= min(start, len(block))
-        if failure is not None:
-            raise failure
-        if not block:
-            return
+    for block in _blocks(rows):
+        runs = [each if isinstance(each, RowRun) else RowRun([each.line], [each.item_id], each.uris) for each in block]
+        lines = list(chain.from_iterable(run.lines for run in runs))
+        repeats = ids.add(list(chain.from_iterable(run.ids for run in runs)), lines)
+        earlier = {lines[position]: line for position, line in repeats.items()}
+        for each, run in zip(block, runs, strict=True):
+            if earlier.keys().isdisjoint(run.lines) and not any(map(str.endswith, run.uris, repeat(SHARD_SUFFIXES))):
+                yield each
+            else:
+                yield from grouped(_checked_row(row, earlier.get(row.line), place) for row in rows_of([each]))
+
+
+def _checked_row(row: Row, earlier: int | None, place: Callable[[int], str]) -> Row:
+    if earlier is not None and row.error is None:
+        problem = f"item_id {redacted(row.item_id)!r} is already used on {place(earlier)}"
+        return row._replace(item_id=place(row.line), error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
+    if row.uris and row.uris[0].endswith(SHARD_SUFFIXES):
+        problem = f"{redacted(row.uris[0])[:200]!r} is a shard; a list has either shards or items, not both"
+        return row._replace(error=InvalidArgumentError(f"{place(row.line)}: {problem}"))
+    return row
+
+
+def _blocks(rows: Iterator[Row | RowRun]) -> Iterator[list[Row | RowRun]]:
+    """Yield blocks of rows. Those that precede an error of the file come before it."""
+    block: list[Row | RowRun] = []
+    count = size = 0
+    try:
+        for each in rows:
+            block.append(each)
+            count += len(each.ids) if isinstance(each, RowRun) else 1
+            size += sum(map(len, each.uris)) + (len(each.columns) if isinstance(each, Row) else 0)
+            if count >= _BLOCK_ITEMS or size > _BLOCK_BYTES:
+                yield list(grouped(block))
+                block, count, size = [], 0, 0
+    except ZoofleetError:
+        yield list(grouped(block))
+        raise
+    yield list(grouped(block))
 
 
 def to_item(row: Row, skipped: SkipCounts = UNCOUNTED) -> ManifestItem:

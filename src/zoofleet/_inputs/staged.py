@@ -46,6 +46,11 @@ class StagedItem:
     unresolved_uri: str = ""
 
     @property
+    def count(self) -> int:
+        """The number of items that it stands for."""
+        return 1
+
+    @property
     def size(self) -> int:
         """The bytes of `data`."""
         return len(self.data)

@@ -9,7 +9,7 @@ from typing import Any, BinaryIO, ClassVar
 
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.image_ids import ImageIds
-from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._values.columns import Column
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -64,7 +64,7 @@ class Format(ABC):
         """Return the files of the part `number` by name, the part itself first."""
 
     @abstractmethod
-    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+    def read(self, file: BinaryIO, name: str) -> Iterator[EntryBlock]:
         """Yield the results in a part, or raise InvalidArgumentError with its `name`."""
 
     def decode(self, opener: Opener, name: str) -> Iterator[Record]:

@@ -12,7 +12,7 @@ from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.image_ids import ImageIds, stable_id
 from zoofleet._outputs.json_lines import json_line, read_lines
 from zoofleet._outputs.records import column_keys, values_in
-from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import InvalidArgumentError
 
@@ -71,7 +71,7 @@ class Coco(Format):
         texts = {part_name: "[" + ",\n".join(rows) + "]\n", images_name: "".join(images), errors_name: "".join(errors)}
         return {name: text.encode() for name, text in texts.items()}
 
-    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+    def read(self, file: BinaryIO, name: str) -> Iterator[EntryBlock]:
         """Refuse, because the format cannot tell which results are current."""
         raise InvalidArgumentError("the COCO format does not record sources; accepted: JSON Lines or Parquet")
 

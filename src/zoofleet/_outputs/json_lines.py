@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, BinaryIO, Final
 
@@ -15,6 +15,7 @@ import orjson
 from zoofleet._outputs.base import Format, Layout, Record
 from zoofleet._outputs.delta.log_copy import Opener
 from zoofleet._outputs.records import lossless, rfc3339
+from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
 from zoofleet._outputs.updates.identity import Entry, unversioned
 from zoofleet.errors import InvalidArgumentError
 
@@ -85,18 +86,14 @@ class JsonLines(Format):
         """Return the part."""
         return {self.part_names(number)[0]: b"".join(json_line(record).encode() for record in records)}
 
-    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+    def read(self, file: BinaryIO, name: str) -> Iterator[EntryBlock]:
         """Yield the results, except for an incomplete last line, which a run leaves that is killed or still writing."""
-        number, new = 0, tuple.__new__  # three times as fast as `Entry(...)`
+        number = 1
         while block := file.read(_BLOCK_BYTES) + file.readline(_MAX_LINE_BYTES):
             text = block.decode(errors="surrogateescape")
-            for item, model, named, by_source, source, version, digest, other in _LINE["\\" in text].findall(text):
-                number += 1
-                if other:
-                    yield from _checked(other.encode(errors="surrogateescape"), number, name)
-                else:
-                    key = unversioned(named) if named else model
-                    yield new(Entry, (item, key, source, version, digest, "", None, by_source != ""))
+            lines = _LINE["\\" in text].findall(text)
+            yield from _blocks_of(lines, number, name)
+            number += len(lines)
             if not block.endswith(b"\n"):  # the rest of the line may be written at any moment
                 return
 
@@ -141,6 +138,26 @@ def with_times(record: Record) -> Record:
         if isinstance(fields.get(key), str) and re.fullmatch(r"[\d-]{10}T[\d:.]{15}Z", fields[key]):
             fields[key] = datetime.fromisoformat(fields[key])
     return record
+
+
+def _blocks_of(lines: Sequence[tuple[str, ...]], first: int, name: str) -> Iterator[EntryBlock]:
+    """Yield the results in the matches of `_LINE`, the first of which has this line number."""
+    items, models, named, by_source, sources, versions, digests, others = zip(*lines, strict=True)
+    if any(named):
+        models = tuple(unversioned(own) if own else model for own, model in zip(named, models, strict=True))
+    errors, frames = [""] * len(lines), [None] * len(lines)
+    block = EntryBlock(items, models, sources, versions, digests, errors, frames, list(map(bool, by_source)))
+    if not any(others):
+        yield block
+        return
+    entries: list[Entry] = []
+    for number, (entry, other) in enumerate(zip(block.entries(), others, strict=True), first):
+        try:
+            entries += _checked(other.encode(errors="surrogateescape"), number, name) if other else [entry]
+        except InvalidArgumentError:
+            yield from in_blocks(entries)  # the check at a job's creation asks only for the first result
+            raise
+    yield from in_blocks(entries)
 
 
 def _checked(line: bytes, number: int, name: str) -> list[Entry]:

@@ -10,7 +10,8 @@ from typing import Any, BinaryIO, Final
 
 from zoofleet._outputs.base import Format, Layout
 from zoofleet._outputs.records import column_keys
-from zoofleet._outputs.updates.identity import ENTRY_KEYS, Entry
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
+from zoofleet._outputs.updates.identity import ENTRY_KEYS
 from zoofleet._values.columns import Column
 from zoofleet._values.outcomes import OUTCOME_KINDS
 from zoofleet._wire.kinds import TaskKind
@@ -44,7 +45,7 @@ class Parquet(Format):
         require_pyarrow()
         return {self.part_names(number)[0]: encode_batches(batches_of(records, layout), layout)}
 
-    def read(self, file: BinaryIO, name: str) -> Iterator[Entry]:
+    def read(self, file: BinaryIO, name: str) -> Iterator[EntryBlock]:
         """Yield the results, or raise FailedPreconditionError if pyarrow is not installed."""
         try:
             import pyarrow as pa
@@ -52,13 +53,13 @@ class Parquet(Format):
         except ImportError:
             raise FailedPreconditionError("Parquet requires pyarrow: run pip install '.[parquet]' in a clone") from None
         try:
-            if hasattr(file, "parquet_records"):  # a scheduler's file, which bounds the memory for decoding
-                yield from map(Entry.of, file.parquet_records(ENTRY_KEYS))
+            if hasattr(file, "parquet_columns"):  # a scheduler's file, which bounds the memory for decoding
+                yield from map(EntryBlock.of_columns, file.parquet_columns(ENTRY_KEYS))
                 return
             table = parquet.ParquetFile(file, pre_buffer=False)
             columns = [column for column in ENTRY_KEYS if column in table.schema_arrow.names]
-            for batch in table.iter_batches(8192, columns=columns, use_threads=False):
-                yield from map(Entry.of, batch.to_pylist())
+            for batch in table.iter_batches(8192, columns=columns or table.schema_arrow.names[:1], use_threads=False):
+                yield EntryBlock.of_columns(batch.to_pydict())
         except ZoofleetError:
             raise
         except (pa.ArrowException, OSError, ValueError, KeyError, TypeError, AttributeError) as error:

@@ -259,7 +259,8 @@ def test_videos_of_one_name_in_two_folders_keep_their_own_freshness(tmp_path):
     ]
     file = table.write_file([pa.RecordBatch.from_pylist(rows, table.schema)], "part")
     table.commit("a", lambda _, change: change.added.append(file))
-    assert [(entry.source, entry.digest) for entry in read_entries(table.folder.open, table.folder.list)] == [
+    blocks = read_entries(table.folder.open, table.folder.list)
+    assert [(entry.source, entry.digest) for block in blocks for entry in block.entries()] == [
         each[1:] for each in videos
     ]
 

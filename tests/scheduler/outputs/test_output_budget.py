@@ -51,7 +51,7 @@ def repeated(value, count):
 
 def entries_in(folder):
     opener = partial(open_output, Storage([folder.as_uri()]))
-    return list(read_output(folder.as_uri(), opener, "it", WITHIN_BUDGET))
+    return [each for block in read_output(folder.as_uri(), opener, "it", WITHIN_BUDGET) for each in block.entries()]
 
 
 def replace_column(folder, name, values):

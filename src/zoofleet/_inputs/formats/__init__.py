@@ -15,6 +15,7 @@ from zoofleet._inputs.formats.choices import ChoiceError, Choices
 from zoofleet._inputs.formats.json_files import looks_like_json, read_json, settle_types
 from zoofleet._inputs.formats.parquet import read_parquet
 from zoofleet._inputs.formats.rows import Entries, FormatError, Row, shortened, to_row, with_columns
+from zoofleet._inputs.formats.runs import Fields, RowRun, rows_of, to_runs
 from zoofleet._inputs.formats.table_rows import TableRows, partitions_of, table_root
 from zoofleet._inputs.formats.tables import looks_like_table, read_table
 from zoofleet._inputs.formats.text import decode, parse_lines
@@ -26,7 +27,7 @@ from zoofleet.errors import InvalidArgumentError
 if TYPE_CHECKING:
     from zoofleet._storage.storage import Storage
 
-__all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_rows", "shortened"]
+__all__ = ["Row", "is_list", "is_listing", "is_shard", "is_tar", "location", "read_rows", "read_runs", "shortened"]
 
 _JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
 _TABLE_SUFFIXES: Final = (".csv", ".tsv")
@@ -78,7 +79,12 @@ def read_rows(
     """
     if is_listing(uri):
         yield from (to_row(line, file, "") for line, file in enumerate(storage.list(uri, after), start + 1))
-        return
+    else:
+        yield from rows_of(read_runs(storage, uri, choices))
+
+
+def read_runs(storage: Storage, uri: str, choices: Choices | None) -> Iterator[Row | RowRun]:
+    """Read a file as `read_rows` does, with its ordinary rows in runs."""
     folder, _, name = _path(uri).rpartition("/")
     suffix = posixpath.splitext(name.lower().removesuffix(".gz"))[1]
     choices = choices or Choices()
@@ -94,7 +100,7 @@ def read_rows(
             if choices.columns:
                 yield from (with_columns(to_row(line, value, f"{folder}/"), value, choices) for line, value in entries)
             else:
-                yield from (to_row(line, value, f"{folder}/") for line, value in entries)
+                yield from to_runs(entries, f"{folder}/")
         except (EOFError, OSError, zlib.error, FormatError, ChoiceError) as error:
             kind = ChoiceError if isinstance(error, ChoiceError) else InvalidArgumentError
             raise kind(f"manifest {shown(uri)}: {redacted(str(error))}") from None
@@ -124,7 +130,7 @@ def _entries(storage: Storage, uri: str, file: BinaryIO, suffix: str, choices: C
     if suffix in _TABLE_SUFFIXES or looks_like_table(head):
         return read_table(blocks, choices, partitions, prefer_tabs=suffix == ".tsv")
     choices.require_none("a text file of URIs", columns=True, image=True)
-    return parse_lines(blocks, _unquoted)
+    return parse_lines(blocks, _unquoted, lambda texts: None if '"' in "".join(texts) else Fields({"uri": texts}))
 
 
 def _unquoted(line: str) -> str:

@@ -6,11 +6,13 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
+from itertools import repeat
 from typing import Final
 
 from zoofleet._inputs.formats.choices import ChoiceError, Choices, common_type, listed, type_of
 from zoofleet._inputs.formats.columns import positions
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
+from zoofleet._inputs.formats.runs import Fields
 from zoofleet._inputs.formats.table_rows import Partitions
 from zoofleet._inputs.formats.text import MAX_LINE, parse_lines
 
@@ -43,7 +45,9 @@ def read_json(
     fields = partial(_chosen_fields, choices.image_column, choices.names, partitions) if choices.is_set else _fields
     if _is_document(head.strip(), prefer_lines=prefer_lines):
         return enumerate(map(fields, _Document(blocks).values(choices.image_column)), 1)
-    return parse_lines(blocks, partial(_parse_line, fields))
+    return parse_lines(
+        blocks, partial(_parse_line, fields), lambda texts: None if choices.is_set else _parse_run(texts)
+    )
 
 
 def settle_types(entries: Entries, choices: Choices) -> None:
@@ -88,6 +92,24 @@ def _parse_line(fields: Callable[[object], object], text: str) -> object:
     if end != len(text):
         raise ValueError(f"extra data at character {end + 1}")
     return fields(value)
+
+
+def _parse_run(texts: Sequence[str]) -> Fields | None:
+    """Parse lines that are flat objects with the same keys and no empty value; return None for others."""
+    text = ",\n".join(texts)
+    # If each brace starts both a line and an element of the array, the elements are the lines.
+    if text.count("{") != len(texts) or not all(map(str.startswith, texts, repeat("{"))):
+        return None
+    try:
+        records = json.loads(f"[{text}]")
+        columns = list(zip(*map(dict.values, records), strict=True))
+        (keys,) = set(map(tuple, records))
+    except (ValueError, TypeError, RecursionError):
+        return None
+    if len(records) != len(texts) or any(None in column or "" in column for column in columns):
+        return None
+    fields = {field: columns[position] for field, position in _positions(keys).items()}
+    return Fields(fields) if fields else None
 
 
 def _chosen_fields(uri_key: str, keys: Sequence[str], partitions: Partitions, value: object) -> object:

@@ -22,7 +22,7 @@ from zoofleet._storage.uris import redacted
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
 from zoofleet.errors import InvalidArgumentError, ZoofleetError
 
-_MAX_URI: Final = 16 * 1024
+MAX_URI: Final = 16 * 1024
 """Maximum characters in a URI. Web servers accept about 8 KiB."""
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -34,7 +34,7 @@ _NOT_WESTERN: Final = re.compile(r"[^\0-\x7f]{3}")
 _SAVE_AS_UTF8: Final = "which is not valid UTF-8; save the manifest as UTF-8"
 
 Entries = Iterator[tuple[int, object]]
-"""Line numbers, from 1, each with a URI, a list of two, a mapping by field name, or a ValueError."""
+"""Line numbers, from 1, each with a URI, a list of two, a mapping by field name, `Fields`, or a ValueError."""
 
 
 class FormatError(Exception):
@@ -60,14 +60,14 @@ def to_row(line: int, value: object, folder: str) -> Row:
         given = value if isinstance(value, dict) else {"uri": value}
         text = given.get("uri")
         # Fast path: nearly all lines have a single ASCII URI.
-        if isinstance(text, str) and 0 < len(text) <= _MAX_URI and text.isascii() and "uri2" not in given:
+        if isinstance(text, str) and 0 < len(text) <= MAX_URI and text.isascii() and "uri2" not in given:
             texts: Sequence[str] = (text,)
         else:
             texts = _texts(text, given.get("uri2"))
         item_id = id_text(given.get("item_id")) or shortened(" ".join(texts), MAX_ITEM_ID_BYTES)
         if item_id.startswith("line ") and item_id[5:].isdecimal():
             raise ValueError(f"item_id is {item_id!r}, which is reserved for lines with errors")
-        uris = [text if "://" in text else _joined(folder, text) for text in texts]
+        uris = [resolved(folder, text) for text in texts]
         return Row(line, item_id, uris, _deadline(given.get("deadline")))
     except ValueError as error:
         return Row(line, f"line {line}", error=InvalidArgumentError(f"line {line}: {redacted(str(error))}"))
@@ -99,8 +99,8 @@ def _texts(uri: object, second: object) -> list[str]:
 def _uri(text: object) -> str:
     if text is None or text == "":
         raise ValueError("uri is missing")
-    if not isinstance(text, str) or len(text) > _MAX_URI:
-        raise ValueError(f"uri is {short(text)}; accepted: a string of at most {_MAX_URI} characters")
+    if not isinstance(text, str) or len(text) > MAX_URI:
+        raise ValueError(f"uri is {short(text)}; accepted: a string of at most {MAX_URI} characters")
     if not _SURROGATE.search(text):
         return text
     # Excel saves CSV as Windows-1252. Guessing is safe for a URI, unlike an id: a wrong guess finds no file.
@@ -149,8 +149,10 @@ def shortened(text: str, most: int) -> str:
     return text.partition("?")[0].encode()[: most - 17].decode(errors="ignore") + "~" + digest
 
 
-def _joined(folder: str, path: str) -> str:
-    """Return the URI of a path in the manifest's folder, or of an absolute path, which is a file's."""
+def resolved(folder: str, path: str) -> str:
+    """Return the URI of a path in the manifest's folder, or of an absolute path, which is a file's. URIs stay."""
+    if "://" in path:
+        return path
     if path.startswith("/"):
         return "file://" + quote(path)
     scheme, _, place = folder.partition("://")

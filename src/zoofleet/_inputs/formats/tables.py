@@ -6,12 +6,14 @@ import csv
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, islice, repeat
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from zoofleet._inputs.formats.choices import Choices, field_positions, position_of
 from zoofleet._inputs.formats.columns import EXPECTED, match_columns, normalized
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
+from zoofleet._inputs.formats.runs import Fields
 from zoofleet._inputs.formats.table_rows import Partitions, lacking
 from zoofleet._inputs.formats.text import MAX_LINE, split_lines
 
@@ -42,9 +44,23 @@ class _Header(NamedTuple):
     names: list[str]
 
 
+class _Lines(Iterator[_Line]):
+    """Numbered lines, one by one or in runs. Those in `unread` come before the next of `runs`."""
+
+    def __init__(self, blocks: Iterable[str]) -> None:
+        self.runs = split_lines(blocks)
+        self.unread: deque[_Line] = deque()
+
+    def __next__(self) -> _Line:
+        if not self.unread:
+            first, lines = next(self.runs)
+            self.unread.extend(enumerate(lines, first))
+        return self.unread.popleft()
+
+
 def looks_like_table(head: str) -> bool:
     """Return whether a text starts with a header rather than with the first line of a list."""
-    header = _find_header(list(islice(split_lines([head]), _HEADER_LINES)), "", prefer_tabs=True)
+    header = _find_header(list(islice(_Lines([head]), _HEADER_LINES)), "", prefer_tabs=True)
     if header is None or any(_ITEM.fullmatch(name) for name in header.names):
         return False
     return len(header.names) > 1 or (header.line == 1 and _is_explicit(header.names))
@@ -63,7 +79,7 @@ def read_table(blocks: Iterable[str], choices: Choices, partitions: Partitions, 
         FormatError: there is no header with a URI column.
         ChoiceError: the options do not fit the header.
     """
-    lines = split_lines(blocks)
+    lines = _Lines(blocks)
     top: list[_Line] = []
     size = 0
     while len(top) < _HEADER_LINES and size <= MAX_LINE and (line := next(lines, None)) is not None:
@@ -71,9 +87,8 @@ def read_table(blocks: Iterable[str], choices: Choices, partitions: Partitions, 
         size += len(line[1])
     header = _find_header(top, choices.image_column, prefer_tabs=prefer_tabs)
     if header is not None:
-        yield from _Table(
-            header, chain(top[header.line :], lines), choices, lacking(partitions, header.names)
-        ).entries()
+        lines.unread.extendleft(reversed(top[header.line :]))
+        yield from _Table(header, lines, choices, lacking(partitions, header.names)).entries()
     elif first := next(((number, text) for number, text in chain(top, lines) if text.strip()), None):
         expected = f"the column {choices.image_column!r} (--image-column)" if choices.image_column else EXPECTED
         raise FormatError(f"line {first[0]} is {short(first[1])}; accepted: a header with {expected}")
@@ -126,7 +141,7 @@ def _is_quoted(value: str, line: str) -> bool:
 class _Table:
     """Reads records. A quote that would swallow other rows is taken as text."""
 
-    def __init__(self, header: _Header, lines: Iterator[_Line], choices: Choices, partitions: Partitions) -> None:
+    def __init__(self, header: _Header, lines: _Lines, choices: Choices, partitions: Partitions) -> None:
         self._delimiter = header.delimiter
         self._names = header.names
         self._columns = field_positions(header.names, choices)
@@ -134,14 +149,38 @@ class _Table:
         self._constants = list(partitions.values())
         choices.settle()
         self._lines = lines
-        self._unread: deque[_Line] = deque()
         # If only unused columns follow the used ones, a wrong number of fields cannot shift a used value.
         self._are_leading = max(self._columns.values()) + 1 == len(self._columns) < len(self._names)
         self._are_leading &= not self._passed
 
     def entries(self) -> Entries:
         """Yield each record that is not blank or a repetition of the header."""
-        while (line := self._next()) is not None:
+        yield from self._unread_entries()
+        for first, lines in self._lines.runs:
+            if fields := self._parse_run(lines):
+                yield first, fields
+            else:
+                self._lines.unread.extend(enumerate(lines, first))
+                yield from self._unread_entries()
+
+    def _parse_run(self, lines: Sequence[str]) -> Fields | None:
+        """Parse lines that are each a record with a URI and the header's width; return None for others."""
+        if self._passed or self._delimiter not in ",;\t|" or len(text := "".join(lines)) > MAX_LINE:
+            return None
+        quoted = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=True, strict=True)
+        try:
+            records = list(quoted if '"' in text else map(str.split, lines, repeat(self._delimiter)))
+        except csv.Error:
+            return None
+        if len(records) != len(lines) or set(map(len, records)) != {len(self._names)}:
+            return None
+        columns = {field: list(map(str.strip, map(itemgetter(at), records))) for field, at in self._columns.items()}
+        has_header = self._names[self._columns["uri"]] in columns["uri"]
+        return Fields(columns) if all(columns["uri"]) and not has_header else None
+
+    def _unread_entries(self) -> Entries:
+        while self._lines.unread:
+            line = next(self._lines)
             try:
                 if len(line[1]) > MAX_LINE:
                     raise ValueError(f"it has more than {MAX_LINE} characters")
@@ -151,9 +190,6 @@ class _Table:
                     yield line[0], self._values(cells, record, line[1])
             except ValueError as error:
                 yield line[0], ValueError(f"{short(line[1])} cannot be read: {error}")
-
-    def _next(self) -> _Line | None:
-        return self._unread.popleft() if self._unread else next(self._lines, None)
 
     def _values(self, cells: Sequence[str], record: Sequence[str], line: str) -> dict[str, object]:
         width = len(self._names)
@@ -179,7 +215,7 @@ class _Table:
             record = []
         uri = self._columns["uri"]
         if not record or "\n" in "".join(record[uri : uri + 1]).strip():
-            self._unread.extendleft(reversed(taken[1:]))
+            self._lines.unread.extendleft(reversed(taken[1:]))
             record = _split(first[1], self._delimiter)
             if self._delimiter != "\t" and self._has_stray_quote(record):
                 raise ValueError("a quote is not closed")
@@ -198,7 +234,7 @@ class _Table:
         size = len(taken[0][1])
         yield taken[0][1] + "\n"
         has_row = self._is_row(taken[0][1])
-        while size <= MAX_LINE and len(taken) < _RECORD_LINES and (line := self._next()) is not None:
+        while size <= MAX_LINE and len(taken) < _RECORD_LINES and (line := next(self._lines, None)) is not None:
             taken.append(line)
             size += len(line[1])
             if self._is_row(line[1]):

@@ -7,9 +7,11 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from itertools import compress
 from typing import BinaryIO, Final
 
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
+from zoofleet._inputs.formats.runs import RUN_ROWS, Fields
 from zoofleet._storage.calls import progress
 
 MAX_LINE: Final = 1024 * 1024
@@ -99,25 +101,34 @@ def _require_text(sample: bytes, text: str, suffix: str) -> None:
         raise FormatError(f"the file is {kind[0]}, not a manifest; {kind[1]}")
 
 
-def split_lines(blocks: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield numbered lines without line ends. A line over `MAX_LINE` loses its middle but stays over the limit."""
+def split_lines(blocks: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
+    """Yield runs of lines without line ends, each with the number of its first.
+
+    A line over `MAX_LINE` loses its middle but stays over the limit.
+    """
     number, rest = 1, ""
     for block in blocks:
         # Concatenated files have byte order marks in the middle, and DOS tools append Ctrl-Z.
         *lines, last = block.replace("\ufeff", "").replace("\x1a", "").split("\n")
         if lines:
             lines[0] = rest + lines[0]
-            yield from enumerate(lines, number)
+            yield from ((number + at, lines[at : at + RUN_ROWS]) for at in range(0, len(lines), RUN_ROWS))
             number += len(lines)
             rest = ""
         rest = (rest + last)[: MAX_LINE + 1]
-    yield number, rest
+    yield number, [rest]
 
 
-def parse_lines(blocks: Iterable[str], parse: Callable[[str], object]) -> Entries:
-    """Parse each line that is not blank."""
-    for number, line in split_lines(blocks):
-        if text := line.strip():
+def parse_lines(
+    blocks: Iterable[str], parse: Callable[[str], object], parse_run: Callable[[list[str]], Fields | None]
+) -> Entries:
+    """Parse each line that is not blank. `parse_run` does so for many at once, or returns None."""
+    for first, lines in split_lines(blocks):
+        texts = list(map(str.strip, lines))
+        if all(texts) and max(map(len, texts)) <= MAX_LINE and (fields := parse_run(texts)):
+            yield first, fields
+            continue
+        for number, text in compress(enumerate(texts, first), texts):
             try:
                 if len(text) > MAX_LINE:
                     raise ValueError(f"more than {MAX_LINE} characters")

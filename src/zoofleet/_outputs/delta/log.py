@@ -34,7 +34,8 @@ from zoofleet._outputs.delta.log_copy import (
 )
 from zoofleet._outputs.guard import UNLIMITED, Guard
 from zoofleet._outputs.parquet import schema_of
-from zoofleet._outputs.updates.identity import ENTRY_KEYS, FILE_VERSION, Entry
+from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
+from zoofleet._outputs.updates.identity import ENTRY_KEYS, FILE_VERSION
 from zoofleet._outputs.updates.whole_videos import WholeVideo, added_bytes
 from zoofleet.errors import AlreadyExistsError, FailedPreconditionError, InvalidArgumentError, NotFoundError
 
@@ -95,10 +96,8 @@ def read_snapshot(
         yield Snapshot(opener, Path(folder), guard, copy.transactions)
 
 
-def read_entries(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) -> Iterator[Entry]:
+def read_entries(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) -> Iterator[EntryBlock]:
     """Yield the results in a table, one per video and model, or raise as `read_snapshot` does."""
-    from pyarrow import compute as pc
-
     videos: dict[str, WholeVideo] = {}  # by key, because videos in different folders may have one name
     with read_snapshot(opener, lister, guard) as snapshot, guard.memory("the list of its videos") as charge:
         if missing := {*ENTRY_KEYS, KEY} - set(snapshot.schema.names):
@@ -109,14 +108,14 @@ def read_entries(opener: Opener, lister: Lister, guard: Guard = UNLIMITED) -> It
                     f"its column {ours.name!r} has the type {found!s:.200}; accepted: {ours.type}"
                 )
         for batch in snapshot.scan((*ENTRY_KEYS, KEY)):
-            rows = batch.filter(_has_key(batch))  # the others are not results
-            is_frame = rows["video"].is_valid()
-            yield from _entries(rows.filter(pc.invert(is_frame)))
-            frames = rows.filter(is_frame)
-            for entry, key in zip(_entries(frames), frames[KEY].to_pylist(), strict=True):
+            has_key = _has_key(batch)  # the others are not results
+            rows = batch.filter(has_key) if has_key.false_count else batch
+            items, frames = _entries(rows).split_frames()
+            yield items
+            for entry, key in zip(frames, rows[KEY].filter(rows["video"].is_valid()).to_pylist(), strict=True):
                 charge(added_bytes(entry, is_first=key not in videos))
                 videos.setdefault(key, WholeVideo(entry._replace(frame=None))).add(entry)
-    yield from (video.entry for video in videos.values())
+    yield from in_blocks(video.entry for video in videos.values())
 
 
 def has_empty_column(opener: Opener, lister: Lister, guard: Guard, names: Sequence[str], models: Sequence[str]) -> bool:
@@ -135,7 +134,7 @@ def has_empty_column(opener: Opener, lister: Lister, guard: Guard, names: Sequen
     return bool(empty)
 
 
-def _entries(rows: Any) -> Iterator[Entry]:
+def _entries(rows: Any) -> EntryBlock:
     """Apply `Entry.of` to a record batch, a column at a time."""
     import pyarrow as pa
     from pyarrow import compute as pc
@@ -148,7 +147,13 @@ def _entries(rows: Any) -> Iterator[Entry]:
         pc.if_else(rows["video"].is_valid(), rows["frame"].fill_null(0), pa.scalar(None, pa.int64())),
         rows["by_source"].fill_null(False),
     )
-    return map(Entry._make, zip(*(column.to_pylist() for column in columns), strict=True))
+    return EntryBlock._make(map(_values, columns))
+
+
+def _values(column: Any) -> list[Any]:
+    """Return an Arrow array as a list. Most columns repeat one value, which then becomes one object."""
+    values: list[Any] = column[:1].to_pylist() * len(column) if column[1:].equals(column[:-1]) else column.to_pylist()
+    return values
 
 
 def _models(rows: Any) -> Any:

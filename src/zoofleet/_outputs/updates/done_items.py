@@ -5,18 +5,22 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import compress
+from operator import ne, not_
 from typing import Final
 
 import numpy as np
 from google.protobuf.message import Message
+from numpy.typing import NDArray
 
 from zoofleet._media.discovery import FileKind
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._outputs.updates.identity import (
-    Entry,
     covers_content,
     has_columns,
     item_key,
+    item_keys,
     may_be_location,
     model_name_of,
     row_of,
@@ -68,7 +72,7 @@ class DoneItems:
     def __init__(
         self,
         tasks: Sequence[vision_pb2.Task],
-        outputs: Iterable[Iterable[Entry]],
+        outputs: Iterable[Iterable[EntryBlock]],
         *,
         is_update: bool = False,
         adds_columns: bool | None = None,
@@ -79,8 +83,8 @@ class DoneItems:
         self._tasks = [(task_digest(task), model_name_of(task), task.model, _is_early(task)) for task in tasks]
         self._most_equal = max(Counter(map(model_name_of, tasks)).values(), default=1)
         self._fresh, self._by_name, self._sourced = _Hashes(), _Hashes(), _Hashes()
-        for entries in outputs:
-            self._add(entries)
+        for blocks in outputs:
+            self._add(blocks)
         if not self._by_name.values and not any(task.model_name for task in tasks):
             self._sourced = _Hashes()
         for hashes in (self._fresh, self._by_name, self._sourced):
@@ -122,35 +126,51 @@ class DoneItems:
             reason = _DONE_BY_NAME
         return reason
 
-    def _add(self, entries: Iterable[Entry]) -> None:
+    def _add(self, blocks: Iterable[EntryBlock]) -> None:
         identities, names, fresh = array("q"), array("q"), array("q")
         aliases, aliased, unsourced = array("q"), array("q"), array("q")
-        for name, model, source, version, digest, error, _, by_source in whole_results(entries, in_order=False):
-            if not source:
-                unsourced.append(hash((name, model)))
-                if not error and not digest:
+        for whole in whole_results(blocks, in_order=False):
+            block = whole.where(whole.sources)
+            for entry in whole.where(list(map(not_, whole.sources))).entries() if block is not whole else ():
+                unsourced.append(hash((entry.name, entry.model)))
+                if not entry.error and not entry.digest:
                     self._by_name.values.append(unsourced[-1])
-                continue
-            key = item_key(name, source, by_source=by_source)
-            row = row_of(name) if self._is_update else ""
-            if key != source and not by_source and not error and may_be_location(name, source):
-                # The record does not say whether the user chose the id.
-                alias = "" if name.isdecimal() else item_key(name, source, by_source=True)
-                aliases.append(hash((alias, model, source, version, digest, row)))
-                aliased.append(len(fresh))
-            if self._adds_columns is not None and not error and has_columns(version):
-                aliases.append(hash((key, model, source, without_columns(version), digest, row)))
-                aliased.append(len(fresh))
-            identities.append(hash((key, model)))
-            names.append(hash((name, model)))
-            fresh.append(0 if error else hash((key, model, source, version, digest, row)))
-        _, group, counts = np.unique(np.frombuffer(identities, np.int64), return_inverse=True, return_counts=True)
-        is_sole = (counts <= self._most_equal)[group] & ~np.isin(np.frombuffer(names, np.int64), unsourced)
+            keys = item_keys(block.names, block.sources, block.by_source)
+            has_rows = self._is_update and "#" in "".join(block.names)
+            rows = list(map(row_of, block.names)) if has_rows else [""] * block.size
+            for place, key, version in self._aliases(block, keys):
+                if not block.errors[place]:
+                    model, source, digest = block.models[place], block.sources[place], block.digests[place]
+                    aliases.append(hash((key, model, source, version, digest, rows[place])))
+                    aliased.append(len(fresh) + place)
+            identities.frombytes(_hashes(keys, block.models).tobytes())
+            names.frombytes(_hashes(block.names, block.models).tobytes())
+            results = _hashes(keys, block.models, block.sources, block.versions, block.digests, rows)
+            results[list(compress(range(block.size), block.errors))] = 0
+            fresh.frombytes(results.tobytes())
+        ordered, most = np.sort(identities), self._most_equal
+        repeated = ordered[most:][ordered[most:] == ordered[:-most]]
+        is_sole = ~np.isin(identities, repeated) & ~np.isin(names, unsourced)
         self._fresh.values.frombytes(np.frombuffer(fresh, np.int64)[is_sole].tobytes())
         self._fresh.values.frombytes(
             np.frombuffer(aliases, np.int64)[is_sole[np.frombuffer(aliased, np.int64)]].tobytes()
         )
         self._sourced.values.extend(identities)
+
+    def _aliases(self, block: EntryBlock, keys: Sequence[str]) -> Iterator[tuple[int, str, str]]:
+        """Yield the further keys and versions under which results count, each with the result's place."""
+        for place in compress(range(block.size), map(ne, keys, block.sources)):
+            name, source = block.names[place], block.sources[place]
+            if not block.by_source[place] and may_be_location(name, source):
+                # The record does not say whether the user chose the id.
+                yield place, "" if name.isdecimal() else item_key(name, source, by_source=True), block.versions[place]
+        if self._adds_columns is not None and has_columns("".join(block.versions)):
+            for place in compress(range(block.size), map(has_columns, block.versions)):
+                yield place, keys[place], without_columns(block.versions[place])
+
+
+def _hashes(*columns: Sequence[str]) -> NDArray[np.int64]:
+    return np.fromiter(map(hash, zip(*columns, strict=True)), np.int64, len(columns[0]))
 
 
 class _Hashes:

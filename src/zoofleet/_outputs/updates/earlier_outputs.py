@@ -13,7 +13,7 @@ from zoofleet._outputs.delta.log_copy import Lister, Opener
 from zoofleet._outputs.guard import UNLIMITED, Guard
 from zoofleet._outputs.json_lines import JsonLines
 from zoofleet._outputs.registry import FORMATS, format_of
-from zoofleet._outputs.updates.identity import Entry
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
 from zoofleet._outputs.updates.whole_videos import whole_results
 from zoofleet.errors import (
     AlreadyExistsError,
@@ -56,7 +56,7 @@ class Parts:
 
 def read_output(
     location: str, opener: Opener, shown: str, guard: Guard = UNLIMITED, lister: Lister = lambda _: ()
-) -> Iterator[Entry]:
+) -> Iterator[EntryBlock]:
     """Yield the results of an output.
 
     Args:
@@ -138,14 +138,14 @@ def job_parts(opener: Opener, folder: str) -> Parts | None:
         raise InvalidArgumentError("manifest.json is damaged, or is not that of a job's output") from None
 
 
-def _read_parts(opener: Opener, folder: str, parts: Parts) -> Iterator[Entry]:
+def _read_parts(opener: Opener, folder: str, parts: Parts) -> Iterator[EntryBlock]:
     for name in parts.counts:
         if (file := _find(opener, folder + name)) is None:
             raise NotFoundError(f"{name} is missing")
         found = 0
         with file:
-            for entry in format_of(name).read(file, name):
-                found += 1
-                if parts.is_complete or entry.frame is None:  # or else any of a video's segments may be missing
-                    yield entry
+            for block in format_of(name).read(file, name):
+                found += block.size
+                # Any of a video's segments may be missing from an incomplete output.
+                yield block if parts.is_complete else block.split_frames()[0]
         parts.check(name, found)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
@@ -32,6 +32,7 @@ _NEVER_RAN: Final = frozenset({"CancelledError", "AbortedError", "DeadlineExceed
 _COLUMNS_MARK: Final = "+columns-"
 _SECOND_URI: Final = re.compile(r" (?=[a-z][a-z0-9+]*://)")
 _SHARD_ROW: Final = re.compile(r"\w+://[^#]*#(\d+)/")
+_LOCATION_MARK: Final = re.compile(r"[/\\%~:?]")
 _SHORTENED: Final = re.compile(r"~[0-9a-f]{16}$|^\d+:.{200}", re.DOTALL)
 """How manifests and the client shorten a location that is too long for an id."""
 
@@ -110,6 +111,20 @@ def item_key(item_id: str, source: str, *, by_source: bool = False) -> str:
     if _is_absolute(item_id) or unquote(first).endswith("/" + re.sub(r"^(\.\.?/)+", "", item_id)):
         return first
     return f"{first} {item_id}"  # a path through a link, or an id such as `sku-1/front.jpg`
+
+
+def item_keys(ids: Sequence[str], sources: Sequence[str], by_source: Sequence[bool]) -> Sequence[str]:
+    """Apply `item_key` to columns. The usual kinds of id are recognized for all items at once."""
+    if ids == sources:
+        return sources
+    if all(sources) and " " not in (text := "".join(sources)):
+        are_paths = list(map(str.endswith, sources, map("/".__add__, ids)))
+        if all(are_paths) or all(by_source):
+            return sources
+        if not (any(are_paths) or any(by_source) or "%" in text or "\\" in text or _LOCATION_MARK.search("".join(ids))):
+            return ids
+    rows = zip(ids, sources, by_source, strict=True)
+    return [item_key(item_id, source, by_source=flag) for item_id, source, flag in rows]
 
 
 def hashed(name: str) -> str:

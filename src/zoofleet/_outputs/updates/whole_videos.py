@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zoofleet._outputs.guard import UNLIMITED, Guard
+from zoofleet._outputs.updates.entry_blocks import EntryBlock, in_blocks
 from zoofleet._outputs.updates.identity import Entry
 
 _VIDEO_BYTES: Final = 512
@@ -78,15 +79,16 @@ def added_bytes(frame: Entry, *, is_first: bool) -> int:
     return _VIDEO_BYTES * is_first + sum(len(each) for each in frame if isinstance(each, str))
 
 
-def whole_results(entries: Iterable[Entry], *, in_order: bool, guard: Guard = UNLIMITED) -> Iterator[Entry]:
+def whole_results(blocks: Iterable[EntryBlock], *, in_order: bool, guard: Guard = UNLIMITED) -> Iterator[EntryBlock]:
     """Yield the entries, with one for each video and model in place of its frames."""
     videos = WholeVideos(in_order=in_order)
     with guard.memory("the list of its videos") as charge:
-        for entry in entries:
-            if entry.frame is None:
-                yield entry
-            else:
+        for block in blocks:
+            items, frames = block.split_frames()
+            if items.size:
+                yield items
+            for entry in frames:
                 count = len(videos.all)
                 videos.add(entry)
                 charge(added_bytes(entry, is_first=len(videos.all) > count))
-        yield from (video.entry for video in videos.all)
+        yield from in_blocks(video.entry for video in videos.all)

@@ -1,0 +1,94 @@
+"""Sorts the results of an earlier output by shard. Only a worker can compare a member's checksum."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
+from operator import itemgetter, methodcaller
+from typing import Final
+
+from zoofleet._inputs.reading.budget import keep
+from zoofleet._media.discovery import SHARD_SUFFIXES
+from zoofleet._outputs.updates.entry_blocks import EntryBlock
+from zoofleet._storage.calls import progress
+
+_SUFFIX: Final = re.compile("|".join(map(re.escape, SHARD_SUFFIXES)), re.IGNORECASE)
+_SHARD_END: Final = re.compile(rf"(?:{_SUFFIX.pattern})(?=[/#]|$)", re.IGNORECASE)
+_BUFFERED_RESULTS: Final = 50_000
+
+_UNESCAPED: Final = bytes(range(32, 127)).translate(None, b'"\\')
+_LINE_ENDS: Final = ('", null, false]\n', '", null, true]\n')
+
+
+class ShardResults:
+    """The results of one output, which are charged to the readers' budget while this object lives.
+
+    Attributes:
+        packed: an element of `Shard.done` by the shard's name.
+    """
+
+    def __init__(self, blocks: Iterable[EntryBlock]) -> None:
+        self.packed: defaultdict[str, bytearray] = defaultdict(bytearray)
+        lines: defaultdict[str, list[str]] = defaultdict(list)
+        buffered = 0
+        for block in blocks:
+            items, _ = block.split_frames()
+            for shard, run in _runs(items):
+                lines[shard].append(_json_lines(EntryBlock._make(column[run] for column in items)))
+            if (buffered := buffered + items.size) >= _BUFFERED_RESULTS:
+                self._compress(lines)
+                buffered = 0
+        self._compress(lines)
+
+    def _compress(self, lines: dict[str, list[str]]) -> None:
+        for shard, texts in lines.items():
+            progress()
+            data = gzip.compress("".join(texts).encode(), 1)
+            keep(self, len(data))
+            self.packed[shard] += data
+        lines.clear()
+
+
+def _runs(block: EntryBlock) -> Iterator[tuple[str, slice]]:
+    """Yield consecutive results with the shard that they may be from."""
+    start = 0
+    while start < block.size:
+        shard, count = _first_run(block.sources, start)
+        if shard:
+            yield shard, slice(start, start + count)
+        else:
+            for place in range(start, start + count):
+                text = block.sources[place] if _SHARD_END.search(block.sources[place]) else block.names[place]
+                yield from ((text[: end.end()], slice(place, place + 1)) for end in _SHARD_END.finditer(text))
+        start += count
+
+
+def _first_run(sources: Sequence[str], start: int) -> tuple[str, int]:
+    """Return the shard of a source, and how many in a row have it. It is empty unless they have exactly one."""
+    end = _SHARD_END.search(first := sources[start])
+    if end is None or end.end() == len(first):
+        return "", 1
+    prefix = first[: end.end() + 1]
+    run = list(takewhile(methodcaller("startswith", prefix), map(sources.__getitem__, range(start, len(sources)))))
+    # A folder may be named like a shard, and so may a member.
+    is_ambiguous = _SUFFIX.search("/".join(map(itemgetter(slice(len(prefix), None)), run)))
+    return "" if is_ambiguous else prefix[:-1], len(run)
+
+
+def _json_lines(items: EntryBlock) -> str:
+    """Return `json.dumps` of each entry as a line."""
+    texts = items[:6]
+    pieces = ['["', *["", '", "'] * len(texts)] * items.size
+    width = 1 + 2 * len(texts)
+    for place, column in enumerate(texts):
+        pieces[1 + 2 * place :: width] = column
+    pieces[width - 1 :: width] = map(_LINE_ENDS.__getitem__, items.by_source)
+    lines = "".join(pieces)
+    # Each line has its own quotes and its line end. Any further such character needs an escape.
+    if lines.isascii() and len(lines.encode().translate(None, _UNESCAPED)) == width * items.size:
+        return lines
+    return "".join(f"{json.dumps(entry)}\n" for entry in items.entries())

@@ -1,0 +1,100 @@
+"""Runs of ordinary rows, which pass from a list's parser to its ranges as columns."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import groupby, repeat
+from operator import contains
+from typing import Any, Final
+
+from zoofleet._inputs.formats.rows import MAX_URI, Entries, Row, resolved, shortened, to_row
+from zoofleet._wire.limits import MAX_ITEM_ID_BYTES
+
+RUN_ROWS: Final = 512
+"""Rows that a parser examines at once. An unusual one sends them all through the general rules."""
+
+_PLAIN_PATH: Final = re.compile(r"[\w./-]*", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class Fields:
+    """The entries of consecutive lines, as a column for each field. A parser may yield it in place of the first."""
+
+    columns: Mapping[str, Sequence[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class RowRun:
+    """Valid rows that each have an id and one URI, and nothing else."""
+
+    lines: Sequence[int]
+    ids: Sequence[str]
+    uris: Sequence[str]
+
+    def __iter__(self) -> Iterator[Row]:
+        return map(Row, self.lines, self.ids, ([uri] for uri in self.uris))
+
+
+def to_runs(entries: Entries, folder: str) -> Iterator[Row | RowRun]:
+    """Apply `to_row` to entries, a column at a time if possible."""
+    for line, value in entries:
+        if not isinstance(value, Fields):
+            yield to_row(line, value, folder)
+        elif (ids := _valid_ids(value.columns)) is not None:
+            yield RowRun(range(line, line + len(ids)), ids, _resolved(value.columns["uri"], folder))
+        else:
+            for number, record in enumerate(zip(*value.columns.values(), strict=True), line):
+                yield to_row(number, dict(zip(value.columns, record, strict=True)), folder)
+
+
+def rows_of(runs: Iterable[Row | RowRun]) -> Iterator[Row]:
+    """Yield rows one by one."""
+    for each in runs:
+        yield from each if isinstance(each, RowRun) else (each,)
+
+
+def grouped(rows: Iterable[Row | RowRun]) -> Iterator[Row | RowRun]:
+    """Join the consecutive rows that a run can hold."""
+    for is_plain, group in groupby(rows, _is_plain):
+        if is_plain:
+            lines, ids, uris, *_ = zip(*group, strict=True)
+            yield RowRun(lines, ids, [uri for (uri,) in uris])
+        else:
+            yield from group
+
+
+def _is_plain(row: Row | RowRun) -> bool:
+    return isinstance(row, Row) and len(row.uris) == 1 and not (row.deadline or row.error or row.columns)
+
+
+def _valid_ids(columns: Mapping[str, Sequence[Any]]) -> Sequence[str] | None:
+    """Return the ids of some entries; None if any of them is unusual or invalid."""
+    if not {"uri"} <= columns.keys() <= {"uri", "item_id"} or not _are_texts(columns["uri"], MAX_URI):
+        return None
+    ids = columns.get("item_id", columns["uri"])
+    if set(map(type, ids)) == {int}:
+        ids = list(map(str, ids))
+    if not _are_texts(ids, MAX_ITEM_ID_BYTES):
+        if "item_id" in columns:
+            return None
+        ids = [shortened(uri, MAX_ITEM_ID_BYTES) for uri in ids]
+    return None if "\nline " in "\n".join(["", *ids]) else ids
+
+
+def _are_texts(values: Sequence[Any], max_bytes: int) -> bool:
+    try:
+        encoded = values if "".join(values).isascii() else map(str.encode, values)
+        return all(values) and max(map(len, encoded)) <= max_bytes
+    except (TypeError, UnicodeError):
+        return False
+
+
+def _resolved(texts: Sequence[str], folder: str) -> Sequence[str]:
+    if all(map(contains, texts, repeat("://"))):
+        return texts
+    paths = "/".join(["", *texts])
+    if _PLAIN_PATH.fullmatch(paths) and "./" not in paths and "//" not in paths:
+        return list(map(folder.__add__, texts))
+    return [resolved(folder, text) for text in texts]

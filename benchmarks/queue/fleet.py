@@ -30,7 +30,7 @@ import pyarrow as pa
 import redis
 from benchmarks.harness.cluster import free_port
 from benchmarks.harness.machine import Machine
-from benchmarks.queue.simulated_workers import MODEL
+from benchmarks.queue.simulated_workers import MODEL, PART_BYTES
 from pyarrow import parquet
 
 from zoofleet import Classify, Client, Job, Manifest, Output, OutputFormat
@@ -84,8 +84,12 @@ class Rig:
         self._stack.callback(process.kill)
         return process
 
-    def start_simulated(self, count: int, item_seconds: float, per_shard: int = _SHARD_IMAGES) -> None:
-        arguments = json.dumps([self.addresses, count, item_seconds * self.slowdown, per_shard, self.slowdown])
+    def start_simulated(
+        self, count: int, item_seconds: float, per_shard: int = _SHARD_IMAGES, part_bytes: int = 0
+    ) -> None:
+        arguments = json.dumps(
+            [self.addresses, count, item_seconds * self.slowdown, per_shard, part_bytes, self.slowdown]
+        )
         self.wait_for(count, self.start("workers", sys.executable, "-m", f"{__package__}.simulated_workers", arguments))
 
     def start_real(self) -> None:
@@ -196,7 +200,7 @@ def one_job(options: argparse.Namespace) -> None:
         rig, count = Rig(stack, options.schedulers, options.slowdown), options.shards * options.members
         shards, members = (1, count) if options.list else (options.shards, options.members)
         uri = rig.listed(count) if options.list else rig.shards("tar", count, members, 100)
-        rig.start_simulated(options.workers, 1 / options.rate, members)
+        rig.start_simulated(options.workers, 1 / options.rate, members, options.part_bytes)
         with rig.measured() as used:
             job = rig.run(uri, count, OutputFormat.JSONL)
         assert job.output is not None
@@ -213,7 +217,7 @@ def _check_parts(folder: Path, shards: int, members: int) -> int:
     manifest = json.loads((folder / "manifest.json").read_text())
     runs = defaultdict(list)
     for part in manifest["parts"]:
-        lines = [json.loads(line) for line in (folder / part["name"]).read_text().splitlines()]
+        lines = [json.loads(line) for line in (folder / part["name"]).read_text().rstrip().splitlines()]
         assert sum(count for _, _, count in lines) == part["result_count"], part
         for shard, first, count in lines:
             runs[shard].append((first, first + count))
@@ -268,6 +272,7 @@ def main() -> None:
     command.add_argument("--shards", type=int, default=10_000)
     command.add_argument("--members", type=int, default=10_000, help="images per shard")
     command.add_argument("--rate", type=float, default=1000, help="images per second of one worker")
+    command.add_argument("--part-bytes", type=int, default=PART_BYTES, help="per image; 0 sends no results")
     command.add_argument("--list", action="store_true", help="submit as many images as one CSV list of URIs")
     command.set_defaults(run=one_job)
     command = commands.add_parser("ways", help=ways.__doc__)

@@ -1,7 +1,7 @@
 """Many workers in one process. Each has its own port and connections, and sleeps instead of running a model.
 
 They run ranges of equal tar shards, or of a list, without reading the images. A list is treated as a single shard.
-A part has one JSON line for each run of a shard's members.
+A part has one JSON line for each run of a shard's members, and is padded to the size of their results.
 """
 
 from __future__ import annotations
@@ -26,6 +26,10 @@ from zoofleet.v1 import fleet_pb2, ranges_pb2, ranges_pb2_grpc
 from zoofleet.worker import registration
 
 MODEL = "resnet18@random"
+
+PART_BYTES = 76
+_COPY_BYTES = 82
+"""The size of an image's five ImageNet classes in a Parquet part, and in `RangeStep.results`."""
 
 _WINDOW = 256
 _PACKED_BYTES = 16
@@ -75,7 +79,8 @@ class Members:
 class SimulatedWorker(ranges_pb2_grpc.RangesServicer):
     """A worker with a GPU that takes `item_seconds` per image, and runs one image at a time."""
 
-    def __init__(self, number: int, item_seconds: float, per_shard: int) -> None:
+    def __init__(self, number: int, item_seconds: float, per_shard: int, part_bytes: int = PART_BYTES) -> None:
+        self._part_bytes = part_bytes
         self._per_shard = per_shard
         self._free_at = 0.0
         """When the GPU finishes the images that it has been given."""
@@ -123,7 +128,10 @@ class SimulatedWorker(ranges_pb2_grpc.RangesServicer):
             await asyncio.sleep(end - time.monotonic())
             part = "".join(f"{json.dumps(run)}\n" for run in members.take(count)).encode()
             step = ranges_pb2.RangeStep(cursor=members.cursor, item_count=count, seconds=count * self._item_seconds)
-            step.part, step.sha256 = part, hashlib.sha256(part).hexdigest()
+            step.part = part.ljust(count * self._part_bytes)
+            step.sha256 = hashlib.sha256(step.part).hexdigest()
+            if request.keeps_results and self._part_bytes:
+                step.results = part.ljust(count * _COPY_BYTES)  # equal ones would share a blob
             for response in _responses(step):
                 yield response
 
@@ -154,12 +162,14 @@ def _responses(step: ranges_pb2.RangeStep) -> list[ranges_pb2.RunRangeResponse]:
     return [ranges_pb2.RunRangeResponse(part=part) for part in split("", step.SerializeToString())]
 
 
-async def run(schedulers: Sequence[str], count: int, item_seconds: float, per_shard: int, slowdown: float) -> None:
+async def run(
+    schedulers: Sequence[str], count: int, item_seconds: float, per_shard: int, part_bytes: int, slowdown: float
+) -> None:
     """Run workers until cancelled. They are divided among the schedulers, as a load balancer would."""
     vars(registration)["_CALL_SECONDS"] *= slowdown
     async with asyncio.TaskGroup() as group:
         for number in range(count):
-            worker = SimulatedWorker(number, item_seconds, per_shard)
+            worker = SimulatedWorker(number, item_seconds, per_shard, part_bytes)
             group.create_task(worker.run(schedulers[number % len(schedulers)]))
             await asyncio.sleep(0.01)
 

@@ -20,6 +20,8 @@ def main():
     try:
         stored_data.check(folder, trees)
         print(f"stored data of {', '.join(trees)}: opens whole", flush=True)
+        mixed_fleet.check_jobs_before_ranges(folder / "jobs", trees["391ed0e"])
+        print("unfinished jobs of 391ed0e: finish", flush=True)
         mixed_fleet.check(folder / "fleet", trees[RELEASES[-1]])
     except BaseException:
         print(f"failed; logs are in {folder}")

@@ -101,9 +101,7 @@ class _Fleet:
 
 def check(folder, tree):
     """Raise AssertionError unless jobs finish, cameras keep running, and the release's data opens whole."""
-    (folder / "photos").mkdir(parents=True)
-    for number, picture in enumerate(pictures()[:_PHOTOS]):
-        Image.fromarray(picture).save(folder / f"photos/{number}.png")
+    _write_photos(folder)
     torch.manual_seed(0)
     torch.save(get_model("shufflenet_v2_x0_5", num_classes=3).state_dict(), folder / "parts.pth")
     with ExitStack() as stack:
@@ -140,6 +138,34 @@ def check(folder, tree):
         assert (again["results"], again["skipped"]) == ({}, _PHOTOS), f"the release's output was not read: {again}"
         _check_camera(fleet, records)
         assert files.items() <= fleet.files().items(), "a file of the release has changed"
+
+
+def check_jobs_before_ranges(folder, tree):
+    """The unfinished jobs of 0.4, which has no ranges and samples videos differently, must finish in this tree."""
+    _write_photos(folder)
+    with ExitStack() as stack:
+        fleet = _Fleet(stack, folder, build_kernels(tree))
+        for servers in (fleet.schedulers, fleet.workers):
+            servers["old"].start(fleet.programs["old"])
+        fleet.old.wait_ready(PATIENCE)
+        (folder / "outputs").mkdir(exist_ok=True)
+        jobs, videos = UnfinishedJobs(folder, fleet.old), UnfinishedVideos(folder, fleet.old)
+        jobs.begin(fleet.old)
+        videos.begin(fleet.old)
+        for servers in (fleet.workers, fleet.schedulers):
+            servers["old"].stop()
+        for servers in (fleet.schedulers, fleet.workers):
+            servers["new"].start(fleet.programs["new"])
+        jobs.resume(fleet.new)
+        jobs.check(fleet.new)
+        videos.check(fleet.new)
+        videos.check_resampled(fleet.new)
+
+
+def _write_photos(folder):
+    (folder / "photos").mkdir(parents=True)
+    for number, picture in enumerate(pictures()[:_PHOTOS]):
+        Image.fromarray(picture).save(folder / f"photos/{number}.png")
 
 
 def _check_same(found, first):

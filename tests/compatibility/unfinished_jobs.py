@@ -42,7 +42,7 @@ class UnfinishedJobs:
         """Start each job, and pause it when it has results and its manifest is only partly read."""
         for source, kind in itertools.product(self._sources, _FORMATS):
             name = ""
-            while not name or not client.get_job(name).expanding:  # it may have outrun the pause
+            while not name or not _is_partly_read(client.get_job(name)):  # it may have outrun the pause
                 name = self._submit(client, source, kind)
                 _wait_for_results(client, name)
                 with suppress(FailedPreconditionError):
@@ -110,13 +110,16 @@ class UnfinishedVideos:
             self._jobs[name] = output, count
 
     def check(self, client):
-        """The jobs must end with each frame once. A second run must not keep the frames that 0.4 has chosen."""
+        """The jobs must end with each frame once."""
         for name, (output, count) in self._jobs.items():
             client.resume_job(name)
             client.wait_output(name, timeout=PATIENCE)
             rows = read_output(output, columns=["video", "frame", "error"]).to_pylist()
             found = sorted((Path(row["video"]).name, row["frame"], row["error"]) for row in rows)
             assert found == sorted((path.name, at, None) for path in self._paths[:count] for at in self._frames)
+
+    def check_resampled(self, client):
+        """A second run must not keep the frames that 0.4 has chosen."""
         for videos in (Videos(self._paths[:1]), Manifest(self._paths[0].as_uri())):
             output, name = self._submit(client, videos, skip_done=[self._first])
             frames = [frame.frame_index for frame in client.read_video_results(name)]
@@ -124,6 +127,10 @@ class UnfinishedVideos:
             client.wait_output(name, timeout=PATIENCE)
         _, name = self._submit(client, Videos(self._paths[:1]), skip_done=[output])
         assert client.get_job(name).skipped == {"done": 1}
+
+
+def _is_partly_read(job):
+    return job.expanding or job.item_count < _SHARDS * _MEMBERS  # a range's items count once they have run
 
 
 def _wait_for_results(client, name, count=16):

@@ -6,6 +6,7 @@ import gc
 import importlib
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from functools import partialmethod
 from pathlib import Path
@@ -46,6 +47,14 @@ def pytest_collection_finish() -> None:
     """Keep modules and collected tests out of garbage collections, which every model unload triggers."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def fresh_consoles() -> None:
+    """Forget the command's consoles, which hold the streams of an earlier test."""
+    if console := sys.modules.get("zoofleet._cli.console"):
+        console.stdout.cache_clear()
+        console.stderr.cache_clear()
 
 
 @pytest.fixture(scope="session")

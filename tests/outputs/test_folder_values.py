@@ -16,7 +16,6 @@ from pyarrow import parquet
 from tests.support.client.outcomes import OUTCOMES, detections, message
 
 from zoofleet import read_output
-from zoofleet._cli import console
 from zoofleet._cli.results.output import ResultWriter
 from zoofleet._outputs import json_blocks, parquet_copy
 from zoofleet._outputs.base import Layout
@@ -40,11 +39,6 @@ COLUMNS = {
     "nested": [{"a": [1, None]}, {"b": math.nan}],
     "mixed": [1, "one", 2**70, True],
 }
-
-
-@pytest.fixture(autouse=True)
-def fresh_console():
-    console.stderr.cache_clear()  # it may hold the closed stream of an earlier test
 
 
 def floats(rng, *shape):

@@ -140,7 +140,7 @@ def test_an_option_takes_precedence_over_its_variable(given: list[Settings]) -> 
     scheduler, worker = given
     assert isinstance(scheduler, SchedulerConfig) and scheduler.chunk_items == 3
     assert isinstance(worker, WorkerConfig)
-    assert [worker.batch_size(kind) for kind in ("classify", "detect", "segment")] == [16, 3, 5]
+    assert [worker.batch_size(kind) for kind in ("classify", "detect", "segment")] == [64, 3, 5]
 
 
 @pytest.mark.parametrize("program", CONFIGS)

@@ -182,7 +182,10 @@ class Batcher:
         self._bytes = 0
         self._sizes = BatchSizes()
         self._turns = Turns(
-            self._sizes.most, few_sizes=transfer.wants_few_sizes, is_steady=transfer.wants_steady_shapes
+            self._sizes.most,
+            few_sizes=transfer.wants_few_sizes,
+            is_steady=transfer.wants_steady_shapes,
+            call_divisor=4 if transfer.is_time_shared else 2,  # a GPU loses more with small batches
         )
         self._feeders = ThreadPoolExecutor(transfer.depth, "feeder", use_threads, (max(threads // transfer.depth, 1),))
         self._closed = False

@@ -26,6 +26,10 @@ _IDLE_RIVALS: Final = 64
 _STEADY_BATCHES: Final = 8
 """Bulk batches of one shape that may run in a row while other shapes of the model wait."""
 
+_LARGE_BATCH: Final = 16
+_BATCHES_AFTER_CALL: Final = 32
+"""The smallest maximum batch size that is reduced beside calls, and for how many batches after the last one."""
+
 _Rival = TypeVar("_Rival", bound=Hashable)
 
 
@@ -198,9 +202,14 @@ class Turns:
         most: says how many items of a group may run at once; each item's own `max_batch` holds too.
         few_sizes: whether a batch that is not full has a power of two of items.
         is_steady: whether bulk items stay with one shape for several batches.
+        call_divisor: divides the maximum size of large bulk batches while calls arrive, which wait for those batches.
     """
 
-    def __init__(self, most: Callable[[Group], int], *, few_sizes: bool = False, is_steady: bool = False) -> None:
+    def __init__(
+        self, most: Callable[[Group], int], *, few_sizes: bool = False, is_steady: bool = False, call_divisor: int = 1
+    ) -> None:
+        self._call_divisor = call_divisor
+        self._reduced_batches = 0
         self._is_steady = is_steady
         self._most = most
         self._few_sizes = few_sizes
@@ -218,8 +227,15 @@ class Turns:
         """Whether all that waits is one batch of bulk items that is not full."""
         if len(self._queues) != 1:
             return False
-        (((bulk, group), queue),) = self._queues.items()
-        return bulk and len(queue) < min(queue[0].prepared.max_batch, self._most(group))
+        (((bulk, _), queue),) = self._queues.items()
+        return bulk and len(queue) < self._full(queue[0])
+
+    def _full(self, entry: Entry) -> int:
+        """Return the items of a full batch of an item's group."""
+        limit = entry.prepared.max_batch
+        if self._reduced_batches and limit >= _LARGE_BATCH and (True, entry.group) in self._queues:
+            limit //= self._call_divisor
+        return min(limit, self._most(entry.group))
 
     def add(self, entry: Entry) -> None:
         """Let an item wait."""
@@ -232,6 +248,8 @@ class Turns:
             self._traffic.join(bulk)
         queue.append(entry)
         self._count += 1
+        if not bulk:
+            self._reduced_batches = _BATCHES_AFTER_CALL
 
     def take(self, takers: int = 1, running: int = 0, coming: int = 0) -> Taken:
         """Take the items whose turn it is. There must be some that wait.
@@ -245,7 +263,8 @@ class Turns:
         """
         bulk = self._traffic.next()
         group = self._groups[bulk, self._models[bulk].next()].next(_STEADY_BATCHES if bulk and self._is_steady else 1)
-        full = min(self._queues[bulk, group][0].prepared.max_batch, self._most(group))
+        full = self._full(self._queues[bulk, group][0])
+        self._reduced_batches = max(self._reduced_batches - 1, 0)
         interactive, waiting = (len(self._queues.get((each, group), ())) for each in (False, True))
         most = min(full, interactive + waiting, max((self._count + coming + running // 2) // takers, 1))
         if self._few_sizes and most < full:
@@ -280,7 +299,8 @@ class Turns:
     def clear(self) -> list[Entry]:
         """Forget all that waits, and return it."""
         left = [entry for queue in self._queues.values() for entry in queue]
-        self.__init__(self._most, few_sizes=self._few_sizes, is_steady=self._is_steady)  # type: ignore[misc]
+        options = {"few_sizes": self._few_sizes, "is_steady": self._is_steady, "call_divisor": self._call_divisor}
+        self.__init__(self._most, **options)  # type: ignore[misc]
         return left
 
     def _fill(self, taken: Taken, bulk: bool, most: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -14,7 +14,11 @@ from zoofleet._outputs.parquet import passed_through, schema_of
 from zoofleet._values.columns import values_of
 from zoofleet._values.result_batch import ResultBatch
 from zoofleet._wire.sources import task_digest
+from zoofleet._wire.splice import bytes_field, string_field
 from zoofleet.v1 import vision_pb2
+
+_ITEM_ID: Final = vision_pb2.Result.ITEM_ID_FIELD_NUMBER
+_SOURCE: Final = vision_pb2.Result.SOURCE_FIELD_NUMBER
 
 
 class BatchRow(NamedTuple):
@@ -62,9 +66,8 @@ class TaskRows:
         results = self.batch.serialized()
         digest = vision_pb2.Result(task_digest=task_digest(self.batch.task)).SerializeToString()
         for item, row in zip(self.items, self.rows, strict=True):
-            yield (
-                vision_pb2.Result(item_id=item.item_id, source=item.source).SerializeToString() + digest + results[row]
-            )
+            source = bytes_field(_SOURCE, item.source.SerializeToString())
+            yield b"".join((string_field(_ITEM_ID, item.item_id), results[row], source, digest))
 
     def record_batch(self, layout: Layout) -> Any:
         """Return the rows as a `pyarrow.RecordBatch` of `schema_of(layout)`."""

@@ -43,7 +43,7 @@ class Bench:
         self.batcher.add(Entry(held.as_runner, EXACT, numbered(0), hold))
         assert reached.wait(60)
 
-    def add(self, number: int, *, bulk: bool = False, max_batch: int = 16) -> Entry:
+    def add(self, number: int, *, bulk: bool = False, max_batch: int = 64) -> Entry:
         def done(answer: Raw | ZoofleetError) -> None:
             self.answers.append((number, answer))
             if len(self.answers) == self._count:

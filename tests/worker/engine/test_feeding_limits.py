@@ -4,11 +4,14 @@ import os
 import threading
 
 import pytest
+from tests.support.worker.fake_runner import Clock, FakeRunner, numbered
 
 from zoofleet import _cores
 from zoofleet.worker import WorkerConfig
+from zoofleet.worker.engine.fair_queue import Entry, Turns
 from zoofleet.worker.engine.preprocess_pool import Decoders
 from zoofleet.worker.engine.starvation import Starvation
+from zoofleet.worker.runtime.runners.plan import EXACT
 
 
 @pytest.mark.parametrize(
@@ -60,3 +63,12 @@ def test_a_call_does_not_wait_for_a_bulk_run():
     assert decoders.submit(proceed.is_set).result(60) is False
     proceed.set()
     decoders.shutdown()
+
+
+def test_bulk_batches_are_smaller_for_a_while_after_a_call():
+    turns, runner = Turns(lambda _: 64, call_divisor=4), FakeRunner("resnet18@random", Clock(), float).as_runner
+    for number in range(700):
+        turns.add(Entry(runner, EXACT, numbered(number, max_batch=64), print, bulk=True))
+    assert len(turns.take().batch) == 64
+    turns.add(Entry(runner, EXACT, numbered(0, max_batch=64), print))
+    assert [len(turns.take().batch) for _ in range(33)] == [16] * 32 + [64]

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -78,7 +78,7 @@ class OutcomeBatch:
     def fields(self) -> list[bytes]:
         """Return each outcome as a serialized field of `Result`, with the values of its `to_proto`."""
         kind = vision_pb2.Classification if self.boxes is None else vision_pb2.Detections
-        bounds, labels = list(pairwise(self.offsets.tolist())), self.labels.tolist()
+        bounds, labels = list(pairwise(accumulate(self.counts.tolist(), initial=0))), self.labels.tolist()
         # The wire format lets repeated fields alternate, so each label is encoded once, with its category.
         used = list(set(labels))
         encoded = {

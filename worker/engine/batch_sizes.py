@@ -38,6 +38,19 @@ _GROUPS: Final = 1024
 """Most groups whose sizes are remembered. Pictures of all sizes make many."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Rates:
+    """Items per second in the trials of one size."""
+
+    least: float
+    usual: float
+    most: float
+
+    def may_beat(self, smaller: _Rates) -> bool:
+        """Return whether this size may be faster. On a CPU, a batch that overflows the caches is usually slower."""
+        return self.most > smaller.least * _GAIN and self.usual * _GAIN > smaller.usual
+
+
 @dataclass(slots=True)
 class _Size:
     """What is known of a group.
@@ -46,7 +59,7 @@ class _Size:
         most: items in a full batch now.
         count: full batches at this size.
         seconds: how long each of them but the first took, until the size is judged.
-        rates: the least and the most items a second at each size that was judged in this search.
+        rates: the speed of each size that was judged in this search.
         settled: whether the search has ended.
         ceiling: most items that the memory takes, None while it has taken all.
         left: batches until the ceiling expires.
@@ -57,7 +70,7 @@ class _Size:
     most: int = 1
     count: int = 0
     seconds: list[float] = field(default_factory=list)
-    rates: dict[int, tuple[float, float]] = field(default_factory=dict)
+    rates: dict[int, _Rates] = field(default_factory=dict)
     settled: bool = False
     ceiling: int | None = None
     left: int = 0
@@ -84,11 +97,11 @@ class _Size:
     def judge(self) -> int:
         """Note how fast the present size was, and return the smallest one that no larger one may beat."""
         seconds = [median(self.seconds)] if self.is_long else self.seconds
-        self.rates[self.most] = self.most / max(seconds), self.most / min(seconds)
+        self.rates[self.most] = _Rates(*(self.most / pick(seconds) for pick in (max, median, min)))
         return min(
             tried
-            for tried, (least, _) in self.rates.items()
-            if all(least * _GAIN >= most for larger, (_, most) in self.rates.items() if larger > tried)
+            for tried, own in self.rates.items()
+            if not any(rates.may_beat(own) for larger, rates in self.rates.items() if larger > tried)
         )
 
 

@@ -188,6 +188,14 @@ def test_batches_grow_while_that_pays_and_no_further() -> None:
     )  # the first step gains next to nothing
 
 
+def test_noise_does_not_keep_a_larger_batch_that_is_usually_slower():
+    device = Device()
+    for noise in [3.0, 0.7, 1.0, 1.0, 1.3] * 8:
+        most = device.sizes.most(device.group)
+        device.sizes.ran(device.group, most, 64, (0.007 if most <= 8 else 0.008) * most * noise)
+    assert device.sizes.most(device.group) == 8
+
+
 @pytest.mark.parametrize(("each", "size"), [(0.02, 8), (2.0, 1)])
 def test_where_noise_may_hide_a_gain_short_batches_grow_and_long_ones_do_not(each: float, size: int) -> None:
     device = Device()

@@ -134,18 +134,25 @@ class GeneralizedRCNNTransform(nn.Module):
         return restored
 
     def _batch(self, images: Sequence[Tensor], min_sizes: Sequence[int]) -> ImageList:
-        mean = constant(self.image_mean, images[0])[:, None, None]
-        std = constant(self.image_std, images[0])[:, None, None]
+        mean = constant(self.image_mean, images[0])[None, :, None, None]
+        std = constant(self.image_std, images[0])[None, :, None, None]
         sizes = [self._resized(*_size(image), m) for image, m in zip(images, min_sizes, strict=True)]
-        tensor = images[0].new_zeros((len(images), len(self.image_mean), *self._padded(sizes)))
+
+        def resized(image: Tensor, size: tuple[int, int]) -> Tensor:  # (1, C, h, w)
+            if (original := _size(image)) == size:
+                return (image - mean) / std
+            if math.prod(original) > max(_LARGE_PIXELS, math.prod(size)):
+                return (F.interpolate(image[None], size, mode="bilinear", align_corners=False) - mean) / std
+            return F.interpolate((image - mean) / std, size, mode="bilinear", align_corners=False)
+
+        padded = self._padded(sizes)
+        if all(size == padded for size in sizes):
+            return ImageList(torch.cat(list(map(resized, images, sizes))).contiguous(), sizes)
+        tensor = images[0].new_zeros((len(images), len(self.image_mean), *padded))
         for i, (image, (h, w)) in enumerate(zip(images, sizes, strict=True)):
-            if _size(image) == (h, w):
-                resized = ((image - mean) / std)[None]
-            elif math.prod(_size(image)) > max(_LARGE_PIXELS, h * w):
-                resized = (F.interpolate(image[None], (h, w), mode="bilinear", align_corners=False) - mean) / std
-            else:
-                resized = F.interpolate(((image - mean) / std)[None], (h, w), mode="bilinear", align_corners=False)
-            tensor[i, :, :h, :w] = resized[0]  # by index: autograd refuses to write into what iterating gives
+            tensor[i, :, :h, :w] = resized(
+                image, (h, w)
+            )  # by index: autograd refuses to write into what iterating gives
         return ImageList(tensor, sizes)
 
     def sizes(self, height: int, width: int) -> tuple[tuple[int, int], tuple[int, int]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import re
 from collections import defaultdict
@@ -10,6 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 from operator import itemgetter, methodcaller
 from typing import Final
+
+from zlib_ng import gzip_ng
 
 from zoofleet._inputs.reading.budget import keep
 from zoofleet._media.discovery import SHARD_SUFFIXES
@@ -47,7 +48,7 @@ class ShardResults:
     def _compress(self, lines: dict[str, list[str]]) -> None:
         for shard, texts in lines.items():
             progress()
-            data = gzip.compress("".join(texts).encode(), 1)
+            data = gzip_ng.compress("".join(texts).encode(), 2)
             keep(self, len(data))
             self.packed[shard] += data
         lines.clear()

@@ -9,6 +9,8 @@ from functools import lru_cache, partial
 from itertools import repeat
 from typing import Final
 
+import orjson
+
 from zoofleet._inputs.formats.choices import ChoiceError, Choices, common_type, listed, type_of
 from zoofleet._inputs.formats.columns import positions
 from zoofleet._inputs.formats.rows import Entries, FormatError, short
@@ -101,7 +103,7 @@ def _parse_run(texts: Sequence[str]) -> Fields | None:
     if text.count("{") != len(texts) or not all(map(str.startswith, texts, repeat("{"))):
         return None
     try:
-        records = json.loads(f"[{text}]")
+        records = orjson.loads(f"[{text}]")
         columns = list(zip(*map(dict.values, records), strict=True))
         (keys,) = set(map(tuple, records))
     except (ValueError, TypeError, RecursionError):

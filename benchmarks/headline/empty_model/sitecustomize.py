@@ -2,7 +2,7 @@
 
 import sys
 
-if sys.orig_argv[1:4] == ["-m", "zoofleet", "worker"]:
+if {"zoofleet", "worker"} <= set(sys.orig_argv[:6]):
     from torch import nn
 
     from zoofleet.models import ResNet

@@ -10,7 +10,7 @@ from itertools import takewhile
 from operator import itemgetter, methodcaller
 from typing import Final
 
-from zlib_ng import gzip_ng
+from zlib_ng import zlib_ng
 
 from zoofleet._inputs.reading.budget import keep
 from zoofleet._media.discovery import SHARD_SUFFIXES
@@ -48,7 +48,7 @@ class ShardResults:
     def _compress(self, lines: dict[str, list[str]]) -> None:
         for shard, texts in lines.items():
             progress()
-            data = gzip_ng.compress("".join(texts).encode(), 2)
+            data = zlib_ng.compress("".join(texts).encode(), 2, wbits=31)  # with a gzip header
             keep(self, len(data))
             self.packed[shard] += data
         lines.clear()

@@ -668,6 +668,38 @@ async def test_a_revoked_certificate_opens_nothing_any_more(authority: Authority
         assert await ask(address, tls_ca=authority.path, **lost) is UNAUTHENTICATED
 
 
+async def test_revoking_ends_open_streams_and_no_others(authority, tmp_path, monkeypatch):
+    monkeypatch.setattr("zoofleet._serving.auth.rechecks._INTERVAL", 0.02)
+    names = ("kept", "deleted", "revoked")
+    shown, tokens = {name: authority.issue(name, name) for name in names}, tmp_path / "tokens"
+    tokens.write_text("".join(f"certificate:{name} acme read\n" for name in names))
+    files = {"tls_client_ca": authority.path, "tls_client_crl": authority.revoke(), "tokens_file": str(tokens)}
+    config = LimitSettings(**authority.issue("server"), **files)
+
+    async def echo(requests, _):
+        async for each in requests:
+            yield each
+
+    server = grpc.aio.server(interceptors=tuple(interceptors(config, "any")), options=server_options(config))
+    _, service, method = METHOD.split("/")
+    handlers = {method: grpc.stream_stream_rpc_method_handler(echo)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
+    address = listen(server, "127.0.0.1:0", config)
+    await server.start()
+    channels = [Credentials(tls_ca=authority.path, **each).channel(address) for each in shown.values()]
+    kept, *others = calls = [channel.stream_stream(METHOD)(timeout=60) for channel in channels]
+    for call in calls:
+        await call.write(b"before")
+        assert await call.read() == b"before"
+    tokens.write_text("certificate:kept acme read,submit\ncertificate:revoked acme read")
+    authority.revoke(shown["revoked"]["tls_certificate"])
+    assert [await call.code() for call in others] == [UNAUTHENTICATED] * 2
+    await kept.write(b"after")
+    assert await kept.read() == b"after"
+    await asyncio.gather(*(channel.close() for channel in channels))
+    await server.stop(None)
+
+
 async def test_jwts_say_who_calls(authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     gc.collect()  # a finalizer that runs while a deeply nested token is parsed would exceed the recursion limit
     key, other = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())

@@ -6,7 +6,7 @@ import functools
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ import grpc.aio
 
 from zoofleet._serving.auth.identities import Caller, Identities
 from zoofleet._serving.auth.limits import LimitSettings
+from zoofleet._serving.auth.rechecks import rechecking
 from zoofleet._serving.auth.roles import OPEN, Role, role_for
 from zoofleet._serving.handlers import Refusals, guarded
 from zoofleet._wire.credentials import AUTHORIZATION
@@ -110,13 +111,12 @@ class Access(grpc.aio.ServerInterceptor):
             has = ", ".join(sorted(each.value for each in caller.roles))
             raise PermissionDeniedError(f"{method} needs the role {role.value}; the caller has {has}")
         _caller.set(caller)
-        tenant = caller.tenant
-        if not tenant:
-            yield
-            return
-        self._check_rate(tenant)
-        with self._counted(tenant, peer):
-            yield
+        if caller.tenant:
+            self._check_rate(caller.tenant)
+        with self._counted(caller.tenant, peer) if caller.tenant else nullcontext():
+            # An HTTP request is no stream, so it ends soon anyway.
+            async with nullcontext() if is_http else rechecking(functools.partial(self._identities.recheck, caller)):
+                yield
 
     @contextmanager
     def _counted(self, tenant: str, connection: str) -> Iterator[None]:

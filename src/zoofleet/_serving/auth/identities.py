@@ -20,7 +20,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import jwt
@@ -64,10 +64,12 @@ class Caller:
     Attributes:
         tenant: the tenant that the caller belongs to; empty for those that belong to the cluster.
         roles: what the caller may do.
+        line: identifies the caller's line in the tokens file; empty if it has none.
     """
 
     tenant: str
     roles: frozenset[Role]
+    line: bytes = field(default=b"", compare=False, repr=False)
 
     def may(self, role: Role) -> bool:
         """Return whether the caller may do what needs a role."""
@@ -118,6 +120,12 @@ class Identities:
                 return found
         raise UnauthenticatedError("the call has no token, and its certificate is not recognized")
 
+    def recheck(self, caller: Caller) -> None:
+        """Raise UnauthenticatedError if the caller's line is gone, names another tenant, or has lost a role."""
+        now = self._lines.value.get(caller.line) if caller.line else caller
+        if now is None or now.tenant != caller.tenant or not all(map(now.may, caller.roles)):
+            raise UnauthenticatedError("the call's credentials have been revoked")
+
     def _find(self, credential: str) -> Caller | None:
         return self._lines.value.get(self._digest(credential))
 
@@ -134,7 +142,7 @@ class Identities:
                     raise InvalidArgumentError(
                         f"{shown} repeats the credential of an earlier line; accepted: each credential once"
                     )
-                callers[digest] = _caller(words, shown)
+                callers[digest] = replace(_caller(words, shown), line=digest)
         return callers
 
 

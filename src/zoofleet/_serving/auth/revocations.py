@@ -13,6 +13,7 @@ from typing import Any, Final
 import grpc.aio
 from cryptography import x509
 
+from zoofleet._serving.auth.rechecks import rechecking
 from zoofleet._serving.handlers import guarded
 from zoofleet._wire.watched import Watched
 from zoofleet.errors import InvalidArgumentError, UnauthenticatedError
@@ -64,9 +65,15 @@ class UnrevokedOnly(grpc.aio.ServerInterceptor):
 
     @asynccontextmanager
     async def _check(self, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[None]:
-        for certificate in context.auth_context().get("x509_pem_cert", ()):
-            self._revocations.check(certificate)
-        yield
+        certificates = list(context.auth_context().get("x509_pem_cert", ()))
+
+        def check() -> None:
+            for certificate in certificates:
+                self._revocations.check(certificate)
+
+        check()
+        async with rechecking(check):
+            yield
 
 
 @functools.lru_cache(1000)

@@ -52,5 +52,9 @@ jobs:
         with:
           python-version: "3.11"
       - run: docker run --rm --interactive hadolint/hadolint:v2.14.0 <deploy/Dockerfile
+      - name: Make room for torch's CUDA wheels
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache/CodeQL
       - run: scripts/install
       - run: scripts/try-images
+        env:
+          TORCH_INDEX: ${{ vars.TORCH_INDEX }}

@@ -26,8 +26,24 @@ jobs:
           path: |
             dist
             notes.md
+  check-images: # a version on PyPI cannot be replaced, so all images must build first
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy: &targets
+      matrix:
+        target: [scheduler, worker, worker-cuda]
+    steps:
+      - uses: actions/checkout@v4
+      - &make-room
+        name: Make room for torch's CUDA wheels
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache/CodeQL
+      - run: docker build --file deploy/Dockerfile --target "$TARGET" --build-arg EXTRAS --build-arg TORCH_INDEX .
+        env: &build-arguments
+          TARGET: ${{ matrix.target }}
+          EXTRAS: ${{ vars.IMAGE_EXTRAS }}
+          TORCH_INDEX: ${{ vars.TORCH_INDEX }}
   publish:
-    needs: build
+    needs: [build, check-images]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     environment: pypi # its reviewers have the last word
@@ -48,24 +64,20 @@ jobs:
     if: vars.REGISTRY != ''
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    strategy:
-      matrix:
-        target: [scheduler, worker, worker-cuda]
+    strategy: *targets
     env: &registry
       REGISTRY: ${{ vars.REGISTRY }}
       USERNAME: ${{ secrets.REGISTRY_USERNAME }}
       PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
     steps:
       - uses: actions/checkout@v4
+      - *make-room
       - run: printenv PASSWORD | docker login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin
       - run: |
           image="$REGISTRY/zoofleet-$TARGET:${GITHUB_REF_NAME#v}"
           docker build --file deploy/Dockerfile --target "$TARGET" --tag "$image" --build-arg EXTRAS --build-arg TORCH_INDEX .
           docker push "$image"
-        env:
-          TARGET: ${{ matrix.target }}
-          EXTRAS: ${{ vars.IMAGE_EXTRAS }}
-          TORCH_INDEX: ${{ vars.TORCH_INDEX }}
+        env: *build-arguments
   chart:
     needs: images
     runs-on: ubuntu-24.04

@@ -6,13 +6,19 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets
 
+# What jobs may read and write, for schedulers and all pools. Their own settings and Secrets add to these.
+storage:
+  read: [] # prefixes of manifests, images and videos, such as s3://acme-photos/
+  write: [] # prefixes of outputs, such as s3://acme-results/
+  envFromSecrets: [] # names of Secrets with credentials; for workload identity, see serviceAccountAnnotations
+
 scheduler:
   replicas: 2
   # Environment variables: any of docs/settings.md that the chart does not manage, or those of libraries, such as OTEL_*.
   settings:
     ZOOFLEET_SHUTDOWN_GRACE: 10
     # ZOOFLEET_ONNX_MODELS: "yes" # ONNX models are off while tls is enabled; see docs/security.md#onnx-models
-  envFromSecrets: [] # names of Secrets with more variables, such as bucket credentials
+  envFromSecrets: [] # names of Secrets with more variables
   resources:
     requests: {cpu: 500m, memory: 512Mi}
     limits: {cpu: "2", memory: 2Gi}

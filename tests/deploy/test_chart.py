@@ -235,3 +235,21 @@ def test_the_http_api_is_reachable_wherever_grpc_clients_are() -> None:
         assert {"name": "https", "port": 50081, "targetPort": "http"} in found["Service", name]["spec"]["ports"]
     rules = found["NetworkPolicy", "zoofleet-scheduler"]["spec"]["ingress"]
     assert {"from" in rule for rule in rules if {"protocol": "TCP", "port": 50081} in rule["ports"]} == {True, False}
+
+
+def test_storage_values_reach_all_servers_and_add_to_their_own():
+    documents = helm("""
+        storage: {read: [s3://in/], write: [s3://out/], envFromSecrets: [keys]}
+        scheduler: {settings: {ZOOFLEET_OUTPUT_PREFIXES: "s3://a/ s3://b/"}, envFromSecrets: [own]}
+        pools: {cameras: {settings: {ZOOFLEET_URI_PREFIXES: ["rtsp://"]}}}
+    """)
+    names = ("zoofleet-scheduler", "zoofleet-worker", "zoofleet-worker-cameras")
+    scheduler, worker, cameras = (find(documents, "ConfigMap", name)["data"] for name in names)
+    assert scheduler["ZOOFLEET_SCHEDULER_URI_PREFIXES"] == worker["ZOOFLEET_URI_PREFIXES"] == "s3://in/"
+    assert scheduler["ZOOFLEET_OUTPUT_PREFIXES"] == "s3://out/ s3://a/ s3://b/"
+    assert cameras["ZOOFLEET_URI_PREFIXES"] == "s3://in/ rtsp://"
+    sources = [dict(pod_templates(documents))[name]["spec"]["containers"][0]["envFrom"] for name in names]
+    secrets = [[each["secretRef"]["name"] for each in pod if "secretRef" in each] for pod in sources]
+    assert secrets == [["keys", "own"], ["keys"], ["keys"]]
+    # `helm upgrade --reuse-values` has no such key.
+    assert "ZOOFLEET_URI_PREFIXES" not in find(helm("storage: null"), "ConfigMap", "zoofleet-worker")["data"]

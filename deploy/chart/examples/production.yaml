@@ -1,12 +1,12 @@
 # Needs cert-manager, KEDA, the Prometheus operator, a bucket, and the Secret zoofleet-redis for your own Redis.
+storage:
+  read: [s3://acme-photos/]
+  write: [s3://acme-results/]
+serviceAccountAnnotations: # or keys in storage.envFromSecrets
+  scheduler: {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/zoofleet-scheduler"}
+  worker: {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/zoofleet-worker"}
 scheduler:
   replicas: 3
-  settings:
-    ZOOFLEET_SCHEDULER_URI_PREFIXES: [s3://acme-photos/]
-    ZOOFLEET_OUTPUT_PREFIXES: [s3://acme-results/]
-worker:
-  settings:
-    ZOOFLEET_URI_PREFIXES: [s3://acme-photos/]
 tls:
   issuer: cert-manager
 clients:

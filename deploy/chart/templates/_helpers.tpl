@@ -96,6 +96,13 @@ ZOOFLEET_INSECURE: "1"
 {{- end }}
 {{- end }}
 
+{{/* Adds prefixes to a setting, in place. Argument: (list SETTINGS NAME PREFIXES). */}}
+{{- define "zoofleet.addPrefixes" -}}
+{{- with last . }}
+{{- $_ := set (first $) (index $ 1) (append . (get (first $) (index $ 1) | join " ") | compact) }}
+{{- end }}
+{{- end }}
+
 {{/* The variables of a client in the cluster, whose certificate is in /tls. Argument: $. */}}
 {{- define "zoofleet.clientEnv" -}}
 - {name: ZOOFLEET_ADDRESS, value: "zoofleet:50051"}

@@ -29,7 +29,10 @@
 {{- if (.Values.http).enabled }}
 {{- $_ := set $settings "ZOOFLEET_HTTP_ADDRESS" "0.0.0.0:50081" }}
 {{- end }}
-{{- $data := include "zoofleet.data" (mergeOverwrite $settings $scheduler.settings) }}
+{{- $settings = mergeOverwrite $settings $scheduler.settings }}
+{{- include "zoofleet.addPrefixes" (list $settings "ZOOFLEET_SCHEDULER_URI_PREFIXES" (.Values.storage).read) }}
+{{- include "zoofleet.addPrefixes" (list $settings "ZOOFLEET_OUTPUT_PREFIXES" (.Values.storage).write) }}
+{{- $data := include "zoofleet.data" $settings }}
 
 {{- if and $blobs (eq .Values.blobStore.volume.accessMode "ReadWriteOnce") }}
 {{- $together := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml $selector)) }}
@@ -90,7 +93,7 @@ spec:
           args: [scheduler]
           {{- include "zoofleet.container" . | nindent 10 }}
           envFrom:
-            {{- range $scheduler.envFromSecrets }}
+            {{- range concat ((.Values.storage).envFromSecrets | default list) ($scheduler.envFromSecrets | default list) }}
             - secretRef: {name: {{ quote . }}}
             {{- end }}
             - configMapRef: {name: zoofleet-scheduler}

@@ -34,7 +34,9 @@ spec:
 {{- $_ := set .resources.limits .gpu "1" }}
 {{- $_ := set $pool "tolerations" (append .tolerations (dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule")) }}
 {{- end }}
-{{- $data := include "zoofleet.data" (mergeOverwrite $settings .settings) }}
+{{- $settings = mergeOverwrite $settings .settings }}
+{{- include "zoofleet.addPrefixes" (list $settings "ZOOFLEET_URI_PREFIXES" ($.Values.storage).read) }}
+{{- $data := include "zoofleet.data" $settings }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -83,7 +85,7 @@ spec:
           args: [worker]
           {{- include "zoofleet.container" $ | nindent 10 }}
           envFrom:
-            {{- range .envFromSecrets }}
+            {{- range concat (($.Values.storage).envFromSecrets | default list) (.envFromSecrets | default list) }}
             - secretRef: {name: {{ quote . }}}
             {{- end }}
             - configMapRef: {name: {{ .deployment }}}

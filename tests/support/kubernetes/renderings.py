@@ -121,5 +121,6 @@ def variables(documents: list[Document], container: Document) -> dict[str, str |
     """The environment of a container, with the `valueFrom` of what is known only in the cluster."""
     found = {}
     for source in container.get("envFrom", []):
-        found |= find(documents, "ConfigMap", source["configMapRef"]["name"])["data"]
+        if "configMapRef" in source:
+            found |= find(documents, "ConfigMap", source["configMapRef"]["name"])["data"]
     return found | {each["name"]: each.get("valueFrom") or each["value"] for each in container.get("env", [])}

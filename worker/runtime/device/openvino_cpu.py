@@ -14,6 +14,9 @@ import numpy as np
 
 __all__ = ["GROUP", "CompiledGraph", "import_openvino", "installed_version"]
 
+_CACHED_KERNELS: Final = 500
+"""Each new image size compiles kernels, and the default capacity lets them grow by hundreds of megabytes."""
+
 _STREAMS: Final = 2
 """Runs that compute at once if each has one thread. They share the weights."""
 
@@ -83,6 +86,7 @@ class CompiledGraph:
         core, streams = import_openvino().Core(), _STREAMS if threads == 1 else 1
         settings = {"INFERENCE_PRECISION_HINT": "bf16", "NUM_STREAMS": streams, "ENABLE_CPU_PINNING": False}
         settings |= {"INFERENCE_NUM_THREADS": streams * threads, "ENABLE_HYPER_THREADING": True}
+        settings["CPU_RUNTIME_CACHE_CAPACITY"] = _CACHED_KERNELS
         model = core.read_model(graph)
         _check_continuous(model)
         first, *others = model.inputs

@@ -437,7 +437,8 @@ class ModelProcess:
             raise
         if "error" in answer:
             child.kill()
-            engine = "OpenVINO" if self._settings["is_fast"] else f"ONNX Runtime {answer.get('version')}"
+            is_openvino = self._settings["is_fast"] and self._settings["gpu"] is None
+            engine = "OpenVINO" if is_openvino else f"ONNX Runtime {answer.get('version')}"
             problem = f"{engine} cannot load {self._name}: {answer['error']!r}"
             raise self._gpu_shortage(answer, "loading") or InvalidWeightsError(problem)
         if answer["fallback"] and answer["fallback"] != self.fallback:

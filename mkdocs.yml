@@ -98,6 +98,7 @@ nav:
       - Deployment and upgrades: operations.md
       - Kubernetes: kubernetes.md
       - Redis: redis.md
+      - Cloud storage: clouds.md
       - Security: security.md
       - Monitoring: monitoring.md
   - Performance:

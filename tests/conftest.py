@@ -35,7 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # What a shell runs in the background ignores Ctrl-C, and so would all processes that tests start and interrupt.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    os.environ["ORT_DISABLE_TELEMETRY"] = os.environ["GCSFS_NO_TELEMETRY"] = "1"
     os.environ["ZOOFLEET_EXACT_ENGINE"] = "eager"  # or results would depend on the plan cache and the load
     WorkerConfig.__init__ = partialmethod(WorkerConfig.__init__, exact_engine="eager")  # the same in this process
     if hasattr(config, "workerinput"):

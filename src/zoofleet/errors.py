@@ -19,7 +19,9 @@
     ├── ResourceExhaustedError          try again after `retry_after`
     ├── UnavailableError                try again
     │   ├── SourceUnavailableError      a camera is unreachable, or has stopped sending
+    │   ├── CredentialsError            a bucket's credentials are missing or have expired
     │   ├── ThrottledError              a web server limits the request rate; try again after `retry_after`
+    │   │   └── DeferredError           a job's file is left to another worker or to a later attempt
     │   └── WeightsUnavailableError
     ├── DeadlineExceededError
     ├── CancelledError
@@ -44,8 +46,10 @@ __all__ = [
     "AbortedError",
     "AlreadyExistsError",
     "CancelledError",
+    "CredentialsError",
     "DataLossError",
     "DeadlineExceededError",
+    "DeferredError",
     "DeviceHungError",
     "FailedPreconditionError",
     "InternalError",
@@ -207,6 +211,10 @@ class SourceUnavailableError(UnavailableError):
     """A camera is unreachable, or has stopped sending."""
 
 
+class CredentialsError(UnavailableError):
+    """The credentials for a bucket are missing, expired or rejected. A job waits for new ones."""
+
+
 class ThrottledError(UnavailableError):
     """A web server that hosts an item limits the request rate. In a job, the item waits without using up a retry.
 
@@ -218,6 +226,10 @@ class ThrottledError(UnavailableError):
     def __init__(self, message: str, retry_after: float = 1.0) -> None:
         super().__init__(message)
         self.retry_after = retry_after
+
+
+class DeferredError(ThrottledError):
+    """A worker cannot read a job's file, and leaves it to another worker or to a later attempt."""
 
 
 class WeightsUnavailableError(UnavailableError):

@@ -19,6 +19,7 @@ from zoofleet._inputs.cursors import UNCOUNTED
 from zoofleet._storage import object_files
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import (
+    CredentialsError,
     InvalidArgumentError,
     ItemTooLargeError,
     NotFoundError,
@@ -215,15 +216,15 @@ def test_azure_with_a_hierarchical_namespace_lists_in_the_same_order(monkeypatch
     [
         (OSError("Forbidden: b/a\nno access"), PermissionDeniedError),
         (ValueError("Bad Request: b/a\ninvalid name"), InvalidArgumentError),
-        (type("HttpError", (Exception,), {"code": 401})(), PermissionDeniedError),
+        (type("HttpError", (Exception,), {"code": 401})(), CredentialsError),
         (type("HttpResponseError", (Exception,), {"status_code": 403})(), PermissionDeniedError),
         (type("HttpResponseError", (Exception,), {"status_code": 503})(), UnavailableError),
     ],
 )
-def test_refusals_of_gcs_and_azure_are_final(raised: Exception, expected: type, monkeypatch) -> None:
-    def cat_file(*_, **__) -> None:
+def test_refusals_of_gcs_and_azure_are_typed(raised: Exception, expected: type, monkeypatch) -> None:
+    def call(*_, **__) -> None:
         raise raised
 
-    use(SimpleNamespace(cat_file=cat_file), monkeypatch)
+    use(SimpleNamespace(call=call, base=""), monkeypatch)
     with pytest.raises(expected):
         STORAGE.read("gs://b/a", 4)

@@ -20,4 +20,4 @@ def test_azure_uses_credentials_unless_the_user_says_otherwise(monkeypatch: pyte
 def test_gcs_uses_the_proxy_and_keeps_the_configured_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("https_proxy", "http://proxy.test:3128")
     monkeypatch.setitem(fsspec.config.conf, "gcs", {"session_kwargs": {"read_bufsize": 1}})
-    assert bucket_options("gs") == {"session_kwargs": {"trust_env": True, "read_bufsize": 1}}
+    assert bucket_options("gs")["session_kwargs"].items() >= {"trust_env": True, "read_bufsize": 1}.items()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from benchmarks.harness.slow_server import Site, serving
 from tests.support.s3 import SECRET, point_at, s3
@@ -105,9 +107,11 @@ def test_a_store_that_is_away_is_unavailable(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_missing_packages_and_credentials_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(__import__("sys").modules, "gcsfs", None)
     object_files._shared.cache_clear()
-    with pytest.raises(FailedPreconditionError, match=r"\.\[gcs\]"):
+    with (
+        mock.patch("fsspec.filesystem", side_effect=ImportError),
+        pytest.raises(FailedPreconditionError, match=r"\.\[gcs\]"),
+    ):
         Storage(["gs://bucket"]).read("gs://bucket/x", 9)
     with serving(Site()) as closed:
         point_at(closed.url, monkeypatch)

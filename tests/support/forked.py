@@ -43,7 +43,7 @@ class _Python(str):
 PYTHON: Final = _Python(sys.executable)
 
 _ROOT: Final = Path(__file__).parents[2]
-_READ_WHILE_LOADING: Final = ("PYTHON", "LD_", "GLIBC_", "OMP_", "OPENBLAS_", "MKL_", "ZOOFLEET_OPS_LIBRARY")
+_READ_WHILE_LOADING: Final = ("PYTHON", "LD_", "GLIBC_", "OMP_", "OPENBLAS_", "MKL_", "FSSPEC_", "ZOOFLEET_OPS_LIBRARY")
 """How variables begin that say nothing any more to a process that has loaded everything."""
 
 _PR_SET_CHILD_SUBREAPER: Final = 36  # from linux/prctl.h

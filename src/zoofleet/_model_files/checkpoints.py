@@ -10,6 +10,7 @@ import json
 import os
 import posixpath
 import re
+import shutil
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator
@@ -23,11 +24,13 @@ from urllib.parse import quote, unquote, urlsplit
 from zoofleet._catalog import download
 from zoofleet._model_files.timm_config import Checkpoint, described
 from zoofleet._portable import path_of
-from zoofleet._storage.schemes import bucket_options
+from zoofleet._storage.schemes import BUCKETS
 from zoofleet.errors import (
     FailedPreconditionError,
     InvalidArgumentError,
     NotFoundError,
+    PermissionDeniedError,
+    UnavailableError,
     WeightsUnavailableError,
     ZoofleetError,
 )
@@ -41,7 +44,7 @@ _USUAL_FILES: Final = ("model.safetensors", "pytorch_model.bin")
 _INDEX: Final = ".index.json"
 _SHARD: Final = re.compile(r"-(\d{5})-of-(\d{5})(\.\w+)$")
 _SUFFIXES: Final = (".safetensors", ".pth", ".pt", ".ckpt", ".bin")
-_BUCKET_EXTRAS: Final = {"s3": "s3", "gs": "gcs", "az": "azure"}
+_BUCKET_EXTRAS: Final = {scheme: extra for scheme, extra in BUCKETS.items() if scheme != "memory"}
 
 _Fetch: TypeAlias = Callable[[str], Path | None]
 
@@ -187,14 +190,15 @@ def _folder_of(path: Path) -> Source:
 
 def _from_bucket(uri: str, scheme: str, path: Path) -> Path:
     try:
-        import fsspec
+        from zoofleet._storage.storage import Storage
 
-        fsspec.filesystem(scheme, **bucket_options(scheme)).get_file(uri, str(path))
+        with Storage([f"{scheme}://"]).open(uri) as source, path.open("wb") as target:
+            shutil.copyfileobj(source, target)
     except ImportError:
         raise FailedPreconditionError(f"{scheme}:// needs pip install '.[{_BUCKET_EXTRAS[scheme]}]'") from None
-    except FileNotFoundError:
+    except NotFoundError:
         raise NotFoundError(f"there is no checkpoint file at {uri[:200]}") from None
-    except Exception as error:  # noqa: BLE001 - these libraries share no error class
+    except (UnavailableError, PermissionDeniedError, OSError) as error:
         raise WeightsUnavailableError(f"cannot download {uri[:200]}: {error!s:.300}") from None
     return path
 

@@ -18,7 +18,7 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from zoofleet._storage.calls import progress
 from zoofleet._storage.uris import LINK_MARK, denied, not_a_file, shown, split, split_pattern, too_large, walk
-from zoofleet._wire.sources import quoted
+from zoofleet._wire.sources import file_version, quoted
 from zoofleet.errors import InvalidArgumentError
 
 __all__ = ["LocalFiles"]
@@ -52,9 +52,10 @@ class LocalFiles:
         """Return the path of a file or folder once links are followed."""
         return str(self._place(uri, self._path(uri)))
 
-    def read(self, uri: str, max_bytes: int) -> bytes:
-        """Return the bytes of a regular file."""
-        descriptor, size = self._open(uri)
+    def read(self, uri: str, max_bytes: int) -> tuple[bytes, str]:
+        """Return the bytes and the version of a regular file."""
+        descriptor, status = self._open(uri)
+        size = status.st_size
         try:
             if size > max_bytes:
                 raise too_large(uri, max_bytes)
@@ -62,18 +63,20 @@ class LocalFiles:
             if len(data) != size:  # the file has changed, or the read was partial
                 with os.fdopen(descriptor, "rb", closefd=False) as file:
                     data += file.read(max_bytes + 1 - len(data))
+                status = os.fstat(descriptor)
         finally:
             os.close(descriptor)
         if len(data) > max_bytes:
             raise too_large(uri, max_bytes)
-        return data
+        return data, file_version(status)
 
-    def open(self, uri: str) -> BinaryIO:
-        """Open a regular file, without a buffer."""
-        return os.fdopen(self._open(uri)[0], "rb", buffering=0)
+    def open(self, uri: str) -> tuple[BinaryIO, str]:
+        """Open a regular file, without a buffer, and return it with its version."""
+        descriptor, status = self._open(uri)
+        return os.fdopen(descriptor, "rb", buffering=0), file_version(status)
 
-    def _open(self, uri: str) -> tuple[int, int]:
-        """Return the descriptor and the size of a regular file."""
+    def _open(self, uri: str) -> tuple[int, os.stat_result]:
+        """Return the descriptor and the status of a regular file."""
         descriptor = None
         # Most paths have no links, and resolving them takes longer than reading an image.
         path = unquote_to_bytes(uri.removeprefix("file://"))
@@ -88,7 +91,7 @@ class LocalFiles:
             if stat.S_ISDIR(mode):
                 raise not_a_file(uri)
             raise InvalidArgumentError(f"{shown(uri)} is not a regular file")
-        return descriptor, status.st_size
+        return descriptor, status
 
     def list(self, uri: str, after: str, *, everything: bool) -> Iterator[str]:
         """List the files under a folder, or those that match a glob."""

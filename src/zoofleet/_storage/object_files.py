@@ -4,37 +4,65 @@ from __future__ import annotations
 
 import functools
 import io
+import os
+import tempfile
 import threading
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 import fsspec
 import fsspec.config
-from fsspec.implementations.memory import MemoryFileSystem
 
+from zoofleet._storage import bucket_requests
 from zoofleet._storage.bucket_listing import list_objects
+from zoofleet._storage.bucket_requests import Block
+from zoofleet._storage.bucket_uris import ObjectPath
+from zoofleet._storage.object_reader import FIRST_BYTES, ObjectReader, decode, is_encoded
 from zoofleet._storage.schemes import BUCKETS, bucket_options
 from zoofleet._storage.uris import (
+    ITEM_LIMIT,
     Listed,
     denied,
     not_a_file,
+    redacted,
     shown,
     split,
     split_pattern,
     status_error,
     too_large,
 )
-from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
+from zoofleet.errors import (
+    CredentialsError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    PermissionDeniedError,
+    ZoofleetError,
+)
 
 if TYPE_CHECKING:
     from zoofleet._storage.s3_reads import S3Reads
 
 __all__ = ["ObjectFiles"]
 
-_BLOCK_BYTES: Final = 8 * 1024 * 1024
-"""How much of an open object is read at once."""
+_DECODED_BYTES: Final = 16 * 1024**3
+"""Maximum size of an open object with a Content-Encoding, which is decoded to a temporary file."""
+
+_RENEW_SECONDS: Final = 5.0
+"""Minimum age at which a refused client is replaced, so that it reads its credential files again."""
+
+_EXPIRED: Final = (
+    "ExpiredToken",
+    "InvalidToken",
+    "TokenRefreshRequired",
+    "RequestTimeTooSkewed",
+    "AuthenticationFailed",
+)
+"""The error codes of S3 and Azure that are about the credentials, not about the object."""
+
+_AZURE_SECRETS: Final = ("AZURE_STORAGE_CONNECTION_STRING", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_SAS_TOKEN")
 
 _making: Final = threading.Lock()
 
@@ -45,6 +73,8 @@ class _Client:
 
     files: Any
     direct: S3Reads | None = None
+    created: float = field(default_factory=time.monotonic)
+    refused: threading.Event = field(default_factory=threading.Event)
 
 
 class ObjectFiles:
@@ -57,105 +87,141 @@ class ObjectFiles:
     """
 
     def __init__(self, prefixes: Sequence[str], anonymous: Sequence[str], connections: int) -> None:
-        self._anonymous = [prefix.rstrip("/") for prefix in anonymous]
+        self._anonymous = [ObjectPath.of(prefix) for prefix in anonymous]
         self._connections = connections
-        self._prefixes = [prefix.rstrip("/") for prefix in prefixes if split(prefix).scheme in BUCKETS]
+        self._prefixes = [ObjectPath.of(prefix) for prefix in prefixes if split(prefix).scheme in BUCKETS]
 
     def check(self, uri: str) -> None:
         """Raise PermissionDeniedError where no prefix allows the URI. It asks no server."""
-        parts = split(uri)
-        segments = uri.replace("\\", "/").split("/")
-        if "@" in parts.netloc or not parts.netloc or "." in segments or ".." in segments:
+        path, segments = ObjectPath.of(uri), uri.replace("\\", "/").split("/")
+        if "@" in path.bucket or not split(uri).netloc or "." in segments or ".." in segments:
             raise denied(uri)
-        if not _is_under(uri, self._prefixes):
+        if not any(map(path.is_under, self._prefixes)):
             raise denied(uri)
 
-    def read(self, uri: str, max_bytes: int) -> bytes:
-        """Return the bytes of an object."""
-        with self._files(uri) as files:
-            read = functools.partial(_read, files, uri, max_bytes)
-            direct = self._client(uri).direct
-            return read() if direct is None else direct.read(uri, max_bytes, read)
+    def read(self, uri: str, max_bytes: int) -> tuple[bytes, str]:
+        """Return the bytes and the version of an object."""
+        with self._access(uri) as (client, path):
+            get = functools.partial(_get, client.files, path, 0, max_bytes + 1)
+            block = get() if client.direct is None else client.direct.read(path.uri, max_bytes, get)
+        if block.size > max_bytes:
+            raise too_large(uri, max_bytes)
+        if not is_encoded(uri, block):
+            return block.data, block.version
+        decode(uri, io.BytesIO(block.data), content := io.BytesIO(), max_bytes, ITEM_LIMIT)
+        return content.getvalue(), block.version
 
-    def open(self, uri: str) -> BinaryIO:
-        """Open an object. Reading ends with an error where the object is replaced meanwhile."""
-        with self._files(uri) as files:
-            if isinstance(files, MemoryFileSystem):  # its readers would share one position
-                if files.isdir(uri):
-                    raise not_a_file(uri)
-                return io.BytesIO(files.cat_file(uri))
-            file = files.open(uri, "rb", block_size=_BLOCK_BYTES)
-            if file.details["type"] == "directory":  # it would read as an empty file
-                file.close()
-                raise not_a_file(uri)
-            return cast(BinaryIO, file)
+    def open(self, uri: str) -> tuple[BinaryIO, str]:
+        """Open an object, and return it with its version. Reading fails if the object is replaced meanwhile."""
+
+        def get(start: int, count: int) -> Block:
+            with self._access(uri) as (client, path):
+                return _get(client.files, path, start, count)
+
+        try:
+            first = get(0, FIRST_BYTES)
+        except FileNotFoundError:
+            self._require_no_folder(uri)
+            raise
+        if not first.size:  # a folder's marker would read as an empty file
+            self._require_no_folder(uri)
+        stored = cast(BinaryIO, ObjectReader(uri, first, get))
+        if not is_encoded(uri, first):
+            return stored, first.version
+        with ExitStack() as on_error:
+            content = on_error.enter_context(tempfile.TemporaryFile())
+            decode(uri, stored, content, _DECODED_BYTES, "the limit for objects with a Content-Encoding")
+            content.seek(0)
+            on_error.pop_all()
+        return content, first.version
 
     def list(self, uri: str, after: str, *, everything: bool) -> Iterator[str]:
         """List the objects under a folder, or those that match a glob."""
         folder, pattern = split_pattern(uri)
-        with self._files(folder) as files:
-            for path in list_objects(files, folder, pattern, after.removeprefix(folder), hidden=everything):
-                yield Listed(folder + path, path.version)
+        with self._access(folder) as (client, path):
+            for name in list_objects(client.files, path.uri, pattern, after.removeprefix(folder), hidden=everything):
+                yield Listed(folder + name, name.version)
 
     def write(self, uri: str, data: bytes, _: str, *, exclusive: bool = False) -> None:
         """Write an object whole. There are no folders."""
-        with self._files(uri) as files:
-            if uri.endswith("/") or not split(uri).path:
+        with self._access(uri) as (client, path):
+            if uri.endswith("/") or not path.key:
                 raise InvalidArgumentError(f"{shown(uri)} names a folder; accepted: an object")
             try:
-                files.pipe_file(uri, data, mode="create" if exclusive else "overwrite")
+                bucket_requests.put(client.files, path, data, exclusive=exclusive)
             except Exception as error:
-                if exclusive and files.exists(uri):  # each store reports a failed precondition differently
+                # Each store reports a failed precondition differently.
+                if exclusive and (type(error).__name__ == "ResourceExistsError" or client.files.exists(path.uri)):
                     raise FileExistsError(uri) from error
                 raise
 
     def move(self, uri: str, target: str) -> None:
         """Copy an object within its store, and delete the original."""
         self.check(target)
-        with self._files(uri) as files:
-            files.cp_file(uri, target)
+        with self._access(uri) as (client, path):
+            bucket_requests.copy(client.files, path, ObjectPath.of(target))
         self.delete(uri)
 
     def delete(self, uri: str) -> None:
         """Delete an object. That there is none is no error."""
-        with self._files(uri) as files, suppress(FileNotFoundError):
-            files.rm_file(uri)
+        with suppress(FileNotFoundError), self._access(uri) as (client, path):
+            bucket_requests.delete(client.files, path)
 
-    def _client(self, uri: str) -> _Client:
-        return _client(split(uri).scheme, _is_under(uri, self._anonymous), self._connections)
+    def _require_no_folder(self, uri: str) -> None:
+        with suppress(FileNotFoundError, PermissionDeniedError), self._access(uri) as (client, path):
+            if any(list_objects(client.files, f"{path.uri.rstrip('/')}/", "", "", hidden=True)):
+                raise not_a_file(uri)
 
     @contextmanager
-    def _files(self, uri: str) -> Iterator[Any]:
-        """Check a URI and yield its file system. Errors for which the libraries have no OSError are translated."""
+    def _access(self, uri: str) -> Iterator[tuple[_Client, ObjectPath]]:
+        """Check a URI and yield its client. Refusals, and errors that are no OSError, are translated."""
         self.check(uri)
-        files = self._client(uri).files
+        path = ObjectPath.of(uri)
+        client = _client(path.scheme, any(map(path.is_under, self._anonymous)), self._connections, path.account)
         try:
-            yield files
+            yield client, path
+        except ZoofleetError:
+            raise
         except Exception as error:
-            if type(error).__name__ == "NoCredentialsError":  # transient if a metadata service did not answer
-                raise UnavailableError(
-                    f"{shown(uri)}: no AWS credentials found; for a public bucket, set --anonymous-prefix"
-                ) from None
-            if (status := _http_status(error)) is not None and 400 <= status < 500:
-                raise status_error(uri, status) from None
-            raise
+            if (translated := _translated(uri, error)) is None:
+                raise
+            # Azure's keys are in the environment, and its tokens renew themselves.
+            if isinstance(translated, CredentialsError | PermissionDeniedError) and path.scheme != "az":
+                client.refused.set()
+            raise translated from None
 
 
-def _read(files: Any, uri: str, max_bytes: int) -> bytes:
+def _get(files: Any, path: ObjectPath, start: int, count: int) -> Block:
+    if not path.key:
+        raise FileNotFoundError(path.uri)
     try:
-        data: bytes = files.cat_file(uri, start=0, end=max_bytes + 1)
+        return bucket_requests.get_block(files, path, start, count)
     except Exception as error:
-        # Stores refuse any range of an empty object, each with an error of its own.
-        if "range" not in str(error).lower() or files.size(uri) != 0:
+        if _error_code(error) != "InvalidRange" and _http_status(error) != 416:
             raise
-        return b""
-    if len(data) > max_bytes:
-        raise too_large(uri, max_bytes)
-    return data
+        return Block(b"", 0)  # stores refuse any range of an empty object
 
 
-def _is_under(uri: str, prefixes: Sequence[str]) -> bool:
-    return any(f"{uri}/".startswith(f"{prefix}/") for prefix in prefixes)
+def _translated(uri: str, error: Exception) -> Exception | None:
+    name, status = type(error).__name__, _http_status(error)
+    reason = redacted(f"{name}: {error}".partition("\n")[0])[:200]
+    if name == "NoCredentialsError":  # transient if a metadata service did not answer
+        return CredentialsError(f"{shown(uri)}: no AWS credentials found; for a public bucket, set --anonymous-prefix")
+    if _error_code(error) in _EXPIRED or status == 401 or (name == "ClientAuthenticationError" and not status):
+        return CredentialsError(f"{shown(uri)}: the credentials are expired or invalid: {reason}")
+    if isinstance(error, PermissionError):
+        return PermissionDeniedError(f"{shown(uri)}: access denied: {reason}")
+    if status == 404:
+        return FileNotFoundError(uri)
+    # Azure answers 409 while another copy to the same name is pending.
+    is_final = status is not None and 400 <= status < 500 and _error_code(error) != "PendingCopyOperation"
+    return status_error(uri, status) if status and is_final else None
+
+
+def _error_code(error: Exception) -> str | None:
+    """Return the code in a response of S3 or Azure."""
+    response = getattr(error.__cause__, "response", None)
+    return response.get("Error", {}).get("Code") if isinstance(response, dict) else getattr(error, "error_code", None)
 
 
 def _http_status(error: Exception) -> int | None:
@@ -168,14 +234,22 @@ def _http_status(error: Exception) -> int | None:
     return status if isinstance(status, int) else None
 
 
-@functools.cache
-def _shared(scheme: str, anonymous: bool, connections: int) -> _Client:
+def _connect(scheme: str, anonymous: bool, connections: int, account: str) -> _Client:
     options = bucket_options(scheme)
     if anonymous:
         options |= {"token": "anon"} if scheme == "gs" else {"anon": True}
     configured = fsspec.config.conf.get("s3", {})
     if scheme == "s3":  # botocore's default pool has ten connections
         options["config_kwargs"] = {"max_pool_connections": connections, **configured.get("config_kwargs", {})}
+    if scheme == "gs":
+        os.environ.setdefault("GCSFS_NO_TELEMETRY", "1")
+        # Otherwise each operation first asks a gRPC API for the bucket's type, and waits if that is unreachable.
+        os.environ.setdefault("GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT", "false")
+    if account:
+        # adlfs would use these, and so read the container of that name in the wrong account.
+        if secret := next(filter(os.environ.get, _AZURE_SECRETS), None):
+            raise ValueError(f"{secret} is not for the account {account!r}; use an identity for several accounts")
+        options |= {"account_name": account, "connection_string": None}
     # fsspec by itself makes one for each thread, with connections of its own.
     files = fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True, **options)
     # Direct reads would ignore other fsspec settings, such as keys or a proxy.
@@ -186,12 +260,27 @@ def _shared(scheme: str, anonymous: bool, connections: int) -> _Client:
     return _Client(files, S3Reads(files, connections))
 
 
-def _client(scheme: str, anonymous: bool, connections: int) -> _Client:
-    """Return the client of a scheme, which all threads share."""
+@functools.cache
+def _shared() -> dict[tuple[str, bool, int, str], _Client]:
+    return {}
+
+
+def _client(scheme: str, anonymous: bool, connections: int, account: str = "") -> _Client:
+    """Return the client of a store, which all threads share."""
+    key = scheme, anonymous, connections, account
     with _making:
-        try:
-            return _shared(scheme, anonymous, connections)
-        except ImportError:
-            raise FailedPreconditionError(
-                f"{scheme}:// needs a package that is not installed; run pip install '.[{BUCKETS[scheme]}]' in a clone"
-            ) from None
+        client = _shared().get(key)
+        if client is None or (client.refused.is_set() and time.monotonic() > client.created + _RENEW_SECONDS):
+            try:
+                client = _shared()[key] = _connect(*key)
+            except ImportError:
+                raise FailedPreconditionError(
+                    f"{scheme}:// needs a package that is not installed; run pip install '.[{BUCKETS[scheme]}]' in a "
+                    "clone"
+                ) from None
+            except (ValueError, FileNotFoundError) as error:
+                advice = "set AZURE_STORAGE_ACCOUNT_NAME, and " if scheme == "az" and not account else ""
+                raise FailedPreconditionError(
+                    f"{scheme}:// is not configured: {redacted(str(error))[:200]}; {advice}see docs/clouds.md"
+                ) from None
+        return client

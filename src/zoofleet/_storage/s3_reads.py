@@ -23,6 +23,7 @@ from botocore.awsrequest import AWSRequest  # type: ignore[import-untyped]
 from fsspec.asyn import sync
 from urllib3.exceptions import HTTPError
 
+from zoofleet._storage.bucket_requests import Block
 from zoofleet._storage.connections import READ_SECONDS, Connections, Origin, receive
 from zoofleet._storage.uris import ITEM_LIMIT
 from zoofleet.errors import FailedPreconditionError
@@ -68,8 +69,8 @@ class S3Reads:
         self._credentials: Any = None
         self._credentials_expire = 0.0
 
-    def read(self, uri: str, max_bytes: int, through_s3fs: Callable[[], bytes]) -> bytes:
-        """Return the bytes of an object, by calling `through_s3fs` if a plain request does not get them."""
+    def read(self, uri: str, max_bytes: int, through_s3fs: Callable[[], Block]) -> Block:
+        """Return a whole object, by calling `through_s3fs` if a plain request does not get them."""
         bucket, key, _ = self._files.split_path(uri)
         name = quote(key, safe="/~")
         route = self._routes.get(bucket)
@@ -87,7 +88,7 @@ class S3Reads:
             self._routes[bucket] = route
         return data
 
-    def _get(self, route: _Route, name: str, uri: str, max_bytes: int) -> bytes | None:
+    def _get(self, route: _Route, name: str, uri: str, max_bytes: int) -> Block | None:
         origin, target, headers = route.origin, route.path + name, {}
         if route.region:
             request = AWSRequest("GET", f"{origin.scheme}://{origin.authority}{target}")
@@ -98,7 +99,7 @@ class S3Reads:
                 if response.status == 200:
                     data = io.BytesIO()
                     receive(uri, response, data, max_bytes, ITEM_LIMIT, decode=False)
-                    return data.getvalue()
+                    return Block.of(data.getvalue(), response.headers)
         except (OSError, HTTPError, HTTPException, FailedPreconditionError):
             return None
         if response.status == 404:

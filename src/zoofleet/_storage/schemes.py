@@ -22,7 +22,10 @@ __all__ = [
     "is_uri_prefix",
 ]
 
-BUCKETS: Final = MappingProxyType({"s3": "s3", "gs": "gcs", "az": "azure", "memory": "scheduler"})
+BUCKETS: Final = MappingProxyType(
+    {"s3": "s3", "s3a": "s3", "gs": "gcs", "memory": "scheduler"}
+    | dict.fromkeys(("az", "abfs", "abfss", "wasbs"), "azure")
+)
 """The schemes of object stores, and the extra that brings each one's fsspec file system.
 
 All of them write an object whole or not at all, and have no links. fsspec's other file systems do not promise that, or
@@ -46,7 +49,10 @@ CALLERS: Final = ("any", "own-user")
 
 NETWORK_RULE: Final = "a network such as 10.0.0.0/8 or fd00::/8"
 
-_URI_PREFIX: Final = re.compile(rf"file:///.*|(https?|{'|'.join([*LIVE_PORTS, *BUCKETS])})://([^/?#@\s][^?#@]*)?")
+_URI_PREFIX: Final = re.compile(
+    rf"file:///.*|(https?|{'|'.join([*LIVE_PORTS, *BUCKETS])})://([^/?#@\s][^?#@]*)?"
+    r"|(az|abfss?|wasbs)://[^/?#@:\s]+@[^/?#@.\s]+\.(dfs|blob)\.core\.windows\.net(/[^?#@]*)?"
+)
 
 
 def is_uri_prefix(text: str) -> bool:
@@ -71,8 +77,10 @@ def bucket_options(scheme: str) -> dict[str, Any]:
     def configured(*protocols: str) -> dict[str, Any]:
         return {key: value for each in protocols for key, value in fsspec.config.conf.get(each, {}).items()}
 
-    if scheme == "gs" and "https" in getproxies():
-        return {"session_kwargs": {"trust_env": True, **configured("gs", "gcs").get("session_kwargs", {})}}
+    if scheme == "gs":
+        session = {"trust_env": "https" in getproxies(), **configured("gs", "gcs").get("session_kwargs", {})}
+        # A block of a compressed object cannot be decompressed by itself.
+        return {"session_kwargs": session | {"auto_decompress": False, "skip_auto_headers": ["Accept-Encoding"]}}
     if scheme == "az" and "AZURE_STORAGE_ANON" not in os.environ:  # older versions of adlfs default to anonymous
         return {"anon": configured("az", "abfs").get("anon", False)}
     return {}

@@ -21,6 +21,7 @@ from zoofleet._storage.throttle import Throttle
 from zoofleet._storage.uris import redacted, shown, split
 from zoofleet._storage.web_files import WebFiles
 from zoofleet.errors import (
+    CredentialsError,
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
@@ -29,9 +30,9 @@ from zoofleet.errors import (
     ZoofleetError,
 )
 
-__all__ = ["Storage"]
+__all__ = ["Storage", "refusing_credentials"]
 
-_FOLDERS: Final = ", ".join(["file:///", *(f"{scheme}://" for scheme in BUCKETS if scheme != "memory")])
+_FOLDERS: Final = "file:///, s3://, gs://, az://"
 """What can be listed and written."""
 
 _TENANTS: Final = 256
@@ -155,8 +156,13 @@ class Storage:
             ItemTooLargeError: it has more than `max_bytes`.
             ThrottledError: the web server limits the request rate, and the wait would be long.
         """
+        return self.read_versioned(uri, max_bytes)[0]
+
+    def read_versioned(self, uri: str, max_bytes: int) -> tuple[bytes, str]:
+        """Do as `read`, and also return the version of those bytes, or "" if unknown. That takes no further request."""
         try:
-            return self._store(uri).read(uri, max_bytes)
+            store = self._store(uri)
+            return (store.read(uri, max_bytes), "") if isinstance(store, WebFiles) else store.read(uri, max_bytes)
         except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
             raise _translated(uri, error) from None
 
@@ -166,10 +172,15 @@ class Storage:
         Raises:
             NotFoundError: there is none.
         """
+        return self.open_versioned(uri)[0]
+
+    def open_versioned(self, uri: str) -> tuple[BinaryIO, str]:
+        """Do as `open`, and also return the version, as `read_versioned` does."""
         with _errors(uri):
             store = self._store(uri)
+            file, version = (store.open(uri), "") if isinstance(store, WebFiles) else store.open(uri)
             size = _LOCAL_BUFFER_BYTES if store is self._files else _BUFFER_BYTES
-            return cast(BinaryIO, io.BufferedReader(_Reader(uri, store.open(uri)), size))
+            return cast(BinaryIO, io.BufferedReader(_Reader(uri, file), size)), version
 
     def real_path(self, uri: str) -> str:
         """Return the path that a `file:` URI leads to once links are followed. It need not exist."""
@@ -267,6 +278,15 @@ class Storage:
         return store
 
 
+@contextmanager
+def refusing_credentials() -> Iterator[None]:
+    """Raise a CredentialsError as PermissionDeniedError. A running job waits for credentials; a new one is refused."""
+    try:
+        yield
+    except CredentialsError as error:
+        raise PermissionDeniedError(str(error)) from None
+
+
 class _Reader(io.RawIOBase):
     """Reads an open file, and raises errors of ours where that fails."""
 
@@ -286,8 +306,8 @@ class _Reader(io.RawIOBase):
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         progress()
         try:
-            if isinstance(self._file, io.FileIO):  # a local file, which needs no copy
-                return self._file.readinto(buffer)
+            if isinstance(self._file, io.RawIOBase):  # it needs no copy
+                return self._file.readinto(buffer) or 0
             data = self._file.read(len(buffer))
         except Exception as error:  # noqa: BLE001 - as in `_errors`, which is too slow for each image
             raise _translated(self._uri, error) from None

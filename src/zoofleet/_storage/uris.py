@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Self
 from urllib.parse import SplitResult, urlsplit
 
+from zoofleet._wire.sources import NO_CONTAINER
 from zoofleet.errors import (
     InvalidArgumentError,
     ItemTooLargeError,
@@ -41,7 +42,7 @@ _SHOWN: Final = 200
 """Most characters of a URI in a message."""
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
-_LOGIN: Final = re.compile(r"(?<=//)[^/\s]*@")
+_LOGIN: Final = re.compile(rf"(?<=//){NO_CONTAINER}[^/\s]*@")
 _AFTER_HOST: Final = re.compile(
     r"((?<=\S)\?|rtsps?://[^\s?]{0,2048}?[/&_;](?:pass(?:word|wd)?|pwd)=)\S*[^\s\"'):]", re.IGNORECASE
 )

@@ -27,6 +27,9 @@ _SIGNING: Final = re.compile(
 )
 """A query that is signed, and the parameters with which S3, GCS, Azure, CDNs and their like sign it."""
 
+NO_CONTAINER: Final = r"(?![$a-z0-9-]+@[a-z0-9]+\.(?:dfs|blob)\.core\.windows\.net\b)"
+"""Matches before a login, but not before an Azure container, which URIs write in the same place."""
+
 Identity = tuple[str, str]
 """The name and version of a `Source`."""
 
@@ -62,7 +65,7 @@ def uri_name(uri: str, item_id: str = "") -> str:
 
     If the item has an id that is not made from the URI, a known kind of signature is left out, because it expires.
     """
-    uri = re.sub(r"^(\w+://)[^/]*@", r"\1", uri) if "@" in uri else uri
+    uri = re.sub(rf"^(\w+://){NO_CONTAINER}[^/]*@", r"\1", uri) if "@" in uri else uri
     if not uri.startswith("http") or "?" not in uri:
         return uri
     location, _, query = uri.partition("?")

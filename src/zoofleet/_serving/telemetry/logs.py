@@ -79,3 +79,4 @@ def start_log(kind: str) -> None:
     handler.setFormatter(_Json() if kind == "json" else plain)
     handler.addFilter(_Repeats())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
+    logging.getLogger("azure").setLevel(logging.WARNING)  # it logs the headers of every request

@@ -167,7 +167,7 @@ class SchedulerConfig(LimitSettings):
         "Blob store for large items and older results, which keeps them out of Redis: a directory, or a URL such as "
         "s3://bucket/zoofleet. All schedulers that share a Redis must use the same one.",
         metavar="FOLDER|URL",
-        matches=re.compile(r"(?!.*://)|(file|s3|gs|az|memory)://").match,
+        matches=re.compile(r"(?!.*://)|(file|s3a?|gs|az|abfss?|wasbs|memory)://").match,
         accepts="a directory, or a URL that begins with file://, s3://, gs:// or az://",
         unset="none: everything stays in Redis",
     )
@@ -258,8 +258,8 @@ class SchedulerConfig(LimitSettings):
     )
     load_timeout: float = setting(
         300.0,
-        "Time before a job fails if no worker can load its model or its manifest is unavailable. Also the time that a "
-        "throttled job may go without a result before waits count as retries.",
+        "Time before a job fails if no worker can load its model, or its manifest or files are unavailable. Also the "
+        "time that a throttled job may go without a result before waits count as retries.",
         unit="seconds",
         more_than=0,
         panel=_LEASES,

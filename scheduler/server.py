@@ -22,6 +22,7 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.inference import open_inference_pb2_grpc
 from zoofleet.scheduler.api import vision_proxy
 from zoofleet.scheduler.api.dead_letters_service import DeadLettersService
+from zoofleet.scheduler.api.file_checks import FileChecks
 from zoofleet.scheduler.api.fleet_service import FleetService
 from zoofleet.scheduler.api.inference_proxy import InferenceProxy
 from zoofleet.scheduler.api.jobs_service import JobsService
@@ -50,6 +51,7 @@ from zoofleet.scheduler.streams.supervisor import Supervisor
 from zoofleet.v1 import (
     dead_letters_pb2_grpc,
     external_scaler_pb2_grpc,
+    files_pb2_grpc,
     fleet_pb2_grpc,
     jobs_pb2_grpc,
     models_pb2_grpc,
@@ -272,6 +274,7 @@ class Scheduler:
         weights = WeightsService(queue.weights, router, self._store, self._config)
         models_pb2_grpc.add_WeightsServicer_to_server(weights, self._server)
         streams_pb2_grpc.add_StreamsServicer_to_server(self._streams_service, self._server)
+        files_pb2_grpc.add_FileChecksServicer_to_server(FileChecks(queue, self._fleet, self._config), self._server)
         fleet_pb2_grpc.add_FleetServicer_to_server(FleetService(self._fleet, self._config), self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)
         external_scaler_pb2_grpc.add_ExternalScalerServicer_to_server(self._scaler, self._server)

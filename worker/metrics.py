@@ -62,7 +62,7 @@ class WorkerMetrics:
         yield counter("zoofleet_worker_items_total", "Items processed, including errors.", pipeline.item_count)
         yield counter(
             "zoofleet_worker_item_errors_total",
-            "Failed items, by error class and stage: decode, or run for all later stages.",
+            "Failed items, by error class and stage: read, decode, or run for all later stages.",
             pipeline.batcher.measurements.errors,
             "stage",
             "error",

@@ -42,9 +42,10 @@ from zoofleet._wire.names import worker_name
 from zoofleet.errors import DeviceHungError, InternalError, InvalidArgumentError, UnavailableError
 from zoofleet.inference import open_inference_pb2_grpc
 from zoofleet.models.ops import verify_kernels
-from zoofleet.v1 import fleet_pb2, models_pb2_grpc
+from zoofleet.v1 import files_pb2_grpc, fleet_pb2, models_pb2_grpc
 from zoofleet.worker.api.custom_weights import WorkerWeights
 from zoofleet.worker.api.inference_service import WorkerInference
+from zoofleet.worker.api.job_files import WorkerFiles
 from zoofleet.worker.api.models_service import ModelsService, loaded_model
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.config import WorkerConfig
@@ -127,7 +128,8 @@ class Worker:
             options=(*SERVER_OPTIONS, *server_options(config)),
         )
         find_by_name(self._server)
-        self._vision = VisionService(config, self._pipeline, self._residency, self._draining)
+        self._files = WorkerFiles(config, self.name)
+        self._vision = VisionService(config, self._pipeline, self._residency, self._files, self._draining)
         self._weights = WorkerWeights(config, lambda: [resident.name for resident in self._residency.residents])
         self._residency.fetch = self._weights.fetch
         self._add_services()
@@ -199,6 +201,7 @@ class Worker:
             # 4. Only now may the schedulers forget us: until here heartbeats kept the leases on what was in flight.
             self._parts.cancel,
             lambda: together(*(registration.close() for registration in self._registrations)),
+            self._files.close,
             # 5. The threads, which nobody waits for any more, in a thread because they may be in a long forward pass.
             lambda: asyncio.to_thread(self._pipeline.close),
             self._residency.close,
@@ -250,6 +253,7 @@ class Worker:
         inference = WorkerInference(self._config, self._pipeline, self._residency, self._vision, models, self._draining)
         self._server.add_generic_rpc_handlers((self._vision.handler(), self._vision.ranges_handler()))
         models_pb2_grpc.add_WeightsConverterServicer_to_server(self._weights, self._server)
+        files_pb2_grpc.add_WorkerFilesServicer_to_server(self._files, self._server)
         models_pb2_grpc.add_ModelsServicer_to_server(models, self._server)
         open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(inference, self._server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)

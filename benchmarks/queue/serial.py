@@ -86,7 +86,7 @@ class Steps:
             while reader.page or not reader.is_complete:
                 await reader.read(_PART_ROWS)
                 entries = reader.head(_PART_ROWS)
-                list_ranges(self._storage, job.spec, entries, _PART_ROWS, self._config.max_item_bytes)
+                list_ranges(self._storage, entries, _PART_ROWS)
                 reader.drop(len(entries))
             assert reader.first == (self._rows // 1000 if skip_done else self._rows)
 

@@ -34,7 +34,7 @@ from zoofleet.scheduler.jobs.validation import check_request_id, check_tenant
 from zoofleet.scheduler.jobs.wait_reasons import WaitReasons
 from zoofleet.scheduler.queue.job_reader import job_not_found, reach_end
 from zoofleet.scheduler.queue.queue import Queue
-from zoofleet.scheduler.queue.records import JobRecord, StoredResult
+from zoofleet.scheduler.queue.records import FINISHED, JobRecord, StoredResult
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2, jobs_pb2_grpc, vision_pb2
 
@@ -182,7 +182,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                         change.clear()
                         record, results = await self._queue.read_results(job_id, 0)
                         if record.finished:
-                            is_whole = record.state == jobs_pb2.Job.STATE_SUCCEEDED and reach_end(results)
+                            is_whole = record.outcome == jobs_pb2.Job.STATE_SUCCEEDED and reach_end(results)
                             return [result.data for result in results] if is_whole else ()
                     if self._closing:
                         return ()
@@ -272,7 +272,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                     if job != last:
                         yield jobs_pb2.WatchJobResponse(job=job)
                         last = job
-                    if record.finished:
+                    if record.outcome in FINISHED:
                         return
                     sent = time.monotonic()
                     await self._wait(change)
@@ -296,7 +296,7 @@ class JobsService(jobs_pb2_grpc.JobsServicer):
                             yield response
                         after = results[-1].position if results else after
                         if reach_end(results):
-                            if job.finished or not request.follow:
+                            if (job.finished and not job.is_completing) or not request.follow:
                                 break
                             await self._wait(change)
                 cursor = f"{_MISSING_PREFIX}0"

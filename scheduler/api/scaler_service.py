@@ -19,9 +19,10 @@ from zoofleet._serving.handlers import aborting
 from zoofleet._wire.names import DEFAULT_POOL, check_pool
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.scheduler.config import SchedulerConfig
-from zoofleet.scheduler.fleet.backlog import Backlog, added_costs, count_backlog, device_of, item_costs
+from zoofleet.scheduler.fleet.backlog import added_costs, device_of, item_costs
 from zoofleet.scheduler.fleet.chunk_sizing import expected_item_seconds
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.queue.backlog import Backlog, count_backlog
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 from zoofleet.scheduler.streams.store import StreamStore

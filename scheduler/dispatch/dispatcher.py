@@ -63,7 +63,11 @@ class Dispatcher:
         self._fleet.on_change = self._follow_fleet
         self._follow_fleet(self._fleet.view)
         self._queue.find_taker = self._find_taker
-        with self._store.listening("work", self._on_work), self._store.listening("cancel", self._on_cancel):
+        with (
+            self._store.listening("work", self._on_work),
+            self._store.listening("cancel", self._on_cancel),
+            self._store.listening("failed", self._queue.counts.note_failure),
+        ):
             while True:
                 await self._try(self._sweep)
                 await asyncio.sleep(pause)

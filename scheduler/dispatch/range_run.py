@@ -7,15 +7,18 @@ import itertools
 import logging
 import re
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, BinaryIO, Final, TypeVar
 
 import grpc.aio
 
 from zoofleet import errors
 from zoofleet._catalog import ModelName
+from zoofleet._inputs.cursors import RangeCursor
 from zoofleet._inputs.ranges import RangeReader
 from zoofleet._inputs.reading.budget import Account
 from zoofleet._inputs.staged import StagedItem
@@ -23,7 +26,7 @@ from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.backoff import backoff
-from zoofleet._wire.levels import RANGES, level_of
+from zoofleet._wire.levels import FILE_CHECKS, RANGES, level_of
 from zoofleet._wire.names import job_name
 from zoofleet._wire.tracing import trace_of
 from zoofleet.errors import ResourceExhaustedError, UnavailableError, ZoofleetError
@@ -31,6 +34,8 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.manifests.listing import Listing
+from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.range_state import RANGE_SECONDS, range_items
@@ -52,7 +57,7 @@ _SUSPECT_ITEMS: Final = 2 * PART_RESULTS
 _DECLINED_SECONDS: Final = 30.0
 """How long a worker gets a job's items instead of its ranges after one has failed."""
 
-_DECLINED_WARNING: Final = "a worker could not run some ranges, so the scheduler sent their items; see its log"
+_DECLINED_WARNING: Final = "some ranges did not complete on {}, so the scheduler sent their items; see its log"
 
 _MIN_PART_RESULTS: Final = 100
 """Fewer results go to the log, and the writer joins them with others."""
@@ -171,7 +176,9 @@ class RangeRun:
         for job_id in [job_id for job_id, until in self._declined.items() if until < time.monotonic()]:
             del self._declined[job_id]
         builders = {ModelName.parse(task.model).builder for task in job.spec.tasks}
-        is_able = self._worker.level >= max(RANGES, level_of(*job.spec.tasks)) and builders <= self._worker.builders
+        has_copies = any(shard.version and shard.uri.startswith("file:") for shard in self._range.shards)
+        level = FILE_CHECKS if has_copies else RANGES
+        is_able = self._worker.level >= max(level, level_of(*job.spec.tasks)) and builders <= self._worker.builders
         is_plain = not self._range.by_items and self._lease.attempts < _CRASHES
         return is_able and is_plain and job.job_id not in self._declined and self._range.ByteSize() < _MAX_RANGE_BYTES
 
@@ -208,6 +215,7 @@ class RangeRun:
             max_inflight_items=min(self._worker.window, config.max_tenant_running),
             max_inflight_bytes=config.inflight_bytes,
             retries=bool(spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries),
+            checks_files=True,
             waiting_count=job.unread // max(len(self._context.fleet.view), 1),
         )
         trace = trace_of(self._chunk.span) if self._chunk.span is not None else ""
@@ -223,6 +231,9 @@ class RangeRun:
                     break
         except grpc.aio.AioRpcError as error:
             end = StreamEnd.of(error)
+            if isinstance(end.error, errors.AbortedError):  # the worker is excluded, so another one gets the range
+                await _persist(lambda: self._queue.release(self._lease, Cause.INNOCENT))
+                return None
             if isinstance(end.error, _DECLINES) or error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise _DeclinedError(end.error) from None
             return end
@@ -290,7 +301,8 @@ class RangeRun:
     async def _on_scheduler(self, job: JobRecord) -> None:
         """Read the range here. An error that is not transient fails the job, as it does without ranges."""
         storage = self._context.inputs.of(job.spec.tenant)
-        reader = RangeReader(storage, job.spec, self._range, self._cursor, self._config.max_item_bytes)
+        opener = partial(self._open_shard, storage, job)
+        reader = RangeReader(storage, job.spec, self._range, self._cursor, self._config.max_item_bytes, opener)
         account = Account(budget_of(self._config), job.spec.tenant)
 
         async def read(work: Callable[[], _T]) -> _T:
@@ -312,6 +324,13 @@ class RangeRun:
             reader.close()
             account.close()
 
+    def _open_shard(self, storage: Storage, job: JobRecord, uri: str, version: str) -> BinaryIO:
+        is_listed = job.ranges is not None and job.ranges.source == "listed_shards"
+        shards = partial(Listing(storage, job.spec).shards, Counter(), "", is_listed=is_listed)
+        place = RangeCursor.parse(self._cursor)
+        was_read = bool(self._range.items) or (place is not None and self._range.shards[place.index].uri == uri)
+        return open_shard(storage, shards, uri, version, was_read=was_read or uri == job.spec.manifest_uri)
+
     async def _queue_items(self, job: JobRecord, reader: RangeReader, read: Callable[..., Awaitable[Any]]) -> None:
         """Queue items while the job's window has room. Then split whole shards, and postpone other ranges."""
         config, workers = self._config, len(self._context.fleet.view)
@@ -323,7 +342,7 @@ class RangeRun:
             items = [StagedItem(each.item_id, each.data(), each.status) for each in taken]
             step = reader.step()
             if job.job_id in self._declined:
-                step.warnings.append(_DECLINED_WARNING)
+                step.warnings.append(_DECLINED_WARNING.format(self._worker.name))
             state = await self._commit(job, Commit(self._cursor, step, items=items, is_retry=self._range.is_retry))
             if reader.is_complete:
                 return

@@ -23,6 +23,7 @@ from zoofleet._serving.faults import fault
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
+from zoofleet._wire.names import job_name
 from zoofleet._wire.parts import Joiner, cut, split
 from zoofleet._wire.sources import task_digest
 from zoofleet._wire.splice import number_field, passing_bytes, splice, string_field
@@ -62,7 +63,7 @@ class Chunk:
         lease: the chunk's lease.
         model: the model of its task.
         digest: the digest of its task.
-        tenant: the field of an item that says whose it is, serialized.
+        owner: the fields of an item that name its tenant and its job, serialized.
         weight: for how many plain items each of its items is taken.
         is_video: whether its items are segments of videos.
         waiting: its items that have no result yet, by index.
@@ -80,7 +81,7 @@ class Chunk:
     model: str = field(init=False)
     model_name: str = field(init=False)
     digest: str = field(init=False)
-    tenant: bytes = field(init=False)
+    owner: bytes = field(init=False)
     weight: int = field(init=False)
     is_video: bool = field(init=False)
     waiting: dict[int, LeasedItem] = field(init=False)
@@ -97,7 +98,8 @@ class Chunk:
         task = vision_pb2.Task.FromString(self.lease.task)
         self.model, self.digest, self.weight = task.model, task_digest(task), weight_of(task)
         self.model_name, self.is_video = task.model_name, task.HasField("video")
-        self.tenant = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant)
+        job = vision_pb2.Item(job=job_name(self.lease.job_id), is_listed=self.lease.is_listed)
+        self.owner = string_field(vision_pb2.Item.TENANT_FIELD_NUMBER, self.lease.tenant) + job.SerializeToString()
         self.waiting = {item.index: item for item in self.lease.items}
         self.waiting_bytes = sum(item.size for item in self.lease.items)
 
@@ -293,7 +295,7 @@ class TaskStream:
             wire_id = self._last_id = str(next(self._numbers))
             self._expected[wire_id] = chunk, leased
             chunk.sent = True
-            taken.append(leased.data + string_field(vision_pb2.Item.ITEM_ID_FIELD_NUMBER, wire_id) + chunk.tenant)
+            taken.append(leased.data + string_field(vision_pb2.Item.ITEM_ID_FIELD_NUMBER, wire_id) + chunk.owner)
             size += len(taken[-1])
         return taken
 

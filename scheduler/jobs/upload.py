@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from zoofleet._inputs.formats.choices import Choices
+from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._values.recordings import check_recording
@@ -37,6 +38,7 @@ from zoofleet.scheduler.jobs.validation import check_priority, check_request_id,
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
+from zoofleet.scheduler.queue.folder_marks import FolderMark
 from zoofleet.scheduler.queue.job_policy import set_terms
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord, NewJob, StagedItem
@@ -238,6 +240,7 @@ class Upload:
         if not self._known and not self._spec.manifest_uri:
             await self._skipped.store_inventory(self._job_id)
         self._spec.skipped.update(self._skipped.counts)
+        mark = await self._mark_folder()
         last = self._take_batch()
         job = NewJob(
             self._job_id,
@@ -249,12 +252,26 @@ class Upload:
             letters,
             trace_of(),
             self._has_shards or bool(self._spec.skip_done),
+            is_marked=mark is not None,
         )
         publish = self._queue.publish(job, () if self._known else last, self._resumable_progress)
         self._staging = asyncio.create_task(publish)
-        published = await asyncio.shield(self._staging)
+        try:
+            published = await asyncio.shield(self._staging)
+        except (AlreadyExistsError, ResourceExhaustedError):  # after other errors, the job may exist
+            if mark is not None:
+                await in_thread(mark.delete)
+            raise
         self.published = True
         return published
+
+    async def _mark_folder(self) -> FolderMark | None:
+        output = self._spec.output
+        if self._known or output.amends or not output.uri.startswith("file:"):
+            return None
+        mark = FolderMark(Storage(self._config.output_prefixes).of(self._spec.tenant), output.uri, self._job_id)
+        await in_thread(mark.write)
+        return mark
 
     def break_off(self) -> None:
         """Note that the client did not get to the end, for no fault of the job's, and may come back."""

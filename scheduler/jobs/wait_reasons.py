@@ -11,7 +11,7 @@ from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetE
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.queue.job_policy import worker_level
 from zoofleet.scheduler.queue.queue import Queue
-from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.records import FINISHED, JobRecord
 from zoofleet.scheduler.store.store import Store
 from zoofleet.v1 import jobs_pb2
 
@@ -45,7 +45,7 @@ class WaitReasons:
             reason = next((reason for need in to_run[job.job_id] if (reason := reasons[need])), None)
             if job.paused:
                 reason = FailedPreconditionError("the job is paused; resume it")
-            elif job.waits_for_output and job.output is not None and job.output.error is not None:
+            elif job.outcome not in FINISHED and job.output is not None and job.output.error is not None:
                 reason = UnavailableError(f"the output cannot be written: {job.output.error.message}")
             if job.hindrance is not None and not job.paused:
                 message.wait_reason.CopyFrom(job.hindrance)

@@ -13,13 +13,17 @@ from typing import Any, Final
 
 from zoofleet._inputs.reading.budget import SETTING
 from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.schemes import BUCKETS
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     DataLossError,
+    FailedPreconditionError,
     InternalError,
     InvalidArgumentError,
+    PermissionDeniedError,
     ResourceExhaustedError,
     ThrottledError,
     UnavailableError,
@@ -30,6 +34,7 @@ from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.manifests.estimate import Estimate
 from zoofleet.scheduler.manifests.paging import PagedReader
 from zoofleet.scheduler.manifests.window import Window
+from zoofleet.scheduler.queue.folder_marks import UnsharedFolderError, require_shared
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.reading.turns import Turns
@@ -149,6 +154,7 @@ class Feed:
         self._change = change
         self._guard = DeathGuard(reading, job.job_id)
         self._first = reader.first
+        self._has_read = False
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
         self.estimate = Estimate(reading.storage.of(job.spec.tenant), job, reading.config, reading.surveys, change.set)
@@ -198,6 +204,7 @@ class Feed:
         was_complete = reader.is_complete
         notices = asyncio.create_task(self._explain_waits())
         try:
+            await self._check_table()
             await reader.read(most)
         except ZoofleetError as error:
             raise ReadError(error) from error
@@ -238,6 +245,17 @@ class Feed:
         self._change.clear()
         await asyncio.sleep(LEAST_PAUSE)
 
+    async def _check_table(self) -> None:
+        """Fail the job if this scheduler would take finished items from another disk's copy of its table."""
+        job = self._job
+        if not self._has_read and job.spec.output.uri in job.spec.skip_done:
+            storage = Storage(self._config.output_prefixes).of(job.spec.tenant)
+            try:
+                await in_thread(functools.partial(require_shared, storage, job))
+            except UnsharedFolderError as error:
+                raise FailedPreconditionError(str(error)) from None
+        self._has_read = True
+
     async def _explain_waits(self) -> None:
         said = ""
         while True:
@@ -253,6 +271,8 @@ class Feed:
     def _is_final(self, error: ZoofleetError) -> bool:
         """Return whether the job ends with an error that keeps it from going on, rather than waits."""
         may_pass = isinstance(error, UnavailableError) or getattr(error, "retry_after", None) is not None
+        if isinstance(error, PermissionDeniedError) and self._job.spec.manifest_uri.partition(":")[0] in BUCKETS:
+            may_pass = bool(self._reader.first or self._job.mode)  # it was readable, so the credentials have changed
         if self._hindered_since is None:
             self._hindered_since = time.monotonic()
             self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)

@@ -6,9 +6,9 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, dropwhile, islice
-from typing import Final
+from typing import BinaryIO, Final
 from urllib.parse import unquote
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
@@ -40,6 +40,7 @@ from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import LINK_MARK, redacted, shown, split_pattern
 from zoofleet._wire.limits import DEFAULT_MAX_ITEM_BYTES
 from zoofleet.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
+from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.manifests.tables import DeltaManifest, Tables
 from zoofleet.v1 import jobs_pb2
 
@@ -194,7 +195,12 @@ class Listing:
             )
         self._find_types(self.shards(Counter(), "", is_listed=is_listed))
         counts: Counter[str] = Counter(skipped.by_reason)
-        shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor or Cursor())
+
+        def opened(uri: str) -> BinaryIO:
+            listed = partial(self.shards, Counter(), "", is_listed=is_listed)
+            return open_shard(self._storage, listed, uri, was_read=cursor is not None and uri == cursor.shard)
+
+        shards = Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor or Cursor(), opened)
         for uri in self.shards(counts, shards.first, is_listed=is_listed):
             yield from shards.items(uri, is_named=self.names_shards)
         self.total = SkipCounts(dict(counts))

@@ -6,14 +6,12 @@ import asyncio
 import random
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, Final, Literal
 
 import grpc.aio
 
 from zoofleet._catalog import ModelName
 from zoofleet._inputs.ranges import shard_of
-from zoofleet._storage.calls import in_thread
 from zoofleet._wire.levels import RANGES, level_of
 from zoofleet._wire.names import job_name
 from zoofleet._wire.status import from_rpc_error
@@ -21,11 +19,10 @@ from zoofleet.errors import ZoofleetError
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
 from zoofleet.scheduler.manifests.estimate import WAIT_SECONDS, Estimate
 from zoofleet.scheduler.manifests.feed import PAGE_ITEMS, Feed, Reading
-from zoofleet.scheduler.manifests.range_sources import list_ranges, shard_ranges
 from zoofleet.scheduler.manifests.reader import ManifestReader
 from zoofleet.scheduler.manifests.selection import without_skip_done
-from zoofleet.scheduler.queue.records import JobRecord, StagedItem
-from zoofleet.v1 import jobs_pb2, ranges_pb2, ranges_pb2_grpc, vision_pb2
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.v1 import jobs_pb2, ranges_pb2, ranges_pb2_grpc
 
 _SMALL_ITEMS: Final = 1000
 """Items up to which a job runs as items, unless `manifest_window` is smaller. It then writes a single part."""
@@ -52,18 +49,29 @@ async def choose_mode(reading: Reading, job: JobRecord, change: asyncio.Event) -
         return Mode("items", "the COCO format numbers images across parts")
     # Finding the first item that is not done may take all of the shards.
     job = replace(job, spec=without_skip_done(job.spec))
+    small = min(_SMALL_ITEMS, reading.config.manifest_window)
     reader = ManifestReader(reading.storage.of(job.spec.tenant), job, reading.config, reading.turns)
     async with aclosing(Feed(reading, job, reader, change)) as feed:
         while True:
             async with feed.attempt():
                 await feed.read(PAGE_ITEMS)
-                mode = await _mode_of_page(reading, job, reader, feed.estimate)
+                # A slow read returns early. Only shards can be estimated from a part of a page.
+                while not reader.is_complete and (count := len(reader.page)) <= small and not _shard_of(reader):
+                    await feed.read(small + 1)
+                    if len(reader.page) == count:
+                        break
+                mode = await _mode_of_page(reading, job, reader, feed.estimate, small)
                 return replace(mode, findings=reader.choices.findings)
 
 
-async def _mode_of_page(reading: Reading, job: JobRecord, reader: ManifestReader, estimate: Estimate) -> Mode:
-    small, items = min(_SMALL_ITEMS, reading.config.manifest_window), reader.page
-    shard = items[0].cursor.shard if items and items[0].cursor else ""
+def _shard_of(reader: ManifestReader) -> str:
+    return reader.page[0].cursor.shard if reader.page and reader.page[0].cursor else ""
+
+
+async def _mode_of_page(
+    reading: Reading, job: JobRecord, reader: ManifestReader, estimate: Estimate, small: int
+) -> Mode:
+    items, shard = reader.page, _shard_of(reader)
     count = len(items) if reader.is_complete else small + 1
     if shard and not reader.is_complete and len(items) <= small:
         estimate.note(0, items)
@@ -73,7 +81,8 @@ async def _mode_of_page(reading: Reading, job: JobRecord, reader: ManifestReader
         return Mode("items", f"the manifest has only about {count} items")
     if refusal := await _refusal(reading, job, reader, shard):
         return Mode("items", refusal)
-    reason = f"the manifest has more than {small} items, and the job has an output"
+    has = "has" if shard or len(items) > small else "may have"
+    reason = f"the manifest {has} more than {small} items, and the job has an output"
     if not shard:
         return Mode("list", reason)
     is_listed = reader.listing is not None and reader.listing.is_list_of_shards(shard)
@@ -82,21 +91,16 @@ async def _mode_of_page(reading: Reading, job: JobRecord, reader: ManifestReader
 
 async def _refusal(reading: Reading, record: JobRecord, reader: ManifestReader, shard: str) -> str:
     """Ask some workers whether they could run a range, and return why none can. Empty if there are none yet."""
-    spec, fleet, storage = record.spec, reading.fleet, reading.storage.of(record.spec.tenant)
+    spec, fleet = record.spec, reading.fleet
     models = [ModelName.parse(task.model) for task in spec.tasks]
     able = fleet.able(*models, level=level_of(*spec.tasks), pool=spec.pool)
     if not (workers := [worker for worker in able if worker.level >= RANGES]):
         return "the workers are older than 0.5" if able else ""
     job = jobs_pb2.Job(name=job_name(record.job_id), tenant=spec.tenant, tasks=spec.tasks, output=spec.output)
     job.image_column, job.member_suffix = spec.image_column, spec.member_suffix
+    first = ranges_pb2.Range()  # a list's files are read by workers in either mode
     if shard:
-        whole = shard_of(reader.listing.described(shard) if reader.listing is not None else shard)
-        (first,) = await in_thread(partial(shard_ranges, storage, [whole], [1], 1, ""))
-    else:
-        item = reader.page[0]
-        uri = next((media.uri for media in vision_pb2.Item.FromString(item.content).media), "")
-        plain = [StagedItem(item.item_id, item.content, item.status, unresolved_uri=uri)]
-        (first,) = await in_thread(partial(list_ranges, storage, job, plain, 1, reading.config.max_item_bytes))
+        first.shards.append(shard_of(reader.listing.described(shard) if reader.listing is not None else shard))
     request = ranges_pb2.RunRangeRequest(
         job=job, range=first, max_item_bytes=reading.config.max_item_bytes, validate_only=True
     )

@@ -101,13 +101,12 @@ class Planner:
             if known := self._estimate.of_shard(shard.uri):
                 self._shard_items = max(round(known[0]), 1)
             counts.append(self._shard_items)
-        ranges = await in_thread(partial(shard_ranges, self._storage, shards, counts, self._range_items, done_options))
+        ranges = shard_ranges(shards, counts, self._range_items, done_options)
         await self._store(ranges, entries, last=shards[-1].uri)
         self._reader.drop(len(entries))
 
     async def _plan_items(self, items: Sequence[StagedItem]) -> None:
-        limit = self._config.max_item_bytes
-        ranges = await in_thread(partial(list_ranges, self._storage, self._job.spec, items, self._range_items, limit))
+        ranges = await in_thread(partial(list_ranges, self._storage, items, self._range_items))
         await self._store(ranges, items, last=items[-1].item_id, tail=digest(items[-1]))
         self._estimate.note(self._reader.first, items)
         self._reader.drop(len(items))

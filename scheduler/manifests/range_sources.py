@@ -12,7 +12,9 @@ from operator import add
 
 from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import Row, location
-from zoofleet._inputs.ranges import MAX_RANGE_BYTES, RangeReader, pack, range_of, shard_of, witness_of
+from zoofleet._inputs.identities import Identities
+from zoofleet._inputs.ranges import MAX_RANGE_BYTES, range_of, shard_of
+from zoofleet._inputs.selection import Selection
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._outputs.updates.done_items import done_count
 from zoofleet._storage.storage import Storage
@@ -25,7 +27,7 @@ from zoofleet.scheduler.manifests.selection import done_options, earlier_outputs
 from zoofleet.scheduler.manifests.shard_results import ShardResults
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.reading.turns import Turns
-from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
+from zoofleet.v1 import ranges_pb2, vision_pb2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +68,7 @@ def _item_prefix(size: int) -> bytes:
 
 
 class ListReader(ManifestReader):
-    """Reads a list or a folder. Unless items may be done, the reader of a range finds a plain URI's source."""
+    """Reads a list or a folder. Unless items may be done, a plain URI gets its source later."""
 
     _in_runs = True
 
@@ -101,9 +103,7 @@ class ListReader(ManifestReader):
         return StagedItem(entry.item_id, data, b"", entry.skipped, entry.cursor, unresolved_uri=entry.uris[0])
 
 
-def list_ranges(
-    storage: Storage, job: jobs_pb2.Job, items: Sequence[StagedItem], size: int, max_item_bytes: int
-) -> list[ranges_pb2.Range]:
+def list_ranges(storage: Storage, items: Sequence[StagedItem], size: int) -> list[ranges_pb2.Range]:
     """Return ranges of at most `size` of a `ListReader`'s items. This blocks."""
     ids: list[str] = []
     uris: list[str] = []
@@ -114,20 +114,17 @@ def list_ranges(
         uris += item.uris if isinstance(item, UriRun) else [item.unresolved_uri]
         data += _serialized(item.uris) if isinstance(item, UriRun) else [item.data]
         statuses += [item.status] * item.count
+    selection = Selection(storage)
+    # Workers may have other copies of local files, which they compare with these versions.
+    for at in compress(range(len(uris)), map(str.startswith, uris, repeat("file:"))):
+        data[at] += selection.source_field(ids[at], uris[at])
     ranges, start = [], 0
     while count := min(size, len(ids) - start):
         while count > 1 and _length(slice(start, start + count), ids, data, statuses) > MAX_RANGE_BYTES:
             count //= 2
         run, start = slice(start, start + count), start + count
         errors = dict(compress(enumerate(statuses[run]), statuses[run]))
-        made = range_of(ranges_pb2.RangeItems(item_ids=ids[run], items=data[run], statuses=errors))
-        if local := next(compress(uris[run], map(str.startswith, uris[run], repeat("file:"))), None):
-            witness = witness_of(storage, local)
-            if witness.version:
-                made.witness.CopyFrom(witness)
-            else:  # workers may see files that the scheduler does not, and a second run must find the same sources
-                made = pack(RangeReader(storage, job, made, "", max_item_bytes).take(count, 1 << 62))
-        ranges.append(made)
+        ranges.append(range_of(ranges_pb2.RangeItems(item_ids=ids[run], items=data[run], statuses=errors)))
     return ranges
 
 
@@ -147,7 +144,7 @@ class ShardReader(PagedReader[ListedShard]):
     ) -> None:
         super().__init__(job, config, turns)
         self.listing = self._listing = Listing(storage, job.spec, config.max_item_bytes, self.choices)
-        self._storage = storage
+        self._identities = Identities(storage)
         self._spec = job.spec
         self._config = config
         self._is_listed = is_listed
@@ -167,9 +164,10 @@ class ShardReader(PagedReader[ListedShard]):
 
     def _shard(self, uri: str) -> ranges_pb2.Shard:
         shard = shard_of(uri, is_named=self._listing.names_shards)
+        source, shard.version = self._identities.of(location(uri))
         if self._done:
             self.done_options = self.done_options or json.dumps(done_options(self._spec, self._config))
-            names = {location(shard.uri), witness_of(self._storage, shard.uri).name}
+            names = {location(shard.uri), source}
             found = (b"".join(output.packed.get(name, b"") for name in names) for output in self._done)
             shard.done.extend(filter(None, found))
         return shard
@@ -180,15 +178,15 @@ class ShardReader(PagedReader[ListedShard]):
 
 
 def shard_ranges(
-    storage: Storage, shards: Sequence[ranges_pb2.Shard], counts: Sequence[int], size: int, options: str
+    shards: Sequence[ranges_pb2.Shard], counts: Sequence[int], size: int, options: str
 ) -> list[ranges_pb2.Range]:
-    """Return ranges of about `size` items for a `ShardReader`'s shards, which have about `counts`. This blocks."""
+    """Return ranges of about `size` items for a `ShardReader`'s shards, which have about `counts`."""
     ranges: list[ranges_pb2.Range] = []
     room = 0
     for shard, count in zip(shards, counts, strict=True):
         room -= shard.ByteSize()
         if room < 0 or ranges[-1].item_count + count > size:
-            ranges.append(ranges_pb2.Range(done_options=options, witness=witness_of(storage, shard.uri)))
+            ranges.append(ranges_pb2.Range(done_options=options))
             room = MAX_RANGE_BYTES - shard.ByteSize()
         ranges[-1].shards.append(shard)
         ranges[-1].item_count += count

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import ClassVar, Final
 
 from zoofleet._inputs.cursors import UNCOUNTED, Cursor, SkipCounts
+from zoofleet._inputs.file_views import inspect
 from zoofleet._inputs.formats import is_list, is_listing, is_shard, is_tar
 from zoofleet._inputs.formats.choices import Choices
 from zoofleet._inputs.formats.parquet import EmbeddedImagesError
@@ -19,7 +20,7 @@ from zoofleet._inputs.selection import Selection
 from zoofleet._inputs.source import ManifestItem, ShardListError, read_manifest
 from zoofleet._media.braces import expand
 from zoofleet._outputs.updates.done_items import done_count
-from zoofleet._storage.storage import Storage
+from zoofleet._storage.storage import Storage, refusing_credentials
 from zoofleet.errors import DataLossError, ResourceExhaustedError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.listing import Listing, is_brace_pattern
@@ -70,7 +71,8 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
         if is_listing(uri):
             return any(is_shard(each) or is_list(uri) for each in islice(storage.list(uri), _CHECKED_FILES))
         if is_tar(uri):
-            storage.open(uri).close()
+            if (error := inspect(storage, uri).error) is not None:
+                raise error
             return True
         try:
             next(read_manifest(storage, uri, 0, choices=choices), None)
@@ -81,7 +83,8 @@ async def check_manifest(storage: Storage, job: jobs_pb2.Job, config: SchedulerC
     is_parquet = is_shard(uri) and not is_tar(uri) and not storage.is_web(uri)
     with suppress(TimeoutError, UnavailableError, ResourceExhaustedError):
         async with asyncio.timeout(_PARQUET_CHECK_SECONDS if is_parquet else _CHECK_SECONDS):
-            has_parts = await read_within_budget(config, job.tenant, look)
+            with refusing_credentials():
+                has_parts = await read_within_budget(config, job.tenant, look)
             for column, typed in zip(job.columns, choices.columns, strict=True):
                 column.type = typed.to_proto().type
             return has_parts

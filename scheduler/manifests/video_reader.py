@@ -22,10 +22,12 @@ from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.levels import level_of
 from zoofleet._wire.limits import MAX_ITEM_ID_BYTES, SEGMENT_ID_BYTES
+from zoofleet._wire.names import job_name
 from zoofleet._wire.parts import Joiner
 from zoofleet._wire.status import from_status
 from zoofleet.errors import (
     DataLossError,
+    DeferredError,
     InternalError,
     InvalidArgumentError,
     UnavailableError,
@@ -104,6 +106,7 @@ class VideoReader(ManifestReader):
         self._recording = self._tasks[0].video.recording
         self._level = max(job.spec.feature_level, level_of(*self._tasks))
         self._tenant = job.spec.tenant
+        self._job_name = job_name(job.job_id)
         self._pool = job.spec.pool
         self._last = job.last
         self._fleet = fleet
@@ -221,6 +224,7 @@ class VideoReader(ManifestReader):
             else:
                 request.item.CopyFrom(row.item)
             request.item.item_id, request.item.tenant = _name_of(row.item_id), self._tenant
+            request.item.job, request.item.is_listed = self._job_name, True
             request.feature_level = self._level if self._level >= CUTTING_LEVEL else 0
             if warning := clock_warning(request.item.item_id, self._recording):
                 self.choices.warn(warning)
@@ -319,6 +323,9 @@ class VideoReader(ManifestReader):
                             yield item_id, item
                             request.first_frame, failures = span_of(item_id)[2], 0
                 return
+            except DeferredError as wait:  # `CheckFile` limits the wait
+                await asyncio.sleep(wait.retry_after)
+                continue
             except (UnimplementedError, WorkerNotFoundError) as error:  # an older worker, or one that has just left
                 raise UnavailableError(f"a worker cannot split videos: {error}") from None
             except ZoofleetError as error:

@@ -106,6 +106,12 @@ class SchedulerMetrics:
             {"ok": 0, "error": 0} | counts.results,
             "outcome",
         )
+        yield counter("zoofleet_jobs_failed_total", f"Jobs that failed, or whose output did.{_ALL}", counts.failed_jobs)
+        yield counter(
+            "zoofleet_scheduler_output_errors_total",
+            "Failed attempts of this scheduler to write a job's output.",
+            counts.output_errors,
+        )
         yield counter(
             "zoofleet_scheduler_releases_total",
             "Chunks that this scheduler requeued, by cause: innocent (no failure), died (the worker appears to have "
@@ -172,6 +178,11 @@ class SchedulerMetrics:
             {"worker": 0, "requeued": 0, "scheduler": 0} | counts.ranges,
             "outcome",
         )
+        yield counter(
+            "zoofleet_scheduler_worker_exclusions_total",
+            "Times that a worker left a job to others because it could not read a file, or had another version.",
+            counts.exclusions,
+        )
         yield gauge(
             "zoofleet_scheduler_reader_memory_bytes",
             "Memory for readers of manifests, shards and earlier outputs, by state: used or free.",
@@ -217,7 +228,7 @@ class SchedulerMetrics:
         yield gauge(
             "zoofleet_queue_device_seconds",
             f"Estimated device time of queued items, for models that a worker has measured.{_ALL}",
-            with_most(self._device_seconds(census.items_by(lambda each: each.model)), _MAX_MODELS),
+            with_most(self._device_seconds(census), _MAX_MODELS),
             "model",
         )
         yield gauge(
@@ -268,13 +279,15 @@ class SchedulerMetrics:
             "tenant",
         )
 
-    def _device_seconds(self, items: dict[str, int]) -> dict[str, float]:
+    def _device_seconds(self, census: Census) -> dict[str, float]:
         """Return the device time that items take by model, at the median speed of the workers that know the model."""
         costs: dict[str, list[float]] = {}
         for worker in self._fleet.view.values():
             for model, seconds in worker.item_seconds.items():
                 costs.setdefault(model, []).append(seconds)
         totals: dict[str, float] = defaultdict(float)
-        for model in items.keys() & costs.keys():
-            totals[metric_label(model)] += items[model] * statistics.median(costs[model])
+        medians = {model: statistics.median(each) for model, each in costs.items()}
+        for work in census.waiting:
+            if work.model in medians:
+                totals[metric_label(work.model)] += work.weight * work.waiting / work.results * medians[work.model]
         return totals

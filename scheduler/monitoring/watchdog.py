@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from zoofleet._catalog import ModelName
@@ -118,7 +118,8 @@ class Watchdog:
         self._found = found
 
     async def _idle_jobs(self, census: Census, now: float) -> dict[tuple[str, ...], Stall]:
-        waiting = census.items_by(lambda each: (each.tenant, each.model, each.pool))
+        claimable = replace(census, waiting=tuple(each for each in census.waiting if each.is_claimable))
+        waiting = claimable.items_by(lambda each: (each.tenant, each.model, each.pool))
         before, self._still = self._still, {}
         found: dict[tuple[str, ...], Stall] = {}
         for (tenant, model, pool), items in waiting.items():

@@ -11,7 +11,7 @@ from zoofleet._outputs.base import Layout
 from zoofleet._outputs.delta.log import require_deltalake
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._outputs.updates.identity import model_name_of
-from zoofleet._storage.storage import Storage
+from zoofleet._storage.storage import Storage, refusing_credentials
 from zoofleet._storage.uris import filters, split_pattern
 from zoofleet._wire.kinds import TaskKind
 from zoofleet.errors import (
@@ -104,7 +104,8 @@ async def check_output(spec: jobs_pb2.Job, config: SchedulerConfig, *, rows: boo
     with suppress(TimeoutError, UnavailableError):  # then it is tried until it can be written
         async with asyncio.timeout(_CHECK_SECONDS):
             check = (lambda: _check_table(folder, spec, rows=rows)) if spec.output.format == DELTA else folder.check
-            await read_within_budget(config, spec.tenant, check)
+            with refusing_credentials():
+                await read_within_budget(config, spec.tenant, check)
 
 
 def _check_table(folder: Folder, spec: jobs_pb2.Job, *, rows: bool) -> None:

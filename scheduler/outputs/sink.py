@@ -28,6 +28,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.outputs.folder import Folder
 from zoofleet.scheduler.outputs.log import Slice
 from zoofleet.scheduler.outputs.names import inventory_name
+from zoofleet.scheduler.queue.folder_marks import FolderMark, require_shared
 from zoofleet.scheduler.queue.output_state import Ending, OutputRecord, Progress
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.queue.staging import Staging, staged_entry
@@ -60,13 +61,12 @@ class Sink(ABC):
 
     needs_part: ClassVar[bool] = False
     """Whether an output without results needs an empty part."""
-    fails_job: ClassVar[bool] = False
-    """Whether a permanent error also fails the job."""
 
     def __init__(
         self, job: JobRecord, storage: Storage, progress: Progress, config: SchedulerConfig, counts: Counts
     ) -> None:
         self._job = job
+        self._storage = storage
         self._folder = Folder(storage, job.spec.output.uri)
         self._staging = Staging(storage, job)
         self._progress = progress
@@ -92,6 +92,16 @@ class Sink(ABC):
     @abstractmethod
     async def finish(self, entries: Sequence[PartEntry]) -> Ending:
         """Complete the output, which has these parts."""
+
+    async def require_shared(self) -> None:
+        """Check that this scheduler sees the job's own folder."""
+        await self._in_thread(partial(require_shared, self._storage, self._job))
+
+    async def unmark(self) -> None:
+        """Delete the folder's mark, once nothing more will be written."""
+        if self._job.output is not None and self._job.output.is_marked:
+            await self._progress.unmark(self._job.job_id)
+            await self._in_thread(FolderMark(self._storage, self._job.spec.output.uri, self._job.job_id).delete)
 
     async def clean(self) -> None:
         """Delete the staged parts that were never committed. No reader sees them, so a failure is only logged."""

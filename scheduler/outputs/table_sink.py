@@ -34,8 +34,6 @@ _T = TypeVar("_T")
 class TableSink(Sink):
     """A table that a job updates or amends."""
 
-    fails_job = True  # its results would have nowhere to go
-
     async def completed(self) -> Ending | None:
         """Return how the output ended, if the table has the job's last transaction."""
         return await self._in_thread(lambda: self._table().completed())

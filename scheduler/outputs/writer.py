@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -20,6 +21,7 @@ from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
 from zoofleet.scheduler.outputs.table_sink import TableSink
 from zoofleet.scheduler.outputs.videos import FollowedJobs
+from zoofleet.scheduler.queue.folder_marks import UnsharedFolderError
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
@@ -32,6 +34,10 @@ _ADOPTED: Final = "the output was already complete, as after a restore of Redis,
 
 _LOCK: Final = 6.0
 """Most seconds until another replica goes on with the output of one that was killed."""
+
+_FOLDER_TOPIC: Final = "output folder"
+_UNSHARED_SECONDS: Final = 30.0
+"""How long an output waits for a scheduler that sees its folder."""
 
 _BATCH_PARTS: Final = 256
 """Parts that are published in one step."""
@@ -81,15 +87,17 @@ class OutputWriter:
         try:
             if await self._adopt(claim, sink, job, output):
                 return
+            await sink.require_shared()
             if output.published < output.parts:
                 await self._publish(claim, sink, job, output)
             else:
                 await self._write(claim, sink, job, output)
         except SinkError as failure:
-            is_permanent = isinstance(failure.error, PERMANENT)
-            if is_permanent and sink.fails_job and not job.finished:
-                await self._queue.fail(job.job_id, failure.error)
-            await self._fail(claim, failure.error, is_permanent=is_permanent)
+            limit = 0.0 if isinstance(failure.error, PERMANENT) else math.inf
+            if isinstance(failure.error, UnsharedFolderError):
+                await self._queue.warn(job.job_id, _FOLDER_TOPIC, str(failure.error))
+                limit = _UNSHARED_SECONDS
+            await self._fail(claim, failure.error, limit)
 
     async def _adopt(self, claim: Claim, sink: Sink, job: JobRecord, output: OutputRecord) -> bool:
         """End an output, and its job, if the storage says that it is complete. Redis may have been restored."""
@@ -99,6 +107,7 @@ class OutputWriter:
         if not job.finished:
             await self._queue.cancel(job.job_id)
         await sink.clean()
+        await sink.unmark()
         is_behind = job.state != jobs_pb2.Job.STATE_SUCCEEDED or output.written < job.results
         await self._progress.end(claim, replace(ending, notes=[_ADOPTED] if is_behind else []))
         self._videos.forget(job)
@@ -145,14 +154,17 @@ class OutputWriter:
     async def _finish(self, claim: Claim, sink: Sink, job: JobRecord) -> None:
         entries = await self._progress.parts(job.job_id)
         await sink.clean()
-        await self._progress.end(claim, await sink.finish(entries))
+        ending = await sink.finish(entries)
+        await sink.unmark()
+        await self._progress.end(claim, ending)
         await sink.delete_inventory()
         self._videos.forget(job)
         _log.info("%s: %d parts written to its output", job_name(job.job_id), len(entries))
 
-    async def _fail(self, claim: Claim, error: ZoofleetError, *, is_permanent: bool = False) -> None:
+    async def _fail(self, claim: Claim, error: ZoofleetError, limit: float = math.inf) -> None:
         """Leave an output for later, or give it up where it has failed for too long."""
-        given_up = await self._progress.fail(claim, error, is_permanent=is_permanent)
+        self._queue.counts.output_errors += 1
+        given_up = await self._progress.fail(claim, error, limit)
         what = "stopped retrying its output" if given_up else "cannot write its output yet"
         _log.warning("%s %s: %s", job_name(claim.job_id), what, error)
 

@@ -130,7 +130,8 @@ class Leases(JobControl):
 
     async def _lease_of(self, chunk: Sequence[Any]) -> Lease | None:
         """Return the lease that `claim.lua` has answered, with its large items. None where one has gone meanwhile."""
-        token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, more, trace, pool, left = chunk
+        token, job_id, tenant, task_index, start, attempts, task, indices, ids, data, *facts = chunk
+        more, trace, pool, left, is_listed = facts
         if large := [index for index, item in zip(indices, data, strict=True) if item is None]:
             read = iter(await self._store.call("HMGET", keys.items(job_id.decode()), *large))
             data = [next(read) if item is None else item for item in data]
@@ -150,11 +151,12 @@ class Leases(JobControl):
             trace.decode(),
             pool=keys.plain_pool(pool.decode()),
             following=left,
+            is_listed=bool(is_listed),
         )
         if None in data:  # its job has ended, or the next claim finds that it is lost
             await self.release(lease, Cause.INNOCENT)
             return None
-        self.counts.leased(lease.tenant, len(items))
+        self.counts.leased(lease.tenant, 0 if lease.is_range else len(items))
         return lease
 
     async def read_item(self, item: LeasedItem) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -105,6 +106,7 @@ class OutputRecord:
         pruned: the number of rows that were pruned.
         prune_warning: why none were.
         notes: warnings for `Job.warnings`.
+        is_marked: whether its folder has a `FolderMark`.
     """
 
     rule: PartRule
@@ -120,6 +122,7 @@ class OutputRecord:
     pruned: int = 0
     prune_warning: str = ""
     notes: tuple[str, ...] = ()
+    is_marked: bool = False
 
     @classmethod
     def parse(cls, fields: Mapping[bytes, bytes]) -> OutputRecord | None:
@@ -141,6 +144,7 @@ class OutputRecord:
             pruned=int(fields.get(b"output:pruned", 0)),
             prune_warning=fields.get(b"output:warning", b"").decode(),
             notes=tuple(fields.get(b"output:notes", b"").decode().splitlines()),
+            is_marked=b"output:marked" in fields,
         )
 
     def add_to(self, output: jobs_pb2.Output) -> None:
@@ -228,13 +232,17 @@ class Progress:
         """End a claim, and let nobody have the next until so many results are there or the job has finished."""
         await self._store.run("output_wait", claim.job_id, claim.token, results)
 
-    async def fail(self, claim: Claim, error: ZoofleetError, *, is_permanent: bool = False) -> bool:
-        """Note a failure, and end the claim. Return whether the output is given up, since there was nothing else."""
+    async def fail(self, claim: Claim, error: ZoofleetError, limit: float = math.inf) -> bool:
+        """Note a failure, and end the claim. After `limit` seconds or the timeout, fail the job and return True."""
         status = to_status(error).SerializeToString()
         outcome = await self._store.run(
-            "output_fail", claim.job_id, claim.token, status, 0 if is_permanent else self._timeout_ms
+            "output_fail", claim.job_id, claim.token, status, round(min(1000 * limit, self._timeout_ms))
         )
         return bool(outcome == b"GIVEN_UP")
+
+    async def unmark(self, job_id: str) -> None:
+        """Stop expecting a mark in a job's folder."""
+        await self._store.call("HDEL", keys.job(job_id), "output:marked")
 
     async def end(self, claim: Claim, ending: Ending) -> None:
         """End an output of which all is written, so that its job may expire."""

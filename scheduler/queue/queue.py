@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from zoofleet.scheduler.queue.access import Access
 from zoofleet.scheduler.queue.leases import Leases
 from zoofleet.scheduler.queue.ranges import Ranges
 from zoofleet.scheduler.queue.submission import Submission
@@ -16,7 +17,7 @@ from zoofleet.scheduler.queue.submission import Submission
 _log: Final = logging.getLogger(__name__)
 
 
-class Queue(Submission, Leases, Ranges):
+class Queue(Submission, Leases, Ranges, Access):
     """The jobs in Redis, also to read.
 
     Every method raises UnavailableError where Redis does not answer, ResourceExhaustedError where it is out of memory,

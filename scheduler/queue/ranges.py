@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from zoofleet._inputs.ranges import unpack_results
 from zoofleet._outputs.updates.done_items import DONE_REASONS, done_count
@@ -20,6 +20,9 @@ from zoofleet.scheduler.queue.records import RANGE_MARK, JobRecord, Lease, Stage
 from zoofleet.scheduler.queue.retention import make_room
 from zoofleet.scheduler.store import keys
 from zoofleet.v1 import ranges_pb2
+
+_COPY_SHARE: Final = 2
+"""Results that a part has too are kept only while a quota is less than half used."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,14 +112,19 @@ class Ranges(JobControl):
         """Store `RangeStep.results` for `ReadResults`. Return `Commit.reference` and `Commit.blob_bytes`."""
         if not packed:
             return IN_OUTPUT, 0
+        config = self._config
         with suppress(ZoofleetError):  # like other results, they then stay in Redis, while it has room
             if self._blobs.is_open:
                 stored = int(await self._store.call("HGET", keys.BLOB_BYTES, lease.tenant) or 0)
-                if stored + len(packed) <= self._config.max_tenant_blob_bytes:
+                if _COPY_SHARE * (stored + len(packed)) <= config.max_tenant_blob_bytes:
                     name, size = await self._blobs.put_segment(lease.job_id, [StoredResult(0, packed)])
                     return IN_BLOBS + name.encode(), size
-        stored = int(await self._store.call("HGET", keys.job(lease.job_id), "result_bytes") or 0)
-        has_room = 4 * (stored + len(packed)) <= min(self._config.max_tenant_bytes, self._config.max_stored_bytes)
+        own, total = (
+            int(each or 0) + len(packed) for each in await self._store.call("HMGET", keys.BYTES, lease.tenant, "*")
+        )
+        has_room = _COPY_SHARE * own <= config.max_tenant_bytes and _COPY_SHARE * total <= config.max_stored_bytes
+        of_job = int(await self._store.call("HGET", keys.job(lease.job_id), "result_bytes") or 0) + len(packed)
+        has_room &= 4 * of_job <= min(config.max_tenant_bytes, config.max_stored_bytes)  # not dropped while it runs
         return INLINE + packed if has_room else IN_OUTPUT, 0
 
     async def commit_step(self, lease: Lease, commit: Commit, tasks: int) -> Committed:
@@ -165,6 +173,7 @@ class Ranges(JobControl):
         if outcome == b"GONE":
             self.counts.commits["lease_lost"] += 1
             raise LeaseLostError(f"lease {lease.token} is gone")
+        self.counts.dispatched(lease.tenant, step.item_count * tasks)
         self.counts.committed(step.item_count * tasks, step.error_count)
         self.counts.skipped.update({reason: step.skipped.get(reason, 0) for reason in DONE_REASONS})
         if outcome in (b"TENANT", b"ALL") and not await make_room(self._store, config, lease.tenant, 0):

@@ -44,6 +44,7 @@ class NewJob:
         letters: the ids of the dead letters that the items come from, which go as the job comes.
         trace: the context of the trace that it is part of, as `traceparent` has it; empty for none.
         is_reserved: whether older schedulers must not read its manifest, because they lack shards and `skip_done`.
+        is_marked: whether its output's folder has a `FolderMark`.
     """
 
     job_id: str
@@ -55,6 +56,7 @@ class NewJob:
     letters: Sequence[str] = ()
     trace: str = ""
     is_reserved: bool = False
+    is_marked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,13 +81,14 @@ class JobRecord:
         base: the index of the first item that is kept, of a job from a manifest; None for others, which keep all.
         tail: SHA-1 of its last item, in hex; empty where that is not needed.
         last: the id of that item; empty likewise.
-        hindrance: what keeps its manifest from being read on; None where nothing does.
+        hindrance: why its manifest or its files cannot be read; None if they can.
         paused: whether nothing of it is leased until it is resumed.
         output: how far its output is; None where it has none.
         waits_for_output: whether nothing of it is leased until more of its results are written.
         skipped: `Job.skipped` up to its last item.
         cursor: the `StagedItem.cursor` of that item.
         warnings: the notes on unused parts of its manifest.
+        access_warnings: the notes on machines that do not see its files.
         table_version: the version that it reads, if its manifest is a Delta table.
         mode: a value of the enum `Job.Mode`.
         mode_reason: why it has that mode.
@@ -118,6 +121,7 @@ class JobRecord:
     skipped: SkipCounts = UNCOUNTED
     cursor: Cursor | None = None
     warnings: tuple[str, ...] = ()
+    access_warnings: tuple[str, ...] = ()
     table_version: int | None = None
     mode: jobs_pb2.Job.Mode.ValueType = jobs_pb2.Job.MODE_UNSPECIFIED
     mode_reason: str = ""
@@ -133,6 +137,8 @@ class JobRecord:
             return int(fields.get(name, 0))
 
         error, hindrance = fields.get(b"error"), fields.get(b"hindrance")
+        if number(b"access:successes") == number(b"committed") - number(b"errors") and not number(b"end"):
+            hindrance = fields.get(b"access:reason", hindrance)
         spec, findings = _current_spec(fields), json.loads(fields[b"findings"]) if b"findings" in fields else {}
         for column, kind in zip(spec.columns, findings.get("types", ()), strict=False):
             column.type = kind
@@ -161,6 +167,7 @@ class JobRecord:
             skipped=SkipCounts.parse(fields.get(b"skipped", b"").decode()),
             cursor=Cursor.parse(fields.get(b"cursor", b"").decode()),
             warnings=tuple(findings.get("warnings", ())),
+            access_warnings=tuple(sorted(json.loads(fields.get(b"access:warnings", b"{}")).values())),
             table_version=findings.get("table_version"),
             mode=_MODES.get(fields.get(b"mode"), jobs_pb2.Job.MODE_RANGES),
             mode_reason=fields.get(b"mode:reason", b"").decode(),
@@ -196,8 +203,22 @@ class JobRecord:
 
     @property
     def finished(self) -> bool:
-        """Whether the job has ended, so that nothing about it changes any more."""
+        """Whether all of its results are in. Only its output may still change."""
         return self.state in FINISHED
+
+    @property
+    def outcome(self) -> jobs_pb2.Job.State.ValueType:
+        """The state that clients see: unlike `state`, it is SUCCEEDED only once the output is complete."""
+        if self.state != jobs_pb2.Job.STATE_SUCCEEDED or self.output is None:
+            return self.state
+        if not self.output.end:
+            return jobs_pb2.Job.STATE_RUNNING
+        return self.state if self.output.error is None else jobs_pb2.Job.STATE_FAILED
+
+    @property
+    def is_completing(self) -> bool:
+        """Whether only its output is left, and is being written without an error."""
+        return self.outcome != self.state and self.output is not None and self.output.error is None
 
     @property
     def item_count(self) -> int:
@@ -227,7 +248,7 @@ class JobRecord:
         """Return the message that clients see, without `wait_reason`."""
         job = jobs_pb2.Job(
             name=job_name(self.job_id),
-            state=self.state,
+            state=self.outcome,
             item_count=self.item_count,
             result_count=self.results,
             committed_count=self.committed,
@@ -246,16 +267,22 @@ class JobRecord:
             job.damaged_shards[:] = self.ranges.damaged
             if self.finished and self.ranges.open:
                 job.warnings.append("the job ended before all ranges ran; their items have no rows and are not counted")
+        job.warnings.extend(self.access_warnings)
         job.MergeFrom(self.spec)
         for reason, count in self.skipped_counts.items():  # the spec has those that the client left out
             job.skipped[reason] += count
+        end = self.end
         if self.output is not None:
+            if self.state == jobs_pb2.Job.STATE_SUCCEEDED:
+                end = self.output.end
+                if end and self.output.error is not None:
+                    job.error.CopyFrom(self.output.error)
             self.output.add_to(job.output)
             job.warnings.extend(self.output.notes)
         for name, milliseconds in (
             ("create_time", self.create),
             ("start_time", self.start),
-            ("end_time", self.end),
+            ("end_time", end),
             ("expire_time", self.expire),
         ):
             if milliseconds:
@@ -322,6 +349,7 @@ class Lease:
         is_ahead: whether it goes before what the worker holds of other tenants.
         pool: the pool that the job asks for, or "".
         following: about how many of the job's items come after these.
+        is_listed: whether the job has a manifest.
     """
 
     token: int
@@ -337,6 +365,7 @@ class Lease:
     is_ahead: bool = False
     pool: str = ""
     following: int = 0
+    is_listed: bool = False
 
     @classmethod
     def of(cls, job: NewJob, items: Sequence[StagedItem], token: int, *, is_ahead: bool) -> Lease:

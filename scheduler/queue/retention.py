@@ -1,4 +1,4 @@
-"""Finished jobs that make room for new ones before their time, where the operator wants that."""
+"""Frees space: first the results that outputs have too, then finished jobs if the operator allows it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,14 @@ from zoofleet.scheduler.store.store import Store
 _log: Final = logging.getLogger(__name__)
 
 
+async def _drop_copies(store: Store, tenant: str, size: int, place: str, tenant_limit: int, limit: int) -> bool:
+    return bool(
+        await store.run("drop_copies", tenant=tenant, size=size, place=place, tenant_limit=tenant_limit, limit=limit)
+    )
+
+
 async def make_room(store: Store, config: SchedulerConfig, tenant: str, size: int) -> bool:
-    """Delete finished jobs, those first that would expire first, until a tenant has room for more.
+    """Drop copies of results, then delete finished jobs, oldest first, until a tenant has room for more.
 
     Args:
         store: the connection to Redis.
@@ -23,6 +29,8 @@ async def make_room(store: Store, config: SchedulerConfig, tenant: str, size: in
     Returns:
         Whether there is room now.
     """
+    if await _drop_copies(store, tenant, size, "redis", config.max_tenant_bytes, config.max_stored_bytes):
+        return True
     if config.evict_finished == "none":
         return False
     total, count, has_room = 0, 1, False
@@ -38,6 +46,8 @@ async def make_room(store: Store, config: SchedulerConfig, tenant: str, size: in
 
 async def make_room_for_blobs(store: Store, config: SchedulerConfig, tenant: str, size: int) -> bool:
     """Do the same for bytes in the blob store, where only a tenant's own jobs can make room for it."""
+    if await _drop_copies(store, tenant, size, "blobs", config.max_tenant_blob_bytes, config.max_tenant_blob_bytes):
+        return True
     if config.evict_finished == "none":
         return False
     count, has_room = await store.run("evict_blobs", tenant, size, config.max_tenant_blob_bytes)

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 from zoofleet._outputs.parts import TABLE_FILES, File, in_parallel
 from zoofleet._storage.storage import Storage
 from zoofleet.errors import DataLossError, NotFoundError
+from zoofleet.scheduler.queue.folder_marks import require_shared
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import jobs_pb2
 
@@ -37,6 +38,7 @@ class Staging:
 
     def __init__(self, storage: Storage, job: JobRecord) -> None:
         self._storage = storage
+        self._job = job
         self._job_id = job.job_id
         self._folder = job.spec.output.uri
         is_table = job.spec.output.format == jobs_pb2.Output.FORMAT_DELTA
@@ -48,6 +50,7 @@ class Staging:
 
     def write(self, stage: str, part: bytes, files: Mapping[str, bytes]) -> None:
         """Store a part and the files that it names. `stage` is unique, and starts with the job's id."""
+        require_shared(self._storage, self._job)
         if files:
             self._storage.write(self._prefix + stage + _FILES, "\n".join(files).encode())
             with in_parallel(lambda file: self._storage.write(f"{self._folder}/{file.name}", file.data)) as write:

@@ -12,13 +12,14 @@ from typing import Any, Final, TypeVar
 
 from zoofleet._serving.telemetry.histograms import Names
 from zoofleet.errors import ZoofleetError
+from zoofleet.scheduler.queue.backlog import Backlog, count_backlog
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
-__all__ = ["MAX_TENANTS", "Census", "Censuses", "Counts", "Waiting", "take_census"]
+__all__ = ["MAX_TENANTS", "Census", "Censuses", "Counts", "take_census"]
 
-_ENTRIES: Final = 5_000
-"""Most entries, and most tenants, that a census looks at. An entry is what waits of a job's task, with all items."""
+_TENANTS: Final = 5_000
+"""Maximum tenants that a census looks at."""
 
 _FRESH_SECONDS: Final = 1.0
 
@@ -48,6 +49,9 @@ class Counts:
         shard_members: their members, by whether they were `queued` or an `error`.
         shard_bytes: the bytes of the queued members.
         ranges: leased ranges, by whether a `worker` ran them, they were `requeued`, or the `scheduler` read them.
+        exclusions: the times that a worker could not read a file that another one can.
+        failed_jobs: the jobs that have failed on any scheduler.
+        output_errors: failed attempts to write an output.
         http_requests: requests to the HTTP API, by status.
     """
 
@@ -66,36 +70,30 @@ class Counts:
     shard_members: Counter[str] = field(default_factory=Counter)
     shard_bytes: int = 0
     ranges: Counter[str] = field(default_factory=Counter)
+    exclusions: int = 0
+    failed_jobs: int = 0
+    output_errors: int = 0
     http_requests: Counter[str] = field(default_factory=Counter)
     _tenants: Names = field(default_factory=lambda: Names(MAX_TENANTS))
 
     def leased(self, tenant: str, items: int) -> None:
         """Count a chunk."""
         self.claims["leased"] += 1
+        self.dispatched(tenant, items)
+
+    def dispatched(self, tenant: str, items: int) -> None:
+        """Count the items of a chunk, or of a step of a range."""
         self.items[self._tenants.label(tenant)] += items
+
+    def note_failure(self, job_id: str) -> None:
+        """Take the event that a job has failed. The id is empty for a gap in the events."""
+        self.failed_jobs += bool(job_id)
 
     def committed(self, results: int, errors: int) -> None:
         """Count results that were committed together."""
         self.commits["committed"] += 1
         self.results["ok"] += results - errors
         self.results["error"] += errors
-
-
-@dataclass(frozen=True, slots=True)
-class Waiting:
-    """Items of one tenant, model, pool and priority that wait for a worker.
-
-    Attributes:
-        age: seconds since the first of their jobs was made.
-        pool: the pool that they ask for, or "".
-    """
-
-    tenant: str
-    model: str
-    priority: int
-    items: int
-    age: float
-    pool: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +112,7 @@ class Census:
         weights_bytes: bytes of custom weights, by tenant.
     """
 
-    waiting: tuple[Waiting, ...]
+    waiting: tuple[Backlog, ...]
     running: dict[str, int]
     stored_bytes: dict[str, int]
     blob_bytes: dict[str, int]
@@ -124,14 +122,14 @@ class Census:
     forgotten: int
     weights_bytes: dict[str, int] = field(default_factory=dict)
 
-    def items_by(self, key: Callable[[Waiting], _K]) -> dict[_K, int]:
+    def items_by(self, key: Callable[[Backlog], _K]) -> dict[_K, int]:
         """Return how many items wait, by what `key` returns."""
         counts: Counter[_K] = Counter()
         for each in self.waiting:
-            counts[key(each)] += each.items
+            counts[key(each)] += each.waiting
         return dict(counts)
 
-    def age_by(self, key: Callable[[Waiting], _K]) -> dict[_K, float]:
+    def age_by(self, key: Callable[[Backlog], _K]) -> dict[_K, float]:
         """Return the seconds since the oldest job was made that has items waiting, by what `key` returns."""
         ages: dict[_K, float] = {}
         for each in self.waiting:
@@ -176,13 +174,8 @@ async def take_census(store: Store) -> Census:
     Raises:
         UnavailableError: Redis does not answer.
     """
-    rows, running, stored, blobs, *totals = await store.run("census", _ENTRIES)
-    waiting = (
-        Waiting(
-            tenant.decode(), keys.model_of(model), priority, items, max(milliseconds, 0) / 1000, keys.pool_of(model)
-        )
-        for tenant, model, priority, items, milliseconds in rows
-    )
+    running, stored, blobs, *totals = await store.run("census", _TENANTS)
+    waiting = (each for each in await count_backlog(store) if each.waiting)
     weights = {tenant.decode(): int(size) for tenant, size in (await store.call("HGETALL", keys.WEIGHTS_BYTES)).items()}
     census = Census(tuple(waiting), _numbers(running), _numbers(stored), _numbers(blobs), *totals)
     return replace(census, weights_bytes=weights)

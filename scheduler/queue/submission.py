@@ -240,6 +240,7 @@ class Submission(JobControl):
             "trace": job.trace,
             "folder": lock_of(spec),
             "amends": int(bool(spec.output.amends)),
+            "is_marked": int(job.is_marked),
             "rule": str(rule),
             "room": room,
             "worker": taker.worker_id,

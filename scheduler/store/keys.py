@@ -27,6 +27,9 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 reading and reader_deaths (see reading.lua),
                                 tail (SHA-1 of the last item), last (its id), hindrance (serialized
                                 Status);
+                                access:warnings (JSON, by topic), access:reason,
+                                access:successes, access:since and access:last (see
+                                unreadable.lua);
                                 of its output: output:rule (where parts end),
                                 output:folder, output:cursor (where the next part
                                 begins), output:parts, output:written (results in
@@ -34,7 +37,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 output:token (of who writes), output:error (Status),
                                 output:since (of the first failure), output:end,
                                 output:pruned (rows), output:warning (why none),
-                                output:notes (warnings, one per line);
+                                output:notes (warnings, one per line), output:marked
+                                (see folder_marks.py);
                                 if written results are dropped: output:room (bytes
                                 that may still be committed before `paused` becomes
                                 `output`), output:dropped (last dropped position);
@@ -199,7 +203,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
     worker:{w}          hash    instance, info (serialized Worker), status (serialized  PEXPIRE heartbeat_timeout,
                                 WorkerStatus), drain, suspect, register, beat, host     unregistered
                                 (time of a heartbeat, and feature level of the
-                                scheduler that took it and supplies the worker)
+                                scheduler that took it and supplies the worker),
+                                excluded (job=time, for each job that it must not get)
 
     pictures:{t}        zset    results drawn for those who look at the status page     PX 60 s unless they still look
                                 (t is * for those who see all tenants): name, which
@@ -216,7 +221,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
     rights              any     tried at the start of a scheduler               at once
 
     events              channel "work"; "expand"; "job {j}" changed; "start {j}": it runs, which readers of its results
-                                need not know; "cancel {j}"; "worker {w}" changed; "look {t}": somebody looks at
+                                need not know; "cancel {j}"; "failed {j}"; "worker {w}" changed;
+                                "look {t}": somebody looks at
                                 the status page; "streams": a lease of one was released
 
 What a sweep deletes by its index (endings, uploads) also has an expiry of its own an hour later, should there be no
@@ -258,6 +264,7 @@ NONE: Final = f"{ROOT}:none"
 FORMAT: Final = f"{ROOT}:format"
 JOBS: Final = f"{ROOT}:jobs"
 BLOB_STORE: Final = f"{ROOT}:blobs:store"
+BYTES: Final = f"{ROOT}:bytes"
 BLOB_BYTES: Final = f"{ROOT}:blobs:bytes"
 BLOB_SWEEP: Final = f"{ROOT}:blobs:sweep"
 BLOB_TRASH: Final = f"{ROOT}:blobs:trash"

@@ -212,6 +212,8 @@ FIRING: dict[str, dict[str, str]] = {
     "ZoofleetStall": {'zoofleet_scheduler_stalls_total{what="job"}': "0x50 1x10"},
     "ZoofleetWorkersFail": {'zoofleet_scheduler_releases_total{cause="died"}': "0+1x60"},
     "ZoofleetDeadLetters": {"zoofleet_queue_dead_letters": "0x50 3x10"},
+    "ZoofleetJobsFailed": {"zoofleet_jobs_failed_total": "0x50 1x10"},
+    "ZoofleetOutputFails": {"zoofleet_scheduler_output_errors_total": "0+1x60"},
     "ZoofleetManyErrors": {RESULTS % "ok": "0+7x60", RESULTS % "error": "0+3x60"},
     "ZoofleetStoreNearlyFull": {"zoofleet_queue_stored_bytes": "95x60", "zoofleet_queue_stored_bytes_limit": "100x60"},
     "ZoofleetCameraDown": {UP % "door": "1x40 0x20"},

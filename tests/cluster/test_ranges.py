@@ -4,9 +4,11 @@ import json
 import os
 import random
 import shutil
+import threading
 from collections import Counter
 from contextlib import closing, suppress
 from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pyarrow as pa
 import pytest
@@ -331,3 +333,45 @@ def test_a_table_outlasts_an_outage_and_its_versions_keep_their_label_maps(clust
         DeltaTable(table).delete("item = 'in/0019.png'")
         DeltaTable(table).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
         assert len(night(19)[1]) == len(list(table.glob("_zoofleet/label_maps/*"))) == 19
+
+
+def test_a_web_shard_is_not_downloaded_for_each_range(redis_server, tmp_path):
+    requests = []
+
+    class Handler(SimpleHTTPRequestHandler):
+        def log_message(self, *_):
+            requests.append(self.path)
+
+    shards(tmp_path / "in", 2, 1500)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=tmp_path / "in")) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        root = f"http://127.0.0.1:{server.server_port}/"
+        with closing(RangeCluster(redis_server.url, tmp_path, root)) as cluster:
+            cluster.start_schedulers(1, *RANGES)
+            for name in "ab":
+                cluster.start_worker(name)
+            with Client(cluster.addresses[0]) as client:
+                block_until(lambda: len(list(client.list_workers())) == 2, "two workers")
+                output = Output((tmp_path / "out").as_uri())
+                job, rows, _ = run(client, Manifest(root + "{0..1}.tar"), [Classify(CLASSIFIER)], output)
+        server.shutdown()
+    assert (job.mode, len(rows)) == (JobMode.RANGES, 3000)
+    # The scheduler also reads a job's first shard, for the mode and for the estimate.
+    assert requests.count("/1.tar") == 1 and requests.count("/0.tar") <= 4
+
+
+def test_a_compressed_shard_obeys_pause(cluster, tmp_path, redis_server):
+    (shard := tmp_path / "0.tar.gz").write_bytes(tar_of({f"{n}.png": image(10) for n in range(2000)}, "w:gz"))
+    cluster.start_schedulers(1, *RANGES)
+    cluster.start_worker("a", seconds=0.05)
+    with Client(cluster.addresses[0]) as client, redis.Redis.from_url(redis_server.url) as store:
+        output = Output((tmp_path / "out").as_uri())
+        name = client.create_job(Manifest(shard.as_uri()), [Classify(CLASSIFIER)], output=output).name
+        block_until(lambda: client.get_job(name).committed_count, "first results")
+        before = client.pause_job(name).committed_count
+        block_until(lambda: not store.exists(f"{keys.job(parse_job_name(name))}:leases"), "no range runs")
+        assert before < client.get_job(name).committed_count < 1000
+        cluster.start_worker("a")
+        client.resume_job(name)
+        client.wait_output(name, timeout=120)
+    assert sorted(items_in(tmp_path / "out")) == sorted(f"{shard.as_uri()}/{n}.png" for n in range(2000))

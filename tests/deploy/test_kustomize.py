@@ -49,7 +49,7 @@ def test_the_gateway_requires_tokens_and_routes_all_client_services() -> None:
     (rule,) = find(documents, "GRPCRoute", "zoofleet")["spec"]["rules"]
     routed = {"/".join(reversed(match["method"].values())).removeprefix("zoofleet.v1.") for match in rule["matches"]}
     protos = "".join(path.read_text() for path in DEPLOY.parent.glob("protos/zoofleet/v1/*.proto"))
-    internal = {"Fleet", "ExternalScaler", "WeightsConverter", "Ranges"}
+    internal = {"Fleet", "ExternalScaler", "WeightsConverter", "Ranges", "FileChecks", "WorkerFiles"}
     assert routed >= set(re.findall(r"^service (\w+)", protos, re.MULTILINE)) - internal | {"Fleet/ListWorkers"}
     assert not routed & internal
 

@@ -53,7 +53,7 @@ RUN: Final = {
 
 PROGRAMS: Final = ("sh", "python", "js")
 
-PICKED: Final = {"docs/outputs.md": 2}
+PICKED: Final = {"docs/outputs.md": 3}
 """How many programs a page has whose tests pick them one by one: another one needs another test."""
 
 

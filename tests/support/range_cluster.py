@@ -45,23 +45,27 @@ class RangeCluster:
         self._keeper = threading.Thread(target=self._keep)
         self._keeper.start()
 
-    def start_schedulers(self, count, *options):
-        """Start schedulers, or replace the present ones."""
+    def start_schedulers(self, count, *options, last_view=None):
+        """Start schedulers, or replace the present ones. The last one may have a `view`, as in `start_worker`."""
         self.addresses = self.addresses or [f"127.0.0.1:{free_port()}" for _ in range(count)]
         outputs = [word.replace("--uri-", "--output-") for word in self.prefixes]
         times = ["--heartbeat-interval", "0.3", "--sweep-interval", "0.2", "--retry-backoff", "0.05"]
         for number, address in enumerate(self.addresses):
             own = ["--address", address, "--redis-url", self._redis_url, *self.prefixes, *outputs, *times]
-            self._start(f"scheduler-{number}", "zoofleet", "scheduler", *own, *options)
+            view = last_view if address == self.addresses[-1] else None
+            self._start(f"scheduler-{number}", "zoofleet", "scheduler", *own, *options, view=view)
         for address in self.addresses:
             with Client(address) as client:
                 client.wait_ready(timeout=120)
 
-    def start_worker(self, name, *, seconds=0.0, prefixes=None):
-        """Start a worker whose models take so many seconds per image."""
+    def start_worker(self, name, *, seconds=0.0, prefixes=None, view=None, variables=None):
+        """Start a worker whose models take so many seconds per image.
+
+        With a `view` of two folders, it sees the first at the path of the second.
+        """
         own = [word for address in self.addresses for word in ("--scheduler", address)]
         own += ["--name", name, "--device", "cpu", "--threads", "1", *(self.prefixes if prefixes is None else prefixes)]
-        self._start(name, __name__, str(self.folder), str(seconds), "worker", *own)
+        self._start(name, __name__, str(self.folder), str(seconds), "worker", *own, view=view, variables=variables)
 
     def stop(self, name):
         with self._lock:
@@ -77,18 +81,23 @@ class RangeCluster:
             self.stop(name)
         self._log.close()
 
-    def _start(self, name, *command):
+    def _start(self, name, *command, view=None, variables=None):
         self.stop(name)
+        mount = (
+            ["unshare", "-rm", "sh", "-c", 'mount --bind "$1" "$2" && shift 2 && exec "$@"', "-", *view] if view else []
+        )
         with self._lock:
-            self._commands[name] = [PYTHON, "-m", *command]
+            self._commands[name] = [*mount, PYTHON, "-m", *command], variables or {}
 
     def _keep(self):
         while not self._closed.wait(0.05):
             with self._lock:
-                for name, command in self._commands.items():
+                for name, (command, variables) in self._commands.items():
                     if name not in self.processes or self.processes[name].poll() is not None:
                         root = Path(__file__).parents[2]
-                        self.processes[name] = subprocess.Popen(command, stdout=self._log, stderr=self._log, cwd=root)
+                        self.processes[name] = subprocess.Popen(
+                            command, stdout=self._log, stderr=self._log, cwd=root, env=os.environ | variables
+                        )
 
 
 def rows_of(table, uri, opened):

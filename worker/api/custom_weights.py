@@ -18,7 +18,7 @@ from zoofleet._serving.model_api.model_messages import sees_weights_of
 from zoofleet._serving.server.listening import own_credentials
 from zoofleet._values.weights import checked_spec, preprocessing_to_proto, recipe_to_proto
 from zoofleet._wire.calls import typed_errors
-from zoofleet._wire.channels import CHANNEL_OPTIONS
+from zoofleet._wire.channels import CHANNEL_OPTIONS, ROUND_ROBIN
 from zoofleet._wire.limits import PART_BYTES
 from zoofleet.errors import (
     DataLossError,
@@ -46,8 +46,6 @@ _FETCH_ROUNDS: Final = 4
 _ROUND_PAUSE_SECONDS: Final = 0.5
 _SILENCE_SECONDS: Final = 90.0
 """Time for which a scheduler may send nothing. It gives its blob store 60 s."""
-
-_ROUND_ROBIN: Final = ("grpc.service_config", '{"loadBalancingConfig": [{"round_robin": {}}]}')
 
 
 def check_usable(model: ModelName) -> None:
@@ -147,7 +145,7 @@ class WorkerWeights(models_pb2_grpc.WeightsConverterServicer):
 
     async def _fetch_from(self, scheduler: str, model: ModelName) -> None:
         with self._cache.staging() as folder:
-            async with own_credentials(self._config).channel(scheduler, (*CHANNEL_OPTIONS, _ROUND_ROBIN)) as channel:
+            async with own_credentials(self._config).channel(scheduler, (*CHANNEL_OPTIONS, ROUND_ROBIN)) as channel:
                 stub: models_pb2_grpc.WeightsAsyncStub = models_pb2_grpc.WeightsStub(channel)
                 call = stub.ReadWeights(models_pb2.ReadWeightsRequest(model=str(model)))
                 with (folder / FILE).open("wb") as file, typed_errors():

@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 import functools
 import io
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from concurrent.futures import Executor, Future
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, BinaryIO, Final
 
 from zoofleet._storage.calls import Call
-from zoofleet._storage.storage import Storage
 from zoofleet._values.segment_items import failed_segment, segment_item, set_source, span_of
 from zoofleet._wire.backoff import backoff
-from zoofleet.errors import InternalError, InvalidArgumentError, UnavailableError, ZoofleetError
+from zoofleet.errors import DeferredError, InternalError, InvalidArgumentError, UnavailableError, ZoofleetError
 from zoofleet.v1 import vision_pb2
+from zoofleet.worker.api.job_files import WorkerFiles
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.ffmpeg.cut import cut_video
 from zoofleet.worker.video.decoder_client import DecoderProcess, DecoderThread
@@ -41,13 +41,17 @@ class VideoCutting:
 
     Args:
         config: the worker's settings, for its limits.
-        storage: the files that the operator allows.
+        files: the files that the operator allows.
         threads: the threads that open them.
+        count_error: counts a video that is left to others.
     """
 
-    def __init__(self, config: WorkerConfig, storage: Storage, threads: Executor) -> None:
+    def __init__(
+        self, config: WorkerConfig, files: WorkerFiles, threads: Executor, count_error: Callable[[ZoofleetError], None]
+    ) -> None:
         self._config = config
-        self._storage = storage
+        self._files = files
+        self._count_error = count_error
         self._threads = threads
         self._turns = asyncio.Semaphore(max(config.resolved_threads(), _MIN_AT_ONCE))
 
@@ -71,6 +75,9 @@ class VideoCutting:
                         item = await segments.next()
                 return
             except ZoofleetError as error:
+                if isinstance(error, DeferredError):
+                    self._count_error(error)
+                    raise
                 if not isinstance(error, UnavailableError) or attempt == _ATTEMPTS:
                     yield failed_segment(name, start, error)
                     return
@@ -83,8 +90,9 @@ class VideoCutting:
             raise InvalidArgumentError(f"an item of a video job has {len(media)} media; accepted: one URI")
         if not request.tasks:
             raise InvalidArgumentError("0 tasks; accepted: 1 or more")
-        call, storage = Call(), self._storage.of(request.item.tenant)
-        opening = call.start(lambda: storage.open(media[0].uri), self._threads)
+        call, files = Call(), self._files.of(request.item.tenant, request.item.job)
+        (version,) = files.versions(request.item)
+        opening = call.start(lambda: files.open(media[0].uri, version), self._threads)
         try:
             yield await asyncio.wrap_future(opening)
         finally:

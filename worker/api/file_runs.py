@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from zoofleet._storage.storage import Storage
+from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.engine.items import EncodedItem
 from zoofleet.worker.engine.work import Work
 
@@ -20,20 +20,20 @@ _SLOW_SECONDS: Final = 0.05
 
 
 async def read_files(
-    run: Sequence[tuple[_Work, Storage, Sequence[str]]],
+    run: Sequence[tuple[_Work, JobFiles, Sequence[str], Sequence[str]]],
     max_bytes: int,
     threads: Executor,
     deliver: Callable[[Sequence[tuple[_Work, EncodedItem | None]]], None],
 ) -> None:
-    """Read each work's URIs, and deliver the items in few groups. One that is too large or unreadable is None."""
+    """Read each work's URIs at their versions, and deliver the items in few groups. One with any problem is None."""
     waiting = deque(run)
     read: deque[tuple[_Work, EncodedItem | None]] = deque()
 
     def drain() -> None:
         with suppress(IndexError):  # none is left
             while True:
-                work, storage, uris = waiting.popleft()
-                read.append((work, None if work.cancelled else _read(storage, uris, max_bytes)))
+                work, files, uris, versions = waiting.popleft()
+                read.append((work, None if work.cancelled else _read(files, uris, versions, max_bytes)))
 
     loop = asyncio.get_running_loop()
     reading = {loop.run_in_executor(threads, drain)}
@@ -44,8 +44,10 @@ async def read_files(
             reading |= {loop.run_in_executor(threads, drain) for _ in range(len(waiting))}
 
 
-def _read(storage: Storage, uris: Sequence[str], max_bytes: int) -> EncodedItem | None:
-    try:
-        return EncodedItem([storage.read(uri, max_bytes) for uri in uris])
-    except Exception:  # noqa: BLE001 - the caller reads it again, and reports the error
-        return None
+def _read(files: JobFiles, uris: Sequence[str], versions: Sequence[str], max_bytes: int) -> EncodedItem | None:
+    media = []
+    for uri, version in zip(uris, versions, strict=True):
+        if (data := files.try_read(uri, version, max_bytes)) is None:
+            return None
+        media.append(data)
+    return EncodedItem(media)

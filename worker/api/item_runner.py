@@ -15,7 +15,6 @@ from google.rpc import code_pb2
 
 from zoofleet._serving.faults import fault
 from zoofleet._storage.calls import in_thread
-from zoofleet._storage.storage import Storage
 from zoofleet._values.outcomes.batch import OutcomeBatch
 from zoofleet._values.result_batch import ResultBatch
 from zoofleet._values.results import Outcome
@@ -36,6 +35,7 @@ from zoofleet.errors import (
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker.api.file_runs import read_files
 from zoofleet.worker.api.item_trace import traced_run
+from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
@@ -100,7 +100,7 @@ class ItemRunner:
         large_files: the worker's `LARGE_FILE_ITEMS` slots.
         pipeline: does the work; items of all streams share it.
         segments: does it for items that are segments of videos.
-        storage_of: returns what an item may read, given the tenant that it names.
+        files_of: returns what an item may read.
         task: what to do with each item.
         on_result: called once with each item's position and result, unless the runner is closed first.
         fetch_timeout: the seconds that a file may take; None for the storage's own limits.
@@ -115,7 +115,7 @@ class ItemRunner:
         large_files: asyncio.Semaphore,
         pipeline: Pipeline,
         segments: Segments,
-        storage_of: Callable[[str], Storage],
+        files_of: Callable[[vision_pb2.Item], JobFiles],
         task: VisionTask,
         on_result: Callable[[int, Any], None],
         fetch_timeout: float | None = None,
@@ -127,7 +127,7 @@ class ItemRunner:
         self._large_files = large_files
         self._pipeline = pipeline
         self._segments = segments
-        self._storage_of = storage_of
+        self._files_of = files_of
         self._task = task
         self._on_result = on_result
         self._fetch_timeout = fetch_timeout
@@ -199,7 +199,7 @@ class ItemRunner:
 
     def _start_run(self, run: Sequence[_Pending]) -> None:
         ready: list[tuple[_Pending, EncodedItem]] = []
-        unread: list[tuple[_Pending, Storage, list[str]]] = []
+        unread: list[tuple[_Pending, JobFiles, list[str], list[str]]] = []
         self._items.update({pending.position: pending for pending in run})
         for pending in run:
             item = pending.given
@@ -211,7 +211,8 @@ class ItemRunner:
             elif isinstance(item, ItemTooLargeError) or not self._is_plain(pending.item_id, item):
                 self._start_task(pending)
             elif not isinstance(item, bytes) and (uris := _local_uris(item)):
-                unread.append((pending, self._storage_of(item.tenant), uris))
+                files = self._files_of(item)
+                unread.append((pending, files, uris, files.versions(item)))
             elif (encoded := self._inline(item)) is not None:
                 ready.append((pending, encoded))
             else:
@@ -306,9 +307,11 @@ class ItemRunner:
                     return None
                 return await self._task.run(self._pipeline, item_id, encoded, deadline, observe)
         except ZoofleetError as error:
-            return self._task.failed(item_id, error)
+            failure = error
         except Exception:  # noqa: BLE001 - one item must not end the others
-            return self._task.failed(item_id, fault("an item"))
+            failure = fault("an item")
+        self._pipeline.count_error(failure)
+        return self._task.failed(item_id, failure)
 
     @asynccontextmanager
     async def _fetched(self, item: vision_pb2.Item) -> AsyncIterator[EncodedItem]:
@@ -331,13 +334,15 @@ class ItemRunner:
         kind = self._task.kind
         if len(item.media) != kind.media_count:
             raise InvalidArgumentError(f"{len(item.media)} media in an item; {kind.method} takes {kind.media_count}")
-        return EncodedItem([await self._bytes_of(media, item.tenant, max_file_bytes) for media in item.media])
+        files = self._files_of(item)
+        wanted = zip(item.media, files.versions(item), strict=True)
+        return EncodedItem([await self._bytes_of(files, media, version, max_file_bytes) for media, version in wanted])
 
-    async def _bytes_of(self, media: vision_pb2.Media, tenant: str, max_file_bytes: int) -> bytes:
+    async def _bytes_of(self, files: JobFiles, media: vision_pb2.Media, version: str, max_file_bytes: int) -> bytes:
         limit = self._config.max_item_bytes
         which = media.WhichOneof("source")
         if which == "uri":
-            read = functools.partial(self._storage_of(tenant).read, media.uri, max_file_bytes)
+            read = functools.partial(files.read, media.uri, version, max_file_bytes)
             try:
                 async with asyncio.timeout(self._fetch_timeout):
                     return await in_thread(read, self._readers)

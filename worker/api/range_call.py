@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import hashlib
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -20,15 +21,16 @@ from zoofleet._outputs.batch_rows import BatchRow, serialized
 from zoofleet._outputs.range_parts import encode_range_part
 from zoofleet._serving.host_memory import host_memory
 from zoofleet._storage.calls import in_thread
-from zoofleet._storage.storage import Storage
 from zoofleet._values.result_batch import ResultBatch
 from zoofleet._wire import kinds
 from zoofleet._wire.parts import split
 from zoofleet._wire.sources import task_digest
-from zoofleet.errors import FailedPreconditionError, UnavailableError, ZoofleetError
+from zoofleet._wire.status import from_status
+from zoofleet.errors import AbortedError, DeferredError, FailedPreconditionError, UnavailableError, ZoofleetError
 from zoofleet.v1 import ranges_pb2, vision_pb2
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.item_runner import SLOW_FETCH, Given, ItemRunner
+from zoofleet.worker.api.job_files import JobFiles
 from zoofleet.worker.api.vision_task import VisionTask
 from zoofleet.worker.config import WorkerConfig
 from zoofleet.worker.engine.pipeline import Pipeline
@@ -47,6 +49,9 @@ _INFLIGHT_SECONDS: Final = 1.0
 _MIN_INFLIGHT: Final = 3
 _UNMEASURED_INFLIGHT: Final = 16
 _EARLY_SECONDS: Final = 1.0
+_STEP_SECONDS: Final = 10.0
+"""Length of a step in a shard that is not split. A job can pause only between steps."""
+
 _PAGE_ITEMS: Final = 256
 _PAGE_BYTES: Final = 16 * 1024 * 1024
 
@@ -78,7 +83,7 @@ class RangeCall:
 
     Args:
         config: the worker's settings.
-        storage: what the job's tenant may read.
+        files: the job's files.
         pipeline: does the work.
         residency: loads the models.
         new_runner: returns an `ItemRunner`, given its arguments from `task` on.
@@ -89,7 +94,7 @@ class RangeCall:
     def __init__(
         self,
         config: WorkerConfig,
-        storage: Storage,
+        files: JobFiles,
         pipeline: Pipeline,
         residency: Residency,
         new_runner: Callable[..., ItemRunner],
@@ -103,7 +108,12 @@ class RangeCall:
         self._request = request
         self._context = context
         job = request.job
-        self._reader = RangeReader(storage, job, request.range, request.cursor, request.max_item_bytes, is_strict=True)
+        self._files = files
+        self._exclusions = files.exclusions
+        opener = functools.partial(files.open, is_shard=True)
+        self._reader = RangeReader(
+            files.storage, job, request.range, request.cursor, request.max_item_bytes, opener, is_strict=True
+        )
         self._account = Account(shared_budget(min(host_memory()[1] // 4, MAX_BUDGET)), job.tenant)
         self._runners: list[ItemRunner] = []
         self._running: dict[int, tuple[_Batch, int, int]] = {}
@@ -118,6 +128,7 @@ class RangeCall:
 
         Raises:
             FailedPreconditionError: this worker cannot run the range, but may be able to run its items.
+            AbortedError: it leaves the range to other workers.
             UnavailableError: the worker drains. The steps that it has sent stand.
             ZoofleetError: the first model cannot be loaded.
         """
@@ -144,11 +155,17 @@ class RangeCall:
         try:
             return await in_thread(lambda: self._account.run(work))
         except ZoofleetError as error:
-            raise FailedPreconditionError(str(error)) from None
+            self._pipeline.count_error(error)
+            is_left = isinstance(error, DeferredError) and self._is_excluded
+            raise (AbortedError if is_left else FailedPreconditionError)(str(error)) from None
+
+    @property
+    def _is_excluded(self) -> bool:
+        return self._files.exclusions > self._exclusions
 
     async def _produce(self, draining: asyncio.Event) -> None:
-        is_started = self._request.seconds > 0
-        if is_started:
+        # Each range of a sequential shard would read it from its start.
+        if self._request.seconds > 0 or self._reader.is_sequential:
             await unless_draining(draining, self._load())
             await self._run_items(draining)
             await self._write(ranges_pb2.RunRangeResponse(is_started=True))
@@ -194,11 +211,15 @@ class RangeCall:
                 del page[:free]
             now = time.monotonic()
             is_nearly_done = reader.left is not None and 8 * reader.left < self._started
-            is_over = reader.is_complete or draining.is_set()
+            is_over = reader.is_complete or draining.is_set() or self._is_excluded
             is_over |= now > end and not (reader.is_sequential or is_nearly_done)
             is_full = len(batch.items) >= capacity or batch.size >= request.max_part_bytes
-            if is_over or is_full or (is_early and now > batch.start + _EARLY_SECONDS):
-                await self._steps.put((reader.step(), batch))
+            reader.stops_after_shard = now > end
+            step_seconds = _EARLY_SECONDS if is_early else _STEP_SECONDS if reader.is_sequential else math.inf
+            if is_over or is_full or now > batch.start + step_seconds:
+                step = reader.step()
+                step.ranges.extend(reader.unopened(request.split_items))
+                await self._steps.put((step, batch))
                 batch, is_early = _Batch(), False
             if is_over:
                 return
@@ -227,11 +248,12 @@ class RangeCall:
             batch.results.append([])
             if item.status:
                 for task in self._request.job.tasks:
-                    _add(batch, number, status_result(task, item.item_id, item.status))
+                    _add(batch, number, result := status_result(task, item.item_id, item.status))
+                    self._pipeline.count_error(from_status(result.error))
                 continue
             self._running[first + len(run)] = batch, number, len(item.content)
             self._running_bytes += len(item.content)
-            run.append(("", item.content or item.message()))
+            run.append(("", item.content or _listed(item)))
         self._started += len(items)
         batch.open_count += len(run)
         for runner in self._runners:
@@ -296,6 +318,12 @@ class RangeCall:
     async def _write(self, response: ranges_pb2.RunRangeResponse) -> None:
         async with self._writing:  # gRPC takes one message of a call at a time
             await self._context.write(response)
+
+
+def _listed(item: RangeItem) -> vision_pb2.Item:
+    message = item.message()
+    message.is_listed = True
+    return message
 
 
 def _add(batch: _Batch, number: int, result: vision_pb2.Result) -> None:

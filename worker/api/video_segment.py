@@ -106,6 +106,8 @@ class Segments:
         elif missing_count and not results.HasField("error"):
             missing = f"{missing_count} frames from frame {segment.first_frame} on cannot be decoded"
             results.error.CopyFrom(to_status(InvalidMediaError(missing)))
+        if results.HasField("error"):
+            self._pipeline.count_error(from_status(results.error))
         result = vision_pb2.Result(item_id=item_id, model=task.message.model, precision=task.message.precision)
         result.segment.CopyFrom(results)
         result.duration.FromNanoseconds(int((time.monotonic() - started) * 1e9))

@@ -15,7 +15,6 @@ import grpc.aio
 from zoofleet._serving.auth.access import current_caller
 from zoofleet._serving.auth.roles import Role
 from zoofleet._serving.handlers import aborting, check_first
-from zoofleet._storage.storage import Storage
 from zoofleet._wire import kinds
 from zoofleet._wire.kinds import TaskKind
 from zoofleet._wire.parts import cut
@@ -27,6 +26,7 @@ from zoofleet.worker.api.cut_video import VideoCutting
 from zoofleet.worker.api.draining import unless_draining
 from zoofleet.worker.api.item_runner import LARGE_FILE_ITEMS, ItemRunner
 from zoofleet.worker.api.item_stream import ItemStream
+from zoofleet.worker.api.job_files import JobFiles, WorkerFiles
 from zoofleet.worker.api.range_call import RangeCall
 from zoofleet.worker.api.video_segment import Segments
 from zoofleet.worker.api.vision_task import VisionTask
@@ -46,20 +46,28 @@ class VisionService:
         config: the worker's settings, for its limits.
         pipeline: does the work.
         residency: loads the models.
+        files: reads the files that items name.
         draining: once it is set, no further streams and items are taken, and streams with nothing in flight end.
     """
 
-    def __init__(self, config: WorkerConfig, pipeline: Pipeline, residency: Residency, draining: asyncio.Event) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        pipeline: Pipeline,
+        residency: Residency,
+        files: WorkerFiles,
+        draining: asyncio.Event,
+    ) -> None:
         self._config = config
         window = config.resolved_inflight_items()
-        self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
+        self._files = files
         # Threads of their own, one for each item there may be: slow servers must not keep models from being loaded.
         self._readers = ThreadPoolExecutor(window, "read")
         self._pipeline = pipeline
         self._residency = residency
         large_files, segments = asyncio.Semaphore(LARGE_FILE_ITEMS), Segments(config, pipeline, residency)
         self._new_runner = functools.partial(ItemRunner, config, self._readers, large_files, pipeline, segments)
-        self._cutting = VideoCutting(config, self._storage, self._readers)
+        self._cutting = VideoCutting(config, files, self._readers, pipeline.count_error)
         self._draining = draining
         self._streams: set[asyncio.Task[Any]] = set()
         self._named: dict[str, ItemStream] = {}
@@ -117,9 +125,9 @@ class VisionService:
             with self.admitted():
                 if not request.job.tasks:
                     raise InvalidArgumentError("the job has no tasks; a range needs at least one", "job.tasks")
-                storage = self._storage.of(request.job.tenant)
-                new_runner = functools.partial(self._new_runner, lambda _: storage)
-                call = RangeCall(self._config, storage, self._pipeline, self._residency, new_runner, request, context)
+                files = self._files.of(request.job.tenant, request.job.name if request.checks_files else "")
+                new_runner = functools.partial(self._new_runner, lambda _: files)
+                call = RangeCall(self._config, files, self._pipeline, self._residency, new_runner, request, context)
                 await call.run(self._draining)
 
     async def _serve(self, kind: TaskKind, requests: AsyncIterator[Any], context: _Context) -> None:
@@ -134,8 +142,8 @@ class VisionService:
                     raise InvalidArgumentError(f"{task.model} is served by {task.kind.method}, not by {kind.method}")
                 # What keeps the model from loading concerns the whole stream.
                 await unless_draining(self._draining, self._residency.load(task.model))
-                storage_of = functools.partial(self._storage_of, _tenant(context))
-                new_runner = functools.partial(self._new_runner, storage_of, task)
+                files_of = functools.partial(self._files_of, _tenant(context))
+                new_runner = functools.partial(self._new_runner, files_of, task)
                 stream = ItemStream(self._config, new_runner, task, context, takes_batches=first.accepts_batches)
                 name = name_of(context.invocation_metadata())
                 if name:
@@ -154,9 +162,9 @@ class VisionService:
                 stream.cancel(request.positions)
             return vision_pb2.CancelItemsResponse()
 
-    def _storage_of(self, whose: str, items: str) -> Storage:
-        """Return the storage of the tenant whose the stream is, or the item's where the stream has items of several."""
-        return self._storage.of(items if whose == EACH_ITEM else whose)
+    def _files_of(self, whose: str, item: vision_pb2.Item) -> JobFiles:
+        """Return the files of the stream's tenant, or those of the item's job if the stream is a scheduler's."""
+        return self._files.of(item.tenant, item.job) if whose == EACH_ITEM else self._files.of(whose, "")
 
     async def _analyze_video(self, requests: AsyncIterator[Any], context: _Context) -> None:
         async with aborting(context):
@@ -164,7 +172,7 @@ class VisionService:
                 first = await self._first(requests, "header")
                 call = VideoCall(
                     self._config,
-                    self._storage,
+                    self._files.storage,
                     self._pipeline,
                     self._residency,
                     first.header,

@@ -55,7 +55,7 @@ class Measurements:
         self.models: dict[str, ModelMeasurements] = {}
         """The measurements by the model's name; later models share one that is named `OTHER`."""
         self.errors: Counter[tuple[str, str]] = Counter()
-        """Items answered with an error, by the stage, `decode` or `run`, and the error's class."""
+        """Items answered with an error, by the stage, `read`, `decode` or `run`, and the error's class."""
         self.executions: Counter[str] = Counter()
         """Batches by the model's name. Custom weights are dropped when they are unloaded."""
         self.dropped_frames = 0

@@ -298,6 +298,13 @@ class Pipeline:
         except Exception:  # noqa: BLE001 - one item must not end the others
             return self._failure(work, fault("postprocessing"), "run")
 
+    def count_error(self, error: ZoofleetError) -> None:
+        """Count an item, shard or video that has failed before it reached the pipeline, under the error's cause."""
+        cause = error.__cause__ if isinstance(error.__cause__, ZoofleetError) else error
+        self.item_count += 1
+        self.error_count += 1
+        self.batcher.measurements.errors["read", type(cause).__name__] += 1
+
     def _finish_batch(self, outputs: Stacked, rows: Sequence[tuple[Work, int]]) -> Callable[[], None]:
         """Do the same for one task's items of a batch. After an error, each is finished alone."""
         began, works = time.monotonic(), [work for work, _ in rows]

@@ -72,6 +72,23 @@ spec:
             summary: Items were dead-lettered
             description: Items became dead letters in the last 15 minutes because every worker that ran them crashed.
             runbook_url: docs/monitoring.md#zoofleetdeadletters
+        - alert: ZoofleetJobsFailed
+          expr: max(increase(zoofleet_jobs_failed_total[15m])) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: Jobs have failed
+            description: About {{ $value | humanize }} jobs or their outputs failed in the last 15 minutes.
+            runbook_url: docs/monitoring.md#zoofleetjobsfailed
+        - alert: ZoofleetOutputFails
+          expr: sum(increase(zoofleet_scheduler_output_errors_total[5m])) > 0
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: A job's output cannot be written
+            description: Schedulers have been retrying writes for 10 minutes.
+            runbook_url: docs/monitoring.md#zoofleetoutputfails
         - alert: ZoofleetManyErrors
           expr: |
             sum(rate(zoofleet_scheduler_results_total{outcome="error"}[15m]))

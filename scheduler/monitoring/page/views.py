@@ -28,8 +28,9 @@ from zoofleet.scheduler.monitoring.page.charts import INTERVALS, charts_of
 from zoofleet.scheduler.monitoring.page.job_errors import read_errors
 from zoofleet.scheduler.monitoring.page.pictures import Pictures
 from zoofleet.scheduler.monitoring.watchdog import Watchdog
+from zoofleet.scheduler.queue.backlog import Backlog
 from zoofleet.scheduler.queue.queue import Queue
-from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.scheduler.queue.records import FINISHED, JobRecord
 from zoofleet.scheduler.queue.stats import Censuses
 from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
@@ -214,8 +215,8 @@ class Views:
         jobs = await self._wait_reasons.to_protos(await self._find_jobs(tenant))
         return {
             "jobs": jobs,
-            "waiting": sorted(waiting, key=lambda each: -each.items)[:_ROWS],
-            "waiting_count": sum(each.items for each in waiting),
+            "waiting": sorted(_lanes(waiting), key=lambda each: -each.waiting)[:_ROWS],
+            "waiting_count": sum(each.waiting for each in waiting),
             "running_count": census.running.get(tenant, 0) if tenant else sum(census.running.values()),
             "stored": census.stored_bytes.get(tenant, 0) if tenant else census.all_bytes,
             "most_stored": config.max_tenant_bytes if tenant else config.max_stored_bytes,
@@ -236,7 +237,17 @@ class Views:
         for job_id in sorted(running - {job.job_id for job in newest})[:_ROWS]:
             with suppress(JobNotFoundError):
                 older.append(await self._queue.get(job_id))
-        return sorted([*newest, *older], key=lambda job: (job.finished, -job.create))[:_ROWS]
+        return sorted([*newest, *older], key=lambda job: (job.outcome in FINISHED, -job.create))[:_ROWS]
+
+
+def _lanes(waiting: Iterable[Backlog]) -> list[Backlog]:
+    """Add up the waiting work of jobs that have the same tenant, pool, model and priority."""
+    lanes: dict[object, Backlog] = {}
+    for work in sorted(waiting, key=lambda each: -each.age):
+        key = work.tenant, work.pool, work.model, work.priority
+        oldest = lanes.get(key)
+        lanes[key] = work if oldest is None else oldest._replace(results=oldest.results + work.waiting)
+    return list(lanes.values())
 
 
 class _Rates:

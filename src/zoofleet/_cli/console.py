@@ -166,6 +166,18 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
+def expected_results(job: Job) -> int:
+    """Return the number of a job's results, or an estimate while its manifest is being read."""
+    return max(job.result_count, job.estimated_item_count * len(job.tasks))
+
+
+def job_progress(job: Job) -> str:
+    """Return a job's finished and total results: `5/10`, `5/~2000` for an estimate, or `5/10+` without one."""
+    if (total := expected_results(job)) > job.result_count:
+        return f"{job.committed_count}/~{total}"
+    return f"{job.committed_count}/{total}{'+' if job.expanding else ''}"
+
+
 def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
     """Return a table of jobs with a row for each."""
     optional = "" if every_column else "?"
@@ -174,7 +186,7 @@ def job_table(jobs: Sequence[Job], every_column: bool = False) -> Table:
         result.add_row(
             escape(job.name),
             job_state(job),
-            f"{job.committed_count}/{job.result_count}{'+' if job.expanding else ''}",
+            job_progress(job),
             f"[red]{job.error_count}[/]" if job.error_count else "0",
             escape(", ".join(task.label for task in job.tasks) + (f" (pool {job.pool})" if job.pool else "")),
             escape(job.tenant),

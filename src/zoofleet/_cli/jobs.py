@@ -10,11 +10,21 @@ from typing import Annotated, Literal
 import typer
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import Bar, counted, escape, job_state, job_table, progress, stdout, warn
+from zoofleet._cli.console import (
+    Bar,
+    counted,
+    escape,
+    expected_results,
+    job_state,
+    job_table,
+    progress,
+    stdout,
+    warn,
+)
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.listing import AsJson, print_json, print_list
 from zoofleet._cli.options import Address, JobName, deadline_at, local_path
-from zoofleet._cli.reports import WaitNotices, expected_results, interruptible, print_details, print_output, wait_notice
+from zoofleet._cli.reports import WaitNotices, interruptible, print_details, print_output, wait_notice
 from zoofleet._wire.address import DEFAULT_ADDRESS
 
 app = typer.Typer(no_args_is_help=True, help="List, watch, collect, pause, change, cancel and delete jobs.")
@@ -51,7 +61,7 @@ def show(name: JobName, as_json: AsJson = False, address: Address = DEFAULT_ADDR
 
 @app.command()
 def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
-    """Follow a job until it has finished.
+    """Follow a job until it has finished, including its output.
 
     The exit code is 1 if the job failed, was cancelled, or has failed items.
     """
@@ -66,6 +76,7 @@ def watch(name: JobName, address: Address = DEFAULT_ADDRESS) -> None:
     done, errors = counted(job.committed_count, "result"), counted(job.error_count, "error")
     stdout().print(f"{job.name} {job_state(job)}: {done}, {errors}")
     print_details(job)
+    print_output(job)
     raise typer.Exit(1 if job.error_count or job.state.name != "SUCCEEDED" else 0)
 
 

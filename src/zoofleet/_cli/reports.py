@@ -34,10 +34,15 @@ _SKIP_HINTS: Final = {
 }
 
 
+def has_all_results(job: Job) -> bool:
+    """Return whether nothing is left of a job but to write its output."""
+    return job.finished or (not job.expanding and job.committed_count == job.result_count)
+
+
 def wait_notice(job: Job) -> str:
     """Return why a job waits and what to do about it, as markup. Empty if it only waits for its turn."""
     if job.output is not None and job.output.error is not None and job.output.end_time is None:
-        cancel = "" if job.finished else "cancel the job and "
+        cancel = "" if has_all_results(job) else "cancel the job and "
         return (
             f"[yellow]waiting: the output cannot be written yet: {escape(str(job.output.error))}[/]\n  → The scheduler "
             f"retries until its --output-timeout. To abandon the output, {cancel}run 'zoofleet jobs delete {job.name}'."
@@ -53,6 +58,8 @@ def wait_notice(job: Job) -> str:
             f"Run 'zoofleet models pull {models}' on the worker's machine. If that has no internet access, pull "
             "elsewhere with --dir FOLDER and set ZOOFLEET_WEIGHTS_MIRROR to a copy of the folder."
         )
+    elif reason.startswith("no worker can read"):
+        remedy = "Check the workers' mounts, credentials and --uri-prefix."
     elif "worker" in reason:
         pool = f" --pool {job.pool}" if job.pool else ""
         remedy = f"Check 'zoofleet workers list'; start a worker with 'zoofleet worker --scheduler HOST:PORT{pool}'."
@@ -78,9 +85,9 @@ def wait_for_output(client: Client, name: str, notices: WaitNotices | None = Non
     notices, pause, slow_from = notices or WaitNotices(), 0.02, time.monotonic() + _SLOW_OUTPUT_SECONDS
     while (job := client.get_job(name)).output is not None and not (job.finished and job.output.end_time):
         notices.show(job)
-        if job.finished and job.output.error is None and time.monotonic() > slow_from:
+        if has_all_results(job) and job.output.error is None and time.monotonic() > slow_from:
             slow_from = float("inf")
-            stderr().print(f"waiting: {name} has finished, and the scheduler is still writing its output")
+            stderr().print(f"waiting: {name} has all its results, and the scheduler is still writing its output")
         time.sleep(pause := min(1.5 * pause, _POLL_SECONDS))
     return job
 
@@ -182,11 +189,6 @@ def result_noun(job: Job) -> str:
     return "segment" if job.of_videos else "result"
 
 
-def expected_results(job: Job) -> int:
-    """Return the number of a job's results, or an estimate while its manifest is being read."""
-    return max(job.result_count, job.estimated_item_count * len(job.tasks))
-
-
 def print_details(job: Job) -> None:
     """Print why a job ended early, which shards are damaged, and which files it skipped, if any."""
     from zoofleet._media.discovery import describe
@@ -216,7 +218,7 @@ def print_output(job: Job) -> None:
         stdout().print(f"[yellow]nothing was pruned: {escape(output.prune_warning)}[/]", soft_wrap=True)
     elif output.pruned_count:
         stdout().print(f"pruned {counted(output.pruned_count, 'row')} of items that are gone")
-    if output.error is not None:
+    if output.error is not None and str(output.error) != str(job.error):
         stdout().print(f"[red]{escape(str(output.error))}[/]", soft_wrap=True)
 
 

@@ -14,7 +14,19 @@ from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final
 
 from zoofleet._cli.connection import connect
-from zoofleet._cli.console import counted, escape, gib, job_state, printable, state, stderr, stdout, table
+from zoofleet._cli.console import (
+    counted,
+    escape,
+    expected_results,
+    gib,
+    job_progress,
+    job_state,
+    printable,
+    state,
+    stderr,
+    stdout,
+    table,
+)
 from zoofleet._cli.durations import duration_option
 from zoofleet._cli.options import Address
 from zoofleet._cli.workers import with_weight_names
@@ -109,7 +121,7 @@ def _look(client: Client, address: str, rates: _Rates) -> Group:
     workers = with_weight_names(client, sorted(client.list_workers(), key=lambda worker: worker.name))
     jobs = [job for job in islice(client.list_jobs(), _JOBS) if not job.finished]
     ready = sum(worker.state.name == "READY" for worker in workers)
-    left = sum(job.result_count - job.committed_count for job in jobs)
+    left = sum(expected_results(job) - job.committed_count for job in jobs)
     head = (
         f"[bold]{escape(address)}[/]  {ready} of {counted(len(workers), 'worker')} ready, "
         f"{counted(len(jobs), 'unfinished job')}, {counted(left, 'result')} pending"
@@ -162,7 +174,8 @@ def _queues(jobs: Sequence[Job], limit: int | None) -> Table:
         by_tenant[job.tenant].append(job)
     view = table("tenant", ">jobs", ">running", ">results pending")
     rows = [
-        (sum(job.result_count - job.committed_count for job in own), tenant, own) for tenant, own in by_tenant.items()
+        (sum(expected_results(job) - job.committed_count for job in own), tenant, own)
+        for tenant, own in by_tenant.items()
     ]
     for left, tenant, own in sorted(rows, key=lambda row: (-row[0], row[1]))[:limit]:
         running = sum(job.state.name == "RUNNING" for job in own)
@@ -177,13 +190,13 @@ def _jobs(jobs: Iterable[Job], rates: _Rates) -> Table:
     is_wide = stdout().width >= _WIDE
     bar = _BAR if is_wide else _BAR // 2
     for job in jobs:
-        share = job.committed_count / job.result_count if job.result_count else 0.0
+        share = job.committed_count / max(expected_results(job), 1)
         full = round(share * bar)
         view.add_row(
             escape(job.name if is_wide else job.name.removeprefix("jobs/")[:8]),
             job_state(job),
             f"[cyan]{'━' * full}[/][dim]{'─' * (bar - full)}[/]",
-            f"{job.committed_count}/{job.result_count}{'+' if job.expanding else ''}",
+            job_progress(job),
             _rate(rates.of(job.name, job.committed_count)),
             f"[red]{job.error_count}[/]" if job.error_count else "0",
             _one_line(", ".join(task.label for task in job.tasks)),

@@ -39,6 +39,7 @@ from zoofleet.errors import (
     InvalidArgumentError,
     NotFoundError,
     ResourceExhaustedError,
+    ZoofleetError,
 )
 from zoofleet.v1 import jobs_pb2, ranges_pb2, vision_pb2
 
@@ -146,12 +147,6 @@ def unpack_results(packed: bytes) -> list[bytes]:
     return results
 
 
-def witness_of(storage: Storage, uri: str) -> ranges_pb2.Witness:
-    """Return the identity of a file as this machine sees it."""
-    name, version = Identities(storage).of(str(location(uri)))  # `str` drops the version that only a listing knows
-    return ranges_pb2.Witness(uri=uri, name=name, version=version)
-
-
 class RangeReader:
     """Reads one range from a cursor on. Its methods block.
 
@@ -163,12 +158,15 @@ class RangeReader:
         source: the range.
         cursor: a `RangeStep.cursor`, or empty.
         max_item_bytes: the size above which an item is an error.
-        is_strict: whether errors that may be this machine's are raised, instead of becoming the results of items.
+        opener: opens a shard, given its URI and its `Shard.version`.
+        is_strict: whether errors that may be this machine's are raised, instead of becoming the results of items. If a
+            shard other than the first cannot be opened, the reader stops before it.
 
     Attributes:
         is_complete: whether the range has no further items.
-        is_sequential: whether the last item is from a shard in which later ones are found only by reading from its
-            start: a compressed one, or one on a web server.
+        is_sequential: whether the current shard's members are found only by reading from its start: it is compressed,
+            or on a web server.
+        stops_after_shard: set it to leave the following shards `unopened`.
     """
 
     def __init__(
@@ -178,6 +176,7 @@ class RangeReader:
         source: ranges_pb2.Range,
         cursor: str,
         max_item_bytes: int,
+        opener: Callable[[str, str], BinaryIO],
         *,
         is_strict: bool = False,
     ) -> None:
@@ -185,6 +184,7 @@ class RangeReader:
         self._job = job
         self._range = source
         self._max_item_bytes = max_item_bytes
+        self._opener = opener
         self._is_strict = is_strict
         self._choices = Choices(job)
         self._skipped: Counter[str] = Counter()
@@ -195,7 +195,9 @@ class RangeReader:
         self._split_count = 0
         self._unopened: Sequence[ranges_pb2.Shard] = ()
         self._items = self._packed() if source.items else self._whole_shards()
-        self.is_complete = self.is_sequential = False
+        self.is_complete = self.stops_after_shard = False
+        uri = source.shards[0].uri if source.shards else ""
+        self.is_sequential = bool(uri) and (storage.is_web(uri) or (is_tar(uri) and not uri.lower().endswith(".tar")))
 
     def check(self) -> None:
         """Raise what reading the first item does. A shard on a web server is not downloaded for that."""
@@ -219,19 +221,26 @@ class RangeReader:
 
     def split(self, size: int) -> list[ranges_pb2.Range]:
         """Return new ranges of about `size` items for the next items. `take` must not be called afterwards."""
-        self._is_splitting = True
+        self._is_splitting = self.stops_after_shard = True
         # Each range of a sequential shard reads all that precedes it, so they grow to keep the total linear.
         items = self.take(max(size, self._split_count // 4 * self.is_sequential), MAX_RANGE_BYTES)
         self._split_count += len(items)
-        ranges, shards, whole = pack_by_shard(items), self._unopened, self._range
-        each = max(whole.item_count // max(len(whole.shards), 1), 1)
+        return self._derived(pack_by_shard(items)) + self.unopened(size)
+
+    def unopened(self, size: int) -> list[ranges_pb2.Range]:
+        """Return ranges of about `size` items for the shards before which the reader has stopped, once."""
+        shards, self._unopened, whole = self._unopened, (), self._range
+        each, ranges = max(whole.item_count // max(len(whole.shards), 1), 1), []
         for start in range(0, len(shards), step := max(size // each, 1)):
             group = shards[start : start + step]
             ranges.append(ranges_pb2.Range(shards=group, item_count=each * len(group), done_options=whole.done_options))
+        return self._derived(ranges)
+
+    def _derived(self, ranges: list[ranges_pb2.Range]) -> list[ranges_pb2.Range]:
         for made in ranges:
-            made.is_retry = whole.is_retry
-            if whole.HasField("witness") and not (made.items and made.shards):  # checksums verify members
-                made.witness.CopyFrom(whole.witness)
+            made.is_retry = self._range.is_retry
+            if self._range.HasField("witness") and not (made.items and made.shards):  # checksums verify members
+                made.witness.CopyFrom(self._range.witness)
         return ranges
 
     @property
@@ -257,23 +266,37 @@ class RangeReader:
             self._items.close()
 
     def _check_witness(self) -> None:
+        """Check a range of 0.5, which has the version of only one of its files."""
         witness = self._range.witness
-        if self._is_strict and witness.uri and witness_of(self._storage, witness.uri) != witness:
+        if not (self._is_strict and witness.uri):
+            return
+        if Identities(self._storage).of(location(witness.uri)) != (witness.name, witness.version):
             raise FailedPreconditionError(f"{shown(witness.uri)} is not allowed, is missing, or is another file here")
 
-    def _shards(self, uri: str, position: int, counts: Counter[str]) -> Shards:
-        cursor = Cursor(uri, position)
-        return Shards(self._storage, self._choices, self._max_item_bytes, counts, cursor, is_strict=self._is_strict)
+    def _shards(self, shard: ranges_pb2.Shard, position: int, counts: Counter[str]) -> Shards:
+        """Return the reader of a shard. If strict, raise the error of opening it."""
+        file = self._opener(shard.uri, shard.version) if self._is_strict else None
+
+        def opened(uri: str) -> BinaryIO:
+            return file or self._opener(uri, shard.version)
+
+        return Shards(self._storage, self._choices, self._max_item_bytes, counts, Cursor(shard.uri, position), opened)
 
     def _whole_shards(self) -> Generator[RangeItem]:
         self._check_witness()
         resumed, shards = self._place, self._range.shards
         first = resumed.index if resumed else 0
         for number, shard in enumerate(islice(shards, first, None), first):
-            if self._is_splitting and number > first:
+            if self.stops_after_shard and number > first:
                 self._unopened = shards[number:]
                 return
-            reader = self._shards(shard.uri, resumed.position if resumed else 0, self._skipped)
+            try:
+                reader = self._shards(shard, resumed.position if resumed else 0, self._skipped)
+            except ZoofleetError:
+                if number == first:
+                    raise
+                self._unopened = shards[number:]
+                return
             reader.damaged = self._damaged
             selection = Selection(self._storage, partial(self._done_in, shard))
             selection.counts = self._skipped
@@ -332,7 +355,9 @@ class RangeReader:
         shard = _uri_of(self._range.shards[0]) if self._range.shards else ""
         selection, statuses = Selection(self._storage), dict(packed.statuses)
         with ExitStack() as stack:
-            members = _Members(stack, self._storage, shard, lambda at: self._shards(shard, at, Counter()))
+            members = _Members(
+                stack, self._opener, shard, lambda at: self._shards(self._range.shards[0], at, Counter())
+            )
             for number in range(self._place.index + 1 if self._place else 0, len(packed.item_ids)):
                 progress()
                 position, offset = (packed.positions[number], packed.offsets[number]) if shard else (0, 0)
@@ -355,9 +380,11 @@ class RangeReader:
 class _Members:
     """Reads the bytes of some of a shard's members, in their order, and verifies them."""
 
-    def __init__(self, stack: ExitStack, storage: Storage, uri: str, reader_at: Callable[[int], Shards]) -> None:
+    def __init__(
+        self, stack: ExitStack, opener: Callable[[str, str], BinaryIO], uri: str, reader_at: Callable[[int], Shards]
+    ) -> None:
         self._stack = stack
-        self._storage = storage
+        self._opener = opener
         self._uri = uri
         self._reader_at = reader_at
         self._file: BinaryIO | None = None
@@ -368,7 +395,7 @@ class _Members:
         content: object
         if item.offset:
             try:
-                self._file = self._file or self._stack.enter_context(self._storage.open(self._uri))
+                self._file = self._file or self._stack.enter_context(self._opener(self._uri, ""))
             except NotFoundError:
                 raise _changed(self._uri) from None
             self._file.seek(item.offset)

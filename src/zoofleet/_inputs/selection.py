@@ -13,6 +13,7 @@ from zoofleet._inputs.cursors import SkipCounts
 from zoofleet._inputs.formats import Row
 from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.source import ManifestItem
+from zoofleet._inputs.staged import plain_source_field
 from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
 from zoofleet._outputs.updates.identity import needs_by_source, version_with_columns
 from zoofleet._storage.calls import progress
@@ -80,6 +81,11 @@ class Selection:
         if by_source:
             item.source.by_source = True
         return True
+
+    def source_field(self, item_id: str, uri: str) -> bytes:
+        """Return the serialized source of an item that is a plain URI, as `keeps` would set it."""
+        name, version = self._identities.of(uri, item_id)
+        return plain_source_field(item_id, name, version, by_source=_is_by_source(item_id, [uri], name))
 
     def without_runs(self, entries: Iterator[ManifestItem]) -> Iterator[ManifestItem]:
         """Yield single items for `select`. The rows of a run that are done are only counted."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from zoofleet._inputs.cursors import Cursor, SkipCounts
 from zoofleet._inputs.formats import is_tar, location, shortened
@@ -64,7 +64,7 @@ class Shards:
         max_item_bytes: the size above which a member is an error.
         counts: the skipped files by reason, which this adds to.
         cursor: the cursor of the item to start with; `Cursor()` for the first.
-        is_strict: whether a shard that cannot be opened raises its error, instead of becoming an item with it.
+        opener: opens a shard. An error that is not transient becomes an item.
 
     Attributes:
         first: the URI of the shard that has that item; empty for the first.
@@ -78,15 +78,14 @@ class Shards:
         max_item_bytes: int,
         counts: Counter[str],
         cursor: Cursor,
-        *,
-        is_strict: bool = False,
+        opener: Callable[[str], BinaryIO],
     ) -> None:
         self._storage = storage
         self._identities = Identities(storage)
         self._choices = choices
         self._max_item_bytes = max_item_bytes
         self._counts = counts
-        self._is_strict = is_strict
+        self._opener = opener
         self.first = cursor.shard
         self._start = cursor.position
         self.damaged = list(cursor.damaged)
@@ -153,10 +152,11 @@ class Shards:
     def _members(self, uri: str, *, is_named: bool) -> Iterator[Member]:
         start = self._start if uri == self.first else 0
         try:
-            file = self._storage.open(uri)
-        except (InvalidArgumentError, NotFoundError, PermissionDeniedError) as error:
-            if self._is_strict:
-                raise
+            file = self._opener(uri)
+        except PermissionDeniedError as error:
+            yield Member(0, "", error)
+            return
+        except (InvalidArgumentError, NotFoundError, DataLossError) as error:
             yield Member(0, "", DataLossError(f"all members are unreadable: {error}"))
             return
         with file:

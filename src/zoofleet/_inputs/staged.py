@@ -17,6 +17,7 @@ from zoofleet.v1 import vision_pb2
 _SOURCE: Final = vision_pb2.Item.SOURCE_FIELD_NUMBER
 _NAME: Final = vision_pb2.Source.NAME_FIELD_NUMBER
 _VERSION: Final = vision_pb2.Source.VERSION_FIELD_NUMBER
+_BY_SOURCE: Final = vision_pb2.Source(by_source=True).SerializeToString()
 
 _ERROR_CHARACTERS: Final = 1000
 """Maximum characters of an item's error that the error of its job repeats."""
@@ -103,10 +104,10 @@ def _source_field(item_id: str, source: vision_pb2.Source) -> bytes:
     return bytes_field(vision_pb2.Item.SOURCE_FIELD_NUMBER, source.SerializeToString())
 
 
-def plain_source_field(item_id: str, name: str, version: str) -> bytes:
-    """Return what `StagedItem.data` ends with for a source that has only a name and a version."""
+def plain_source_field(item_id: str, name: str, version: str, *, by_source: bool = False) -> bytes:
+    """Return what `StagedItem.data` ends with for a source without pass-through values."""
     fields = b"" if name == item_id else string_field(_NAME, name)
-    return bytes_field(_SOURCE, fields + string_field(_VERSION, version))
+    return bytes_field(_SOURCE, fields + string_field(_VERSION, version) + (_BY_SOURCE if by_source else b""))
 
 
 def label_result(result: vision_pb2.Result, item_id: str, data: bytes, model_name: str, digest: str) -> None:

@@ -46,11 +46,11 @@ class JobState(Enum):
     QUEUED = jobs_pb2.Job.STATE_QUEUED
     """The job is stored, and nothing of it has run yet."""
     RUNNING = jobs_pb2.Job.STATE_RUNNING
-    """Some of the job has run or is running."""
+    """Some of the job has run or is running, or its output is still being written."""
     SUCCEEDED = jobs_pb2.Job.STATE_SUCCEEDED
-    """Every item has a result from every task. Some of the results may be errors."""
+    """Every item has a result from every task, and the output is complete. Some results may be errors."""
     FAILED = jobs_pb2.Job.STATE_FAILED
-    """The job ended early, and `Job.error` says why."""
+    """The job ended early or its output failed, and `Job.error` says why."""
     CANCELLED = jobs_pb2.Job.STATE_CANCELLED
     """`cancel_job` ended the job."""
 
@@ -254,7 +254,7 @@ class Job:
 
     @property
     def finished(self) -> bool:
-        """Whether no further results will come."""
+        """Whether the job has ended. If it has succeeded, its output is complete."""
         return self.state not in (JobState.QUEUED, JobState.RUNNING)
 
     @classmethod

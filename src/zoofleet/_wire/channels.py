@@ -14,6 +14,9 @@ KEEPALIVE: Final[tuple[tuple[str, Any], ...]] = (
 )
 """Options of every channel and server, which notice within half a minute that the other side has gone silent."""
 
+ROUND_ROBIN: Final = ("grpc.service_config", '{"loadBalancingConfig": [{"round_robin": {}}]}')
+"""Spreads calls over all addresses of a name."""
+
 CHANNEL_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     *KEEPALIVE,
     # A server that restarts is found again within seconds; gRPC's default pauses for up to two minutes.

@@ -35,6 +35,9 @@ EXTENDED: Final = 3
 RANGES: Final = 5
 """The level from which workers serve `Ranges`."""
 
+FILE_CHECKS: Final = 6
+"""The level from which workers check the versions of files, and serve `WorkerFiles`."""
+
 LEVEL: Final[int] = _RELEASED["newest"] + 1
 """The level of this version."""
 

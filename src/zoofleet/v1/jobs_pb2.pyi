@@ -41,11 +41,11 @@ class Job(message.Message):
         STATE_QUEUED: Job._State.ValueType  # 1
         """Stored; nothing has run yet."""
         STATE_RUNNING: Job._State.ValueType  # 2
-        """Some of it has run or is running."""
+        """Some of it has run or is running, or its output is still being written."""
         STATE_SUCCEEDED: Job._State.ValueType  # 3
-        """Every item and task has its result; some of them may be errors."""
+        """Every item and task has its result, and the output is complete. Some results may be errors."""
         STATE_FAILED: Job._State.ValueType  # 4
-        """Ended early; `error` says why, and stands for the results that are missing."""
+        """Ended early, or its output has failed; `error` says why, and stands for the results that are missing."""
         STATE_CANCELLED: Job._State.ValueType  # 5
         """Ended by `CancelJob`."""
 
@@ -57,11 +57,11 @@ class Job(message.Message):
     STATE_QUEUED: Job.State.ValueType  # 1
     """Stored; nothing has run yet."""
     STATE_RUNNING: Job.State.ValueType  # 2
-    """Some of it has run or is running."""
+    """Some of it has run or is running, or its output is still being written."""
     STATE_SUCCEEDED: Job.State.ValueType  # 3
-    """Every item and task has its result; some of them may be errors."""
+    """Every item and task has its result, and the output is complete. Some results may be errors."""
     STATE_FAILED: Job.State.ValueType  # 4
-    """Ended early; `error` says why, and stands for the results that are missing."""
+    """Ended early, or its output has failed; `error` says why, and stands for the results that are missing."""
     STATE_CANCELLED: Job.State.ValueType  # 5
     """Ended by `CancelJob`."""
 

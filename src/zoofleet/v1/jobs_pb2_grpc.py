@@ -257,7 +257,7 @@ class JobsServicer(object):
         Status codes:
         INVALID_ARGUMENT     a malformed name or cursor
         NOT_FOUND            no such job, or it was deleted meanwhile
-        FAILED_PRECONDITION  the next result is only in the output, since the job's embeddings fill more than one part
+        FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

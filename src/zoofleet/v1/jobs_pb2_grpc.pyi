@@ -144,7 +144,7 @@ class JobsStub:
     Status codes:
       INVALID_ARGUMENT     a malformed name or cursor
       NOT_FOUND            no such job, or it was deleted meanwhile
-      FAILED_PRECONDITION  the next result is only in the output, since the job's embeddings fill more than one part
+      FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
     """
     GetUploadLimits: _grpc.UnaryUnaryMultiCallable[_jobs_pb2.GetUploadLimitsRequest, _jobs_pb2.UploadLimits]
     """Returns what a client needs to know before it uploads files.
@@ -269,7 +269,7 @@ class JobsAsyncStub(JobsStub):
     Status codes:
       INVALID_ARGUMENT     a malformed name or cursor
       NOT_FOUND            no such job, or it was deleted meanwhile
-      FAILED_PRECONDITION  the next result is only in the output, since the job's embeddings fill more than one part
+      FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
     """
     GetUploadLimits: _aio.UnaryUnaryMultiCallable[_jobs_pb2.GetUploadLimitsRequest, _jobs_pb2.UploadLimits]  # type: ignore[assignment]
     """Returns what a client needs to know before it uploads files.
@@ -457,7 +457,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         Status codes:
           INVALID_ARGUMENT     a malformed name or cursor
           NOT_FOUND            no such job, or it was deleted meanwhile
-          FAILED_PRECONDITION  the next result is only in the output, since the job's embeddings fill more than one part
+          FAILED_PRECONDITION  the next result is only in the output, because of its size or a quota
         """
 
     @_abc_1.abstractmethod

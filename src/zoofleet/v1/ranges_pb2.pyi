@@ -49,7 +49,7 @@ class Range(message.Message):
 
     @builtins.property
     def witness(self) -> Witness:
-        """A file of the range as the scheduler sees it. A reader that finds another name or version declines the range."""
+        """Only in ranges of Zoofleet 0.5, which lack versions. A reader that finds another name or version declines the range."""
 
     def __init__(
         self,
@@ -78,12 +78,15 @@ class Shard(message.Message):
     IS_NAMED_FIELD_NUMBER: builtins.int
     DONE_FIELD_NUMBER: builtins.int
     TABLE_FILE_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
     uri: builtins.str
     """Its URI."""
     is_named: builtins.bool
     """Whether the manifest asks for this type of file. Otherwise, Parquet without images is skipped."""
     table_file: builtins.bytes
     """For a data file of a Delta table: the table's columns, the file's partition values and its deletion vector."""
+    version: builtins.str
+    """Its version when the range was planned, as in `Source.version`; empty if unknown."""
     @builtins.property
     def done(self) -> containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """Its members' results in each earlier output of `Job.skip_done`: JSON Lines in concatenated gzip members."""
@@ -95,10 +98,11 @@ class Shard(message.Message):
         is_named: builtins.bool = ...,
         done: abc.Iterable[builtins.bytes] | None = ...,
         table_file: builtins.bytes = ...,
+        version: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["done", b"done", "is_named", b"is_named", "table_file", b"table_file", "uri", b"uri"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["done", b"done", "is_named", b"is_named", "table_file", b"table_file", "uri", b"uri", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -219,12 +223,15 @@ class RunRangeRequest(message.Message):
     RETRIES_FIELD_NUMBER: builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: builtins.int
     WAITING_COUNT_FIELD_NUMBER: builtins.int
+    CHECKS_FILES_FIELD_NUMBER: builtins.int
     cursor: builtins.str
     """The `RangeStep.cursor` after which to start; empty for the start of the range."""
     stage: builtins.str
     """Makes file names unique. The label maps and flows of step N contain `{stage}-{N}-`."""
     seconds: builtins.float
-    """Seconds after which no further item starts. With 0, the whole range is split."""
+    """Seconds after which no further item starts. With 0, the whole range is split. A compressed shard, or one
+    on a web server, runs to its end instead.
+    """
     split_items: builtins.int
     """Items per new range."""
     starts_early: builtins.bool
@@ -249,6 +256,8 @@ class RunRangeRequest(message.Message):
     """Only check that the worker can read the range and encode the output. There is no response."""
     waiting_count: builtins.int
     """As `Item.waiting_count`."""
+    checks_files: builtins.bool
+    """Whether the worker checks the versions of files, and calls `CheckFile`."""
     @builtins.property
     def job(self) -> jobs_pb2.Job:
         """The job's name and spec."""
@@ -277,10 +286,11 @@ class RunRangeRequest(message.Message):
         retries: builtins.bool = ...,
         validate_only: builtins.bool = ...,
         waiting_count: builtins.int = ...,
+        checks_files: builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["job", b"job", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["cursor", b"cursor", "job", b"job", "keeps_results", b"keeps_results", "max_inflight_bytes", b"max_inflight_bytes", "max_inflight_items", b"max_inflight_items", "max_item_bytes", b"max_item_bytes", "max_part_bytes", b"max_part_bytes", "max_part_results", b"max_part_results", "min_part_results", b"min_part_results", "range", b"range", "retries", b"retries", "seconds", b"seconds", "split_items", b"split_items", "stage", b"stage", "starts_early", b"starts_early", "validate_only", b"validate_only", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["checks_files", b"checks_files", "cursor", b"cursor", "job", b"job", "keeps_results", b"keeps_results", "max_inflight_bytes", b"max_inflight_bytes", "max_inflight_items", b"max_inflight_items", "max_item_bytes", b"max_item_bytes", "max_part_bytes", b"max_part_bytes", "max_part_results", b"max_part_results", "min_part_results", b"min_part_results", "range", b"range", "retries", b"retries", "seconds", b"seconds", "split_items", b"split_items", "stage", b"stage", "starts_early", b"starts_early", "validate_only", b"validate_only", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

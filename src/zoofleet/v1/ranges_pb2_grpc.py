@@ -51,6 +51,7 @@ class RangesServicer(object):
 
         Status codes:
         FAILED_PRECONDITION  this worker cannot read the range, or cannot hold all of its models; send the items instead
+        ABORTED              this worker cannot read the range's shard, but another one can
         UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
         RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
         INTERNAL             a fault of the worker

@@ -38,6 +38,7 @@ class RangesStub:
 
     Status codes:
       FAILED_PRECONDITION  this worker cannot read the range, or cannot hold all of its models; send the items instead
+      ABORTED              this worker cannot read the range's shard, but another one can
       UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
       RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
       INTERNAL             a fault of the worker
@@ -53,6 +54,7 @@ class RangesAsyncStub(RangesStub):
 
     Status codes:
       FAILED_PRECONDITION  this worker cannot read the range, or cannot hold all of its models; send the items instead
+      ABORTED              this worker cannot read the range's shard, but another one can
       UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
       RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
       INTERNAL             a fault of the worker
@@ -71,6 +73,7 @@ class RangesServicer(metaclass=_abc_1.ABCMeta):
 
         Status codes:
           FAILED_PRECONDITION  this worker cannot read the range, or cannot hold all of its models; send the items instead
+          ABORTED              this worker cannot read the range's shard, but another one can
           UNAVAILABLE          the worker is draining, or the first model's weights cannot be fetched
           RESOURCE_EXHAUSTED   too many streams are open, or the first model does not fit
           INTERNAL             a fault of the worker

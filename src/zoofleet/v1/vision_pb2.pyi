@@ -426,6 +426,8 @@ class Item(message.Message):
     TENANT_FIELD_NUMBER: builtins.int
     OVERSIZED_BYTES_FIELD_NUMBER: builtins.int
     WAITING_COUNT_FIELD_NUMBER: builtins.int
+    JOB_FIELD_NUMBER: builtins.int
+    IS_LISTED_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     item_id: builtins.str
     """Names the item in its results. At most 256 bytes, unique in its stream or job; its position in decimal if empty."""
@@ -443,6 +445,10 @@ class Item(message.Message):
     """About how many more items of this model the worker can expect, from which it decides whether a plan search pays.
     Schedulers set it on the first item of each chunk. 0 if unknown.
     """
+    job: builtins.str
+    """The name of the item's job, for `CheckFile`. Set by schedulers; ignored if set by a client."""
+    is_listed: builtins.bool
+    """Whether the item is from a manifest, so that a scheduler has found its `Source.version`. Set by schedulers."""
     @builtins.property
     def media(self) -> containers.RepeatedCompositeFieldContainer[Media]:
         """One image, two images for optical flow, or one encoded video for clip classification. If the task has `video`, one
@@ -467,11 +473,13 @@ class Item(message.Message):
         tenant: builtins.str = ...,
         oversized_bytes: builtins.int = ...,
         waiting_count: builtins.int = ...,
+        job: builtins.str = ...,
+        is_listed: builtins.bool = ...,
         source: Source | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "item_id", b"item_id", "media", b"media", "oversized_bytes", b"oversized_bytes", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["deadline", b"deadline", "is_listed", b"is_listed", "item_id", b"item_id", "job", b"job", "media", b"media", "oversized_bytes", b"oversized_bytes", "source", b"source", "tenant", b"tenant", "traceparent", b"traceparent", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -87,7 +87,7 @@ async def planned(folder, job, *, restarts):
         if not (entries := reader.head(300)):
             return items, reader.skipped
         assert sum(entry.count for entry in entries) <= 300
-        ranges = list_ranges(storage, job.spec, entries, 1, config.max_item_bytes)
+        ranges = list_ranges(storage, entries, 1)
         items += [ranges_pb2.RangeItems.FromString(zlib.decompress(each.items)) for each in ranges]
         reader.drop(len(entries))
         assert reader.first == len(items)

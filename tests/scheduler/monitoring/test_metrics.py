@@ -86,11 +86,12 @@ async def test_a_census_finds_what_is_held_back_or_alone_but_not_what_is_paused(
     assert counted == Counter(busy=4, idle=4)
 
 
-async def test_a_census_looks_at_a_bounded_number_of_entries_and_tenants(queue: Queue, store: Store) -> None:
+async def test_a_census_looks_at_a_bounded_number_of_jobs_and_tenants(queue: Queue, store: Store, monkeypatch) -> None:
     for number in range(6):
         await put(queue, 2, tenant=f"t{number}")
-    rows, _, stored, *_ = await store.run("census", 4)
-    assert ([row[3] for row in rows], stored) == ([2] * 4, [])
+    monkeypatch.setattr("zoofleet.scheduler.queue.backlog._MOST_JOBS", 4)
+    _, stored, *_ = await store.run("census", 4)
+    assert ([each.waiting for each in (await take_census(store)).waiting], stored) == ([2] * 4, [])
 
 
 async def test_without_redis_there_are_the_other_metrics(queue: Queue) -> None:

@@ -128,13 +128,14 @@ async def test_a_cancelled_job_has_every_item_in_its_output(store, queue, small,
     assert ["error" in each for each in records(tmp_path)] == [False] * 16 + [True] * 24
 
 
-async def test_a_job_whose_output_is_given_up_goes_on_and_keeps_its_results(store, queue, small, tmp_path):
+async def test_a_job_whose_output_is_abandoned_fails_and_keeps_its_results(store, queue, small, tmp_path):
     job_id = await put(queue, 40, tmp_path)
     (tmp_path / "out").write_text("not a folder")
     await finish(store, queue, replace(small, output_timeout=0.01), job_id)
     await work(queue)
     job, results = await queue.read_results(job_id, 0)
-    assert job.output.error is not None and len(results) == 40
+    assert job.output.error is not None and (job.state, job.error) == (jobs_pb2.Job.STATE_FAILED, job.output.error)
+    assert results and len(results) + len((await queue.read_missing(job, 0))[0]) == 40
 
 
 async def test_older_schedulers_never_find_the_output_due(store, queue, tmp_path):

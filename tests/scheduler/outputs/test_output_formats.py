@@ -125,7 +125,9 @@ async def test_parquet_in_pandas_and_duckdb(cluster: Cluster, tmp_path: Path) ->
     assert results.error[results.error.notna()].iloc[0] == {"type": "InvalidMediaError", "message": "no picture"}
     assert list(objects.categories.dropna()) == ["dog", "person", "person"]
     assert [list(box) for box in results.boxes.iloc[0]] == [[20, 10, 50, 30], [1, 2, 3.5, 4]]
-    counts = run(snippet("Parquet", "duckdb", tmp_path))["found"].fetchall()
+    opened = run(snippet("Parquet", "polars", tmp_path))
+    assert [len(opened[f"in_{each}"]) for each in ("pandas", "polars", "duckdb")] == [len(DETECTED)] * 3
+    counts = run(snippet("Parquet", "unnest", tmp_path))["found"].fetchall()
     assert counts == [("person", 2, 0.75), ("dog", 1, pytest.approx(0.9))]
 
 

@@ -8,6 +8,7 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -302,10 +303,11 @@ async def test_a_disk_that_takes_nothing_for_a_while_loses_nothing(
 async def test_an_output_that_cannot_be_written_is_given_up(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(output_prefixes=(tmp_path.as_uri(),), output_timeout=1.0)
     name = await cluster.client.create([b"x"], output=Output(uri=f"{tmp_path.as_uri()}/out"))
-    (tmp_path / "out").rmdir()
+    shutil.rmtree(tmp_path / "out")
     (tmp_path / "out").write_text("a file in the place of the folder")
     await cluster.start_worker("a")
     job = await ended(cluster.client, name)
+    assert (job.state, job.error) == (job.STATE_FAILED, job.output.error)
     assert job.output.error.message and job.output.part_count == 0 and job.HasField("expire_time")
     assert len(await cluster.client.results(name)) == 1
     await cluster.client.jobs.DeleteJob(jobs_pb2.DeleteJobRequest(name=name))

@@ -12,7 +12,7 @@ from zoofleet.scheduler.store import scripts
 from zoofleet.scheduler.store.store import Store
 
 LUA = Path(scripts.__file__).parent / "lua"
-GIVEN = {"redis", "KEYS", "ARGV", "string", "table", "math", "bit"} | {
+GIVEN = {"redis", "KEYS", "ARGV", "string", "table", "math", "bit", "next"} | {
     *("ipairs", "pairs", "tonumber", "tostring", "type", "unpack", "cjson")
 }
 """Globals that the scripts use of those that Redis has."""

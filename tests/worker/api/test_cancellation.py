@@ -23,6 +23,7 @@ from zoofleet._wire.parts import split
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
 from zoofleet.worker import Worker, WorkerConfig
+from zoofleet.worker.api.job_files import WorkerFiles
 from zoofleet.worker.api.vision_service import VisionService
 from zoofleet.worker.engine.pipeline import Pipeline
 from zoofleet.worker.runtime.cache.model_cache import Residency
@@ -74,7 +75,9 @@ class Service:
         config = WorkerConfig(schedulers=(), device="cpu", threads=1, max_inflight_items=1, max_streams=1)
         self.residency = Residency(torch.device("cpu"), 1 << 30, config)
         self.pipeline = Pipeline(config, self.residency, never)
-        self._vision = VisionService(config, self.pipeline, self.residency, asyncio.Event())
+        self._vision = VisionService(
+            config, self.pipeline, self.residency, WorkerFiles(config, "workers/w"), asyncio.Event()
+        )
 
     def call(self, method: str, requests: Iterable[Any], context: Context) -> Coroutine[Any, Any, None]:
         """What gRPC awaits for a call."""

@@ -150,7 +150,7 @@ async def test_every_row_equals_a_single_call(served, tmp_path, batches, name, p
 @pytest.mark.parametrize("stage", ["read", "decode"])
 async def test_a_slow_item_does_not_delay_its_run(served, tmp_path, media, monkeypatch, stage):
     photo, proceed = (media / "rocket.jpg").read_bytes(), threading.Event()
-    owner, name = (Storage, "read") if stage == "read" else (image_decoding, "decode_image")
+    owner, name = (Storage, "read_versioned") if stage == "read" else (image_decoding, "decode_image")
     original = getattr(owner, name)
 
     def slow(*arguments, **options):

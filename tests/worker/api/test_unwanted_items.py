@@ -112,7 +112,7 @@ async def test_a_cancelled_job_leaves_the_stream_that_it_shares_within_a_batch(
 
 
 async def test_a_file_that_hangs_holds_up_no_other_and_leaves_nothing_behind(tmp_path, monkeypatch):
-    hanging, proceed, read = [], threading.Event(), Storage.read
+    hanging, proceed, read = [], threading.Event(), Storage.read_versioned
 
     def slowly(self, uri, limit):
         if "/hangs" in uri:
@@ -120,7 +120,7 @@ async def test_a_file_that_hangs_holds_up_no_other_and_leaves_nothing_behind(tmp
             assert proceed.wait(120)
         return read(self, uri, limit)
 
-    monkeypatch.setattr(Storage, "read", slowly)
+    monkeypatch.setattr(Storage, "read_versioned", slowly)
     names = ["hangs", "hangs-then-missing", "fine", "missing"]
     for name in ("hangs", "fine"):
         (tmp_path / name).write_bytes(IMAGE)

@@ -101,7 +101,7 @@ async def test_each_bad_item_is_its_own_error_and_the_rest_goes_on(worker: Worke
         errors["huge"]
     )
     status = worker.status()
-    assert (status.item_count, status.inflight_items) == (7, 0)  # what never reached the pipeline does not count
+    assert (status.item_count, status.inflight_items) == (11, 0)  # also what never reached the pipeline
 
 
 @pytest.mark.slow

@@ -176,7 +176,7 @@ async def test_a_process_asks_for_the_bytes_of_a_distant_file(
                 raise PermissionDeniedError("the key has expired")
             return super().read(size)
 
-    monkeypatch.setattr(Storage, "open", lambda *_: Lost(long_video()))
+    monkeypatch.setattr(Storage, "open_versioned", lambda *_: (Lost(long_video()), ""))
     count, error = end_of(await segments(channel, "memory://videos/a"))
     assert count == 0 and type(error) is PermissionDeniedError
 

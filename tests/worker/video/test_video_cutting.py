@@ -54,6 +54,7 @@ async def test_segments_are_those_of_a_local_file_however_often_the_reader_chang
     record = SimpleNamespace(worker_id="w", name="workers/w")
     fleet: Any = SimpleNamespace(able=lambda **_: [record], channel=lambda _: channels.pop(0))
     job: Any = SimpleNamespace(
+        job_id="0" * 32,
         items=0,
         tail="",
         last="",

@@ -73,6 +73,9 @@ local function finish(job, state, added)
   if not has_output_to_come(job) then
     expire_job(job, now)
   end
+  if state == FAILED then
+    tell('failed ' .. job)
+  end
   tell('job ' .. job)
 end
 

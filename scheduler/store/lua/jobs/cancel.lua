@@ -8,7 +8,11 @@ run_when_full()
 if redis.call('EXISTS', key('job', ARGV[1])) == 0 then
   return 0
 end
+local state, failure = unpack(redis.call('HMGET', key('job', ARGV[1]), 'state', 'output:error'))
 if is_active(ARGV[1]) then
   end_early(ARGV[1], CANCELLED, '')
+elseif tonumber(state) == SUCCEEDED and failure and has_output_to_come(ARGV[1]) then -- to clients, it is still running
+  redis.call('HSET', key('job', ARGV[1]), 'state', CANCELLED)
+  tell('job ' .. ARGV[1])
 end
 return 1

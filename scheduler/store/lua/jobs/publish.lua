@@ -22,6 +22,7 @@
 -- @trace          the context of its trace, or ''
 -- @folder         the output's folder, or '' without an output
 -- @amends         1 if it adds to another job's output, and so takes its folder only when that is free; else 0
+-- @is_marked      1 if the folder has the job's mark, else 0
 -- @rule           the rule for the parts of the output
 -- @room           bytes of results that may be unwritten, or 0 if written results stay in Redis
 -- @worker         a worker that would take the whole job at once, or ''. Such a job has one task, data for each item, and
@@ -183,6 +184,9 @@ end
 if folder ~= '' then
   set('output:rule', rule)
   set('output:folder', folder)
+  if is_marked == '1' then
+    set('output:marked', 1)
+  end
   if room ~= '0' then
     set('output:room', room)
   end

@@ -25,8 +25,8 @@
 -- Returns 0 if nothing waits for any worker with these builders, pool, level and `has_range`; nothing if only this worker gets no work;
 -- else {token, job, tenant, task, start, attempts, serialized task,
 -- {item indices}, {item ids}, {serialized items without ids}, 0 where nothing else waits for any worker, the context of the
--- job's trace or '', the job's pool or '', about how many items of the task follow}. Nil stands for a large item, which
--- the caller reads from the job's hash.
+-- job's trace or '', the job's pool or '', about how many items of the task follow, 1 if the job has a manifest}.
+-- Nil stands for a large item, which the caller reads from the job's hash.
 --
 -- Of the tenants that have work for this worker the one with the earliest turn is served, and its turn grows by the
 -- device time that the items take. Within a tenant priority is strict, then first come, first served, except that of the
@@ -162,8 +162,8 @@ end
 local function lease(lane, model, entry, score)
   local job, task, first, count = unpack(split(entry, ':'))
   local name = key('job', job)
-  local tasks, state, tenant, task_bytes, weight, trace, known, expanding, has_ranges = unpack(redis.call('HMGET', name,
-    'tasks', 'state', 'tenant', 'task:' .. task, 'weight', 'trace', 'items', 'expanding', 'ranges:open'))
+  local tasks, state, tenant, task_bytes, weight, trace, known, expanding, has_ranges, base = unpack(redis.call('HMGET', name,
+    'tasks', 'state', 'tenant', 'task:' .. task, 'weight', 'trace', 'items', 'expanding', 'ranges:open', 'base'))
   if not tasks then
     dequeue(lane, model, entry)
     return nil
@@ -208,16 +208,41 @@ local function lease(lane, model, entry, score)
   local following = known * (expanding and 2 or 1) - after
   return {
     token, job, tenant, tonumber(task), tonumber(first), attempts, task_bytes, indices, ids, items,
-    redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)), following,
+    redis.call('EXISTS', key('models'), key('heads', QUARANTINE)), trace or '', (split_pool(model)), following, base and 1 or 0,
   }, of_range and range_us or #indices * cost_of(model) * weight
+end
+
+-- The jobs whose files this worker cannot read; see exclude.lua.
+local excluded = {}
+
+-- Returns the first entry of a lane that is not of such a job, and its score. No two jobs share a score.
+local function first_entry(lane, model)
+  local name = key('lane', lane, model)
+  local entry, score = unpack(redis.call('ZRANGE', name, 0, 0, 'WITHSCORES'))
+  while entry and excluded[string.match(entry, '^[^:]*')] do
+    entry, score = unpack(redis.call('ZRANGEBYSCORE', name, '(' .. score, '+inf', 'WITHSCORES', 'LIMIT', 0, 1))
+  end
+  return entry, score
+end
+
+-- Returns the tenant with the earliest turn that has such an entry for a model, and that turn.
+local function first_waiting(model)
+  for place = 0, math.huge do
+    local tenant, turn = unpack(redis.call('ZRANGE', key('waiting', model), place, place, 'WITHSCORES'))
+    if not tenant or not next(excluded) or first_entry(tenant, model) then
+      return tenant, tonumber(turn)
+    end
+  end
 end
 
 -- Returns the first lane of a tenant, or of the quarantine, that this worker can run: its model, entry and score.
 local function head_of(lane)
   for _, model in ipairs(redis.call('ZRANGE', key('heads', lane), 0, -1)) do
     if runs(model) then
-      local entry, score = unpack(redis.call('ZRANGE', key('lane', lane, model), 0, 0, 'WITHSCORES'))
-      return model, entry, score
+      local entry, score = first_entry(lane, model)
+      if entry then
+        return model, entry, score
+      end
     end
   end
 end
@@ -239,9 +264,9 @@ local function choose(tenant)
   for place = 1, #heads, 2 do
     local other, other_score = heads[place], heads[place + 1]
     local same_priority = math.floor(other_score / PRIORITY_STEP) == math.floor(score / PRIORITY_STEP)
-    if same_priority and is_loaded(other) and runs(other) then
+    if same_priority and is_loaded(other) and runs(other) and first_entry(tenant, other) then
       redis.call('HINCRBY', skips, job .. ':' .. task, 1)
-      return other, redis.call('ZRANGE', key('lane', tenant, other), 0, 0)[1], other_score
+      return other, first_entry(tenant, other)
     end
   end
   return model, entry, score
@@ -280,9 +305,8 @@ local function next_tenant()
   local tenant, turn
   for _, model in ipairs(redis.call('SMEMBERS', key('models'))) do
     if runs(model) then
-      local first, score = unpack(redis.call('ZRANGE', key('waiting', model), 0, 0, 'WITHSCORES'))
-      score = tonumber(score)
-      if not turn or score < turn or (score == turn and first < tenant) then
+      local first, score = first_waiting(model)
+      if first and (not turn or score < turn or (score == turn and first < tenant)) then
         tenant, turn = first, score
       end
     end
@@ -343,9 +367,13 @@ end
 for _, job in ipairs(redis.call('ZRANGEBYSCORE', key('deadlines'), '-inf', now_ms(), 'LIMIT', 0, 100)) do
   end_overdue(job)
 end
-local registered, suspect, draining = unpack(redis.call('HMGET', key('worker', worker), 'instance', 'suspect', 'drain'))
+local registered, suspect, draining, exclusions =
+  unpack(redis.call('HMGET', key('worker', worker), 'instance', 'suspect', 'drain', 'excluded'))
 if registered ~= instance or suspect or draining then
   return nil
+end
+for job, ends in string.gmatch(exclusions or '', '(%x+)=(%d+)') do
+  excluded[job] = tonumber(ends) > now_ms() or nil
 end
 local held = held_by(worker)
 -- A worker that was set aside gets a single chunk once its pause is over, to show whether it is well again.
@@ -369,4 +397,5 @@ if window - held < math.min(max_items, math.floor((window + 1) / 2)) then
 end
 max_items = math.min(max_items, window - held)
 local chunk = claim_from_lanes()
-return chunk or (not is_shaky and refused_models == '' and (chunk == nil or has_range == '1') and 0 or nil)
+local is_typical = not is_shaky and refused_models == '' and not next(excluded)
+return chunk or (is_typical and (chunk == nil or has_range == '1') and 0 or nil)

@@ -1,4 +1,4 @@
--- Notes why a part could not be written, and unlocks the output for a later attempt, or gives it up.
+-- Notes why a part could not be written, and unlocks the output for a later attempt, or abandons it and fails the job.
 --
 -- ARGV[1]  job
 -- ARGV[2]  token
@@ -19,6 +19,11 @@ local now = now_ms()
 local since = tonumber(redis.call('HGET', name, 'output:since') or now)
 redis.call('HSET', name, 'output:error', ARGV[3], 'output:since', whole(since))
 if now - since >= tonumber(ARGV[4]) then
+  if is_active(ARGV[1]) then
+    end_early(ARGV[1], FAILED, ARGV[3])
+  elseif tonumber(redis.call('HGET', name, 'state')) == SUCCEEDED then -- see `JobRecord.outcome`
+    tell('failed ' .. ARGV[1])
+  end
   end_output(ARGV[1])
   return 'GIVEN_UP'
 end

@@ -10,12 +10,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from zoofleet._catalog import ModelName
-from zoofleet._cli.console import Bar, counted, escape, job_state, progress, stdout
+from zoofleet._cli.console import Bar, counted, escape, expected_results, job_state, progress, stdout
 from zoofleet._cli.counts import Totals
 from zoofleet._cli.reports import (
     JobMonitor,
     WaitNotices,
-    expected_results,
+    has_all_results,
     print_details,
     print_failures,
     print_output,
@@ -58,7 +58,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     manifest = _start(client, job, writer.file)
     is_whole = follow or job.finished
     with progress() as bars, JobMonitor(client, job) as monitor:
-        bar = Bar(bars, "Results", job.result_count or None, "results")
+        bar = Bar(bars, "Results", expected_results(job) or None, "results")
         for results in result_batches(client, job.name, follow=follow):
             monitor.note_results()
             writer.expect(monitor.job.result_count, sum(job.skipped.values()))
@@ -71,7 +71,7 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
                 if is_written:
                     writer.write(result, manifest)
             writer.flush(wait=False)
-            bar.show(count, total=max(count, monitor.job.result_count), errors=len(failures))
+            bar.show(count, total=max(count, expected_results(monitor.job)), errors=len(failures))
     writer.flush()
     seconds = time.monotonic() - started
     counts = (
@@ -169,7 +169,7 @@ def _estimated_total(job: Job, done: float) -> int | None:
     """Estimate the seconds of video in a job, of which `done` are analyzed. None if that is not possible yet."""
     if job.expanding or not job.committed_count or job.end_time is not None:
         return None
-    return round(done * job.result_count / job.committed_count)
+    return round(done * expected_results(job) / job.committed_count)
 
 
 def _ended_early(job: Job) -> bool:
@@ -219,6 +219,8 @@ def await_output(client: Client, job: Job, unsent: Failures, seconds: float = 0.
             if seconds:  # segments are about equally long
                 done, total = round(seconds * done / max(total, 1)), round(seconds)
             bar.show(done, total=total, errors=state.error_count)
+            if has_all_results(state):
+                break
     job = wait_for_output(client, job.name, notices)
     print_failures(unsent)
     stdout().print(

@@ -19,6 +19,7 @@ async def rechecking(check: Callable[[], None]) -> AsyncIterator[None]:
     """Repeat a check while the block runs, and cancel the block with the check's UnauthenticatedError."""
     loop = asyncio.get_running_loop()
     failures: list[UnauthenticatedError] = []
+    timer: asyncio.TimerHandle
 
     def recheck() -> None:
         nonlocal timer

@@ -36,6 +36,8 @@ _ROLES: Final = {
         "CutVideo": _WORKER,
     },
     "zoofleet.v1.Ranges": {"RunRange": _WORKER},
+    "zoofleet.v1.FileChecks": {"CheckFile": _WORKER},
+    "zoofleet.v1.WorkerFiles": {"InspectFile": _WORKER},
     "zoofleet.v1.Jobs": {
         "CreateJob": _SUBMIT,
         "RunJobs": _SUBMIT,

@@ -1,0 +1,244 @@
+"""The `FileChecks` service: finds out whether a read error is the fault of a worker, of the file, or of its source.
+
+- If another worker can read the file, the caller is excluded from the job for a while.
+- If none can, but one can read another of the job's files, the error is the item's result.
+- If none can read anything, the job waits, and fails after a limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import grpc.aio
+
+from zoofleet import errors
+from zoofleet._catalog import ModelName
+from zoofleet._inputs.file_views import FileView, differs, inspect
+from zoofleet._outputs.updates.done_items import done_count
+from zoofleet._serving.handlers import aborting
+from zoofleet._storage.calls import in_thread
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
+from zoofleet._wire.calls import typed_errors
+from zoofleet._wire.levels import FILE_CHECKS, level_of
+from zoofleet._wire.names import parse_job_name, parse_worker_name
+from zoofleet._wire.status import to_status
+from zoofleet.errors import DeferredError, UnavailableError, ZoofleetError
+from zoofleet.scheduler.config import SchedulerConfig
+from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.queue.queue import Queue
+from zoofleet.scheduler.queue.records import JobRecord
+from zoofleet.v1 import files_pb2, files_pb2_grpc
+
+_log: Final = logging.getLogger(__name__)
+
+_FIRST_PEERS: Final = 3
+_MAX_PEERS: Final = 32
+"""Other workers that try a file: at first, and in all if those cannot settle the question."""
+
+_INSPECT_SECONDS: Final = 20.0
+_RETRY_SECONDS: Final = 2.0
+_EXCLUDED_SECONDS: Final = 30.0
+"""How long a worker that can read nothing of a job is excluded. One that can read other files pauses only briefly."""
+
+_GRACE_SECONDS: Final = 40.0
+"""How long a job waits for a source that no worker has read yet."""
+
+_FEW_ITEMS: Final = 10
+"""Remaining items up to which unreadable files say nothing about their source."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    """A worker's `InspectFileResponse`."""
+
+    worker_id: str
+    view: FileView
+    has_access: bool = False
+    has_lost_access: bool = False
+    was_at_fault: bool = False
+
+
+class FileChecks(files_pb2_grpc.FileChecksServicer):
+    """Serves `CheckFile`."""
+
+    def __init__(self, queue: Queue, fleet: Fleet, config: SchedulerConfig) -> None:
+        self._queue = queue
+        self._fleet = fleet
+        self._timeout = config.load_timeout
+        self._storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
+
+    async def CheckFile(  # noqa: D102, N802
+        self, request: files_pb2.CheckFileRequest, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> files_pb2.CheckFileResponse:
+        async with aborting(context):
+            job = await self._queue.get(parse_job_name(request.job))
+            storage = self._storage.of(job.spec.tenant)
+            return await _Check(self._queue, self._fleet, storage, self._timeout, job, request).run()
+
+
+class _Check:
+    """One call of `CheckFile`."""
+
+    def __init__(
+        self,
+        queue: Queue,
+        fleet: Fleet,
+        storage: Storage,
+        timeout: float,
+        job: JobRecord,
+        request: files_pb2.CheckFileRequest,
+    ) -> None:
+        self._queue = queue
+        self._fleet = fleet
+        self._storage = storage
+        self._timeout = timeout
+        self._job = job
+        self._request = request
+        self._worker_id = parse_worker_name(request.worker)
+        self._version = request.version
+        self._found = found = FileView.from_proto(request.view)
+        self._error = found.error or errors.FailedPreconditionError(
+            f"{shown(request.uri)} has the version {found.version}, but the job has listed {request.version}; the file "
+            "was changed during the job, or this is an outdated copy"
+        )
+        self._sha256 = ""
+        """The checksum of the job's version, once it is known."""
+
+    async def run(self) -> files_pb2.CheckFileResponse:
+        peers = self._peers()
+        if self._is_remote_error():
+            return await self._check_connection(peers[:_FIRST_PEERS])
+        own = await self._inspect_here(needs_checksum=bool(self._found.sha256))
+        if self._is_right(self._found):
+            return files_pb2.CheckFileResponse()
+        answers = await self._inspect([self._worker_id, *peers[:_FIRST_PEERS]])
+        is_gone = isinstance(own.error, errors.NotFoundError) or differs(own.version, self._version)
+        if not is_gone and not any(self._is_right(each.view) for each in answers):
+            answers += await self._inspect(peers[_FIRST_PEERS:])
+        if not self._sha256 and any(each.view.sha256 for each in answers):
+            await self._inspect_here(needs_checksum=True)
+        caller, *others = answers
+        if self._is_right(self._found):  # compared with another worker's copy
+            return files_pb2.CheckFileResponse()
+        if self._is_right(caller.view):
+            return _reply(DeferredError(str(self._error), 0.1))  # it has recovered
+        if able := [each for each in others if self._is_right(each.view)]:
+            return await self._exclude(caller, able[0])
+        if self._request.is_shard or (is_gone and (self._version or not caller.was_at_fault)):
+            return _reply(self._error)
+        return await self._without_reader(answers, own)
+
+    def _is_remote_error(self) -> bool:
+        """Return whether the error is a web server's response or a transient one, to which the usual retries apply."""
+        return type(self._error) is UnavailableError or self._storage.is_web(self._request.uri)
+
+    async def _check_connection(self, peers: Sequence[str]) -> files_pb2.CheckFileResponse:
+        """Exclude the caller if it still fails after another worker has read the file."""
+        if able := [each for each in await self._inspect(peers) if each.view.error is None]:
+            (caller,) = await self._inspect([self._worker_id])
+            if caller.view.error and not (caller.has_access and isinstance(caller.view.error, UnavailableError)):
+                return await self._exclude(caller, able[0])
+        return _reply(self._error)
+
+    async def _exclude(self, caller: _Answer, able: _Answer) -> files_pb2.CheckFileResponse:
+        warning = f"{self._request.worker} leaves files to other workers: {self._error}"
+        seconds = _RETRY_SECONDS if caller.has_access else _EXCLUDED_SECONDS
+        await self._bar(seconds)
+        await self._queue.exclude(self._job.job_id, able.worker_id, 0)
+        if await self._queue.warn(self._job.job_id, self._worker_id, warning):
+            _log.warning("%s: %s", self._request.job, warning)
+        self._queue.counts.exclusions += 1
+        return _reply(DeferredError(warning, 0.1), is_excluded=True, is_at_fault=True)
+
+    async def _without_reader(self, answers: Sequence[_Answer], own: FileView) -> files_pb2.CheckFileResponse:
+        """Decide about a file that no worker can read."""
+        job, grace = self._job, min(_GRACE_SECONDS, self._timeout)
+        has_many = job.unread + job.item_count - job.committed // len(job.spec.tasks) > _FEW_ITEMS
+        if working := [each for each in answers if each.has_access]:
+            # If only workers with incomplete copies are left, the one that has all files may be restarting.
+            is_doubtful = own.has(self._version) and all(each.was_at_fault for each in working)
+            return await self._wait(grace, fails_job=False) if is_doubtful else _reply(self._error)
+        is_outage = any(each.has_lost_access or each.was_at_fault for each in answers)
+        if is_outage or isinstance(self._error, errors.CredentialsError):
+            await self._bar(_RETRY_SECONDS)
+            return await self._wait(self._timeout, fails_job=has_many, is_excluded=True)
+        if job.spec.manifest_uri and has_many:
+            # What a second run has left to do may be just the files that are forbidden.
+            is_new = job.committed == job.errors and not done_count(job.skipped_counts) + done_count(job.spec.skipped)
+            return await self._wait(grace, fails_job=is_new)
+        return _reply(self._error)
+
+    async def _wait(self, limit: float, *, fails_job: bool, is_excluded: bool = False) -> files_pb2.CheckFileResponse:
+        """Retry the item until the job has had no success for `limit` seconds."""
+        reason = f"no worker can read the job's files; on {self._request.worker}: {self._error}"
+        if await self._queue.note_unreadable(self._job.job_id, UnavailableError(reason)) >= limit:
+            if not fails_job:
+                return _reply(self._error)
+            advice = "check the workers' mounts, credentials and --uri-prefix"
+            await self._queue.fail(self._job.job_id, errors.FailedPreconditionError(f"{reason}; {advice}"))
+        return _reply(DeferredError(reason, _RETRY_SECONDS), is_excluded=is_excluded)
+
+    async def _bar(self, seconds: float) -> None:
+        if not self._job.spec.tasks[0].HasField("video"):  # segments arrive with their packets
+            await self._queue.exclude(self._job.job_id, self._worker_id, seconds)
+
+    def _peers(self) -> list[str]:
+        spec = self._job.spec
+        models = [ModelName.parse(task.model) for task in spec.tasks]
+        able = self._fleet.able(*models, level=max(level_of(*spec.tasks), FILE_CHECKS), pool=spec.pool)
+        others = [worker.worker_id for worker in able if worker.worker_id != self._worker_id]
+        return random.sample(others, min(len(others), _MAX_PEERS))
+
+    def _is_right(self, view: FileView) -> bool:
+        return view.has(self._version) or (bool(view.sha256) and view.sha256 == self._sha256)
+
+    def _noted(self, view: FileView) -> FileView:
+        if view.version == self._version:
+            self._sha256 = view.sha256 or self._sha256
+        return view
+
+    async def _inspect_here(self, *, needs_checksum: bool) -> FileView:
+        work = partial(inspect, self._storage, self._request.uri, self._version, needs_checksum=needs_checksum)
+        try:
+            async with asyncio.timeout(None if needs_checksum else _INSPECT_SECONDS):
+                return self._noted(await in_thread(work))
+        except TimeoutError:
+            return FileView(error=UnavailableError("the read timed out"))
+
+    async def _inspect(self, worker_ids: Sequence[str]) -> list[_Answer]:
+        return await asyncio.gather(*map(self._inspect_on, worker_ids))
+
+    async def _inspect_on(self, worker_id: str) -> _Answer:
+        request = files_pb2.InspectFileRequest(
+            job=self._request.job,
+            tenant=self._job.spec.tenant,
+            uri=self._request.uri,
+            version=self._version,
+            needs_checksum=bool(self._found.sha256) and not self._sha256,
+        )
+        try:
+            stub: files_pb2_grpc.WorkerFilesAsyncStub = files_pb2_grpc.WorkerFilesStub(self._fleet.channel(worker_id))
+            with typed_errors():
+                response = await stub.InspectFile(request, timeout=_INSPECT_SECONDS)
+        except ZoofleetError as error:
+            return _Answer(worker_id, FileView(error=error))
+        return _Answer(
+            worker_id,
+            self._noted(FileView.from_proto(response.view)),
+            has_access=response.access == response.ACCESS_WORKS,
+            has_lost_access=response.access == response.ACCESS_LOST,
+            was_at_fault=response.was_at_fault,
+        )
+
+
+def _reply(
+    error: ZoofleetError, *, is_excluded: bool = False, is_at_fault: bool = False
+) -> files_pb2.CheckFileResponse:
+    return files_pb2.CheckFileResponse(error=to_status(error), is_excluded=is_excluded, is_at_fault=is_at_fault)

@@ -1,0 +1,18 @@
+-- Keeps a job's work away from a worker.
+--
+-- @job
+-- @worker
+-- @duration_ms  for how long; 0 ends the exclusion
+
+local name, now = key('worker', worker), now_ms()
+local instance, stored = unpack(redis.call('HMGET', name, 'instance', 'excluded'))
+if not instance then
+  return
+end
+local kept = {duration_ms ~= '0' and job .. '=' .. whole(now + duration_ms) or nil}
+for other, ends in string.gmatch(stored or '', '(%x+)=(%d+)') do
+  if other ~= job and tonumber(ends) > now then
+    kept[#kept + 1] = other .. '=' .. ends
+  end
+end
+redis.call('HSET', name, 'excluded', table.concat(kept, ','))

@@ -1,0 +1,23 @@
+-- Notes that no worker can read a job's files. The note holds until the job has another successful result.
+--
+-- @job
+-- @reason  serialized status
+--
+-- Returns the milliseconds for which it has held.
+
+-- A longer gap between notes restarts the clock: the job was paused, or had no worker.
+local MAX_GAP = 60 * 1000
+
+if not is_active(job) then
+  return 0
+end
+local name, now = key('job', job), now_ms()
+local committed, errors, seen, since, last =
+  unpack(redis.call('HMGET', name, 'committed', 'errors', 'access:successes', 'access:since', 'access:last'))
+if tonumber(seen) ~= committed - errors or now - last > MAX_GAP then
+  since = now
+  redis.call('HSET', name, 'access:reason', reason, 'access:successes', whole(committed - errors), 'access:since', now)
+  tell('job ' .. job)
+end
+redis.call('HSET', name, 'access:last', now)
+return now - since

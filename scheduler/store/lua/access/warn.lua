@@ -1,0 +1,22 @@
+-- Adds a warning to a job, unless it has one on that topic.
+--
+-- @job
+-- @topic
+-- @warning
+--
+-- Returns 1 if it was added, else 0.
+
+local MAX_WARNINGS = 10
+
+local name = key('job', job)
+local warnings, count = cjson.decode(redis.call('HGET', name, 'access:warnings') or '{}'), 0
+for _ in pairs(warnings) do
+  count = count + 1
+end
+if redis.call('EXISTS', name) == 0 or warnings[topic] or count >= MAX_WARNINGS then
+  return 0
+end
+warnings[topic] = warning
+redis.call('HSET', name, 'access:warnings', cjson.encode(warnings))
+tell('job ' .. job)
+return 1

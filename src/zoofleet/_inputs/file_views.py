@@ -1,0 +1,71 @@
+"""A job's file as one machine sees it."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import BinaryIO
+
+from zoofleet._storage.storage import Storage
+from zoofleet._wire.status import from_status, to_status
+from zoofleet.errors import ItemTooLargeError, ZoofleetError
+from zoofleet.v1 import files_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class FileView:
+    """The version and, if computed, the SHA-256 of a file, or why it cannot be read."""
+
+    version: str = ""
+    sha256: str = ""
+    error: ZoofleetError | None = None
+
+    @classmethod
+    def from_proto(cls, message: files_pb2.FileView) -> FileView:
+        """Convert a message."""
+        return cls(message.version, message.sha256, from_status(message.error) if message.HasField("error") else None)
+
+    def to_proto(self) -> files_pb2.FileView:
+        """Return the message."""
+        error = to_status(self.error) if self.error else None
+        return files_pb2.FileView(version=self.version, sha256=self.sha256, error=error)
+
+    def has(self, version: str) -> bool:
+        """Return whether the file is readable, and not known to have another version."""
+        return self.error is None and not differs(self.version, version)
+
+
+def differs(found: str, expected: str) -> bool:
+    """Return whether two versions are known and unequal."""
+    return found != expected and bool(found and expected)
+
+
+def may_be_copy(uri: str, found: str, expected: str) -> bool:
+    """Return whether different versions may have the same content. A local file's version starts with its size."""
+    has_same_size = not uri.startswith("file:") or found.partition("-")[0] == expected.partition("-")[0]
+    return differs(found, expected) and has_same_size
+
+
+def checksum(file: BinaryIO) -> str:
+    """Return the SHA-256 of a file that has just been opened, and rewind it."""
+    digest = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+    file.seek(0)
+    return digest
+
+
+def inspect(storage: Storage, uri: str, expected: str = "", *, needs_checksum: bool = False) -> FileView:
+    """Try to read a file. This blocks. The arguments are those of `InspectFileRequest`."""
+    try:
+        if storage.is_web(uri):  # opening would download all of it
+            with suppress(ItemTooLargeError):
+                storage.read(uri, 1)
+            return FileView()
+        file, version = storage.open_versioned(uri)
+        with file:
+            if may_be_copy(uri, version, expected) or (needs_checksum and version == expected):
+                return FileView(version, checksum(file))
+            file.read(1)
+            return FileView(version)
+    except ZoofleetError as error:
+        return FileView(error=error)

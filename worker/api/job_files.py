@@ -1,0 +1,246 @@
+"""Reads the files of jobs, checks their versions, and asks a scheduler before an error becomes an item's result."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import time
+from collections.abc import Awaitable, Callable
+from concurrent import futures
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from typing import Any, BinaryIO, Final
+
+import grpc.aio
+
+from zoofleet import errors
+from zoofleet._inputs.file_views import FileView, checksum, differs, inspect, may_be_copy
+from zoofleet._outputs.updates.identity import without_columns
+from zoofleet._serving.handlers import aborting
+from zoofleet._serving.server.listening import own_credentials
+from zoofleet._storage.calls import in_thread, progress
+from zoofleet._storage.storage import Storage
+from zoofleet._storage.uris import shown
+from zoofleet._wire.calls import typed_errors
+from zoofleet._wire.channels import CHANNEL_OPTIONS, ROUND_ROBIN
+from zoofleet._wire.status import from_status, to_status
+from zoofleet.errors import DeferredError, ThrottledError, ZoofleetError
+from zoofleet.v1 import files_pb2, files_pb2_grpc, vision_pb2
+from zoofleet.worker.config import WorkerConfig
+
+_Ask = Callable[[files_pb2.CheckFileRequest], Awaitable[files_pb2.CheckFileResponse]]
+
+_JOBS: Final = 1024
+_CHECKS_AT_ONCE: Final = 8
+_CHECK_SECONDS: Final = 600.0
+"""Timeout of a check, which may hash a large video."""
+
+_REUSE_SECONDS: Final = 1.0
+"""How long a decision to wait also applies to the job's other failures."""
+
+_SUSPICIOUS_FAILURES: Final = 8
+"""Consecutive failures from which dead links and timeouts, which are common in lists, are checked too."""
+
+_is_file_version: Final = re.compile(r"\d+-(0|-?\d{10,})").fullmatch
+
+
+@dataclass(slots=True)
+class _History:
+    """How reading a job's files has gone on this worker.
+
+    Attributes:
+        last_read: the URI of the last file that could be read.
+        failures: the failures since then.
+        wait: the last decision to wait, which is reused until `wait_until`.
+    """
+
+    last_read: str = ""
+    failures: int = 0
+    was_at_fault: bool = False
+    wait: files_pb2.CheckFileResponse | None = None
+    wait_until: float = 0.0
+
+
+class JobFiles:
+    """The files of one job, or of direct calls. Reading blocks, and raises what `Storage` does.
+
+    It also raises DeferredError, and FailedPreconditionError if no worker has the job's version.
+
+    Args:
+        storage: what the tenant may read.
+        job: the job's name; empty to check nothing.
+        ask: calls `CheckFile`.
+
+    Attributes:
+        exclusions: how often the worker was told to leave the job's work to others.
+    """
+
+    def __init__(self, storage: Storage, job: str, ask: _Ask) -> None:
+        self.storage = storage
+        self.exclusions = 0
+        self._job = job
+        self._ask = ask
+        self._history = _History()
+        self._checks = asyncio.Semaphore(_CHECKS_AT_ONCE)
+        self._loop = asyncio.get_running_loop()
+
+    def versions(self, item: vision_pb2.Item) -> list[str]:
+        """Return the version that each of an item's media must have, or "" if any will do."""
+        versions = without_columns(item.source.version).split(" ")
+        if not self._job or len(versions) != len(item.media):
+            return [""] * len(item.media)
+        # A client may give an item any text as its version.
+        return versions if item.is_listed else [each if _is_file_version(each) else "" for each in versions]
+
+    def try_read(self, uri: str, version: str, max_bytes: int) -> bytes | None:
+        """Return a file's bytes if nothing needs to be checked, and otherwise None."""
+        try:
+            data, found = self.storage.read_versioned(uri, max_bytes)
+        except ZoofleetError:
+            return None
+        if differs(found, version):
+            return None
+        self._note_success(uri)
+        return data
+
+    def read(self, uri: str, version: str, max_bytes: int) -> bytes:
+        """Return the bytes of a version of a file."""
+        try:
+            data, found = self.storage.read_versioned(uri, max_bytes)
+        except errors.ItemTooLargeError:
+            if version:  # only this machine's copy may be too large
+                self.open(uri, version).close()
+            raise
+        except ZoofleetError as error:
+            self._check_error(uri, version, error)
+            raise
+        if differs(found, version):
+            self._check(uri, version, FileView(found, hashlib.sha256(data).hexdigest()))
+        self._note_success(uri)
+        return data
+
+    def open(self, uri: str, version: str, *, is_shard: bool = False) -> BinaryIO:
+        """Open a version of a shard or a video."""
+        try:
+            file, found = self.storage.open_versioned(uri)
+        except ZoofleetError as error:
+            self._check_error(uri, version, error, is_shard=is_shard)
+            raise
+        with ExitStack() as on_error:
+            on_error.enter_context(file)
+            if self._job and differs(found, version):
+                view = FileView(found, checksum(file) if may_be_copy(uri, found, version) else "")
+                self._check(uri, version, view, is_shard=is_shard)
+            on_error.pop_all()
+        self._note_success(uri)
+        return file
+
+    def inspect(self, request: files_pb2.InspectFileRequest) -> files_pb2.InspectFileResponse:
+        """Answer `InspectFile`."""
+        response = files_pb2.InspectFileResponse(was_at_fault=self._history.was_at_fault)
+        # In this order, credentials that come back in between cannot make a good file look forbidden.
+        if last := self._history.last_read:
+            response.access = response.ACCESS_LOST if inspect(self.storage, last).error else response.ACCESS_WORKS
+        view = inspect(self.storage, request.uri, request.version, needs_checksum=request.needs_checksum)
+        response.view.CopyFrom(view.to_proto())
+        return response
+
+    def _note_success(self, uri: str) -> None:
+        self._history.last_read, self._history.failures = uri, 0
+
+    def _check_error(self, uri: str, version: str, error: ZoofleetError, *, is_shard: bool = False) -> None:
+        """Raise the scheduler's decision, or return if the error cannot be this machine's fault."""
+        if not self._job or isinstance(error, errors.InvalidArgumentError | errors.CancelledError | ThrottledError):
+            return
+        history = self._history
+        history.failures += 1
+        is_working = history.last_read and history.failures < _SUSPICIOUS_FAILURES
+        if not (is_working and self._is_common(uri, version, error)):
+            self._check(uri, version, FileView(error=error), is_shard=is_shard)
+
+    def _is_common(self, uri: str, version: str, error: ZoofleetError) -> bool:
+        """Return whether an error is a timeout, a dead link or the like, which a healthy worker gets too."""
+        try:
+            self.storage.check(uri)
+        except ZoofleetError:
+            return False
+        if self.storage.is_web(uri) or type(error) is errors.UnavailableError:
+            return True
+        return isinstance(error, errors.NotFoundError) and not version and not uri.startswith("file:")
+
+    def _check(self, uri: str, version: str, view: FileView, *, is_shard: bool = False) -> None:
+        """Raise the scheduler's decision, or return if the file is an identical copy."""
+        request = files_pb2.CheckFileRequest(
+            job=self._job, uri=uri, version=version, view=view.to_proto(), is_shard=is_shard
+        )
+        future = asyncio.run_coroutine_threadsafe(self._decision(request), self._loop)
+        try:
+            while not futures.wait([future], 0.5).done:
+                progress()
+        finally:
+            future.cancel()
+        if (response := future.result()).HasField("error"):
+            cause = view.error or errors.FailedPreconditionError(f"found the version {view.version}")
+            raise from_status(response.error) from cause
+
+    async def _decision(self, request: files_pb2.CheckFileRequest) -> files_pb2.CheckFileResponse:
+        history = self._history
+        async with self._checks:
+            response = history.wait if time.monotonic() < history.wait_until else None
+            if response is None or (request.view.sha256 and not response.is_excluded):
+                response = await self._ask(request)
+                if response.HasField("error") and isinstance(from_status(response.error), DeferredError):
+                    history.wait, history.wait_until = response, time.monotonic() + _REUSE_SECONDS
+        history.was_at_fault |= response.is_at_fault
+        self.exclusions += response.is_excluded
+        return response
+
+
+class WorkerFiles(files_pb2_grpc.WorkerFilesServicer):
+    """The files of a worker's recent jobs, and the `WorkerFiles` service.
+
+    Attributes:
+        storage: what the operator allows.
+        of: returns the `JobFiles` of a tenant and a job's name.
+    """
+
+    def __init__(self, config: WorkerConfig, name: str) -> None:
+        self._config = config
+        self._name = name
+        self._channels: dict[str, grpc.aio.Channel] = {}
+        window = config.resolved_inflight_items()
+        self.storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
+        self.of: Callable[[str, str], JobFiles] = lru_cache(_JOBS)(
+            lambda tenant, job: JobFiles(self.storage.of(tenant), job, self._ask)
+        )
+
+    async def close(self) -> None:
+        """Close the channels to the schedulers."""
+        for channel in list(self._channels.values()):
+            await channel.close()
+
+    async def InspectFile(  # noqa: D102, N802
+        self, request: files_pb2.InspectFileRequest, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> files_pb2.InspectFileResponse:
+        async with aborting(context):
+            return await in_thread(partial(self.of(request.tenant, request.job).inspect, request))
+
+    async def _ask(self, request: files_pb2.CheckFileRequest) -> files_pb2.CheckFileResponse:
+        request.worker = self._name
+        failures: list[ZoofleetError] = []
+        for scheduler in self._config.schedulers:
+            if scheduler not in self._channels:
+                options = (*CHANNEL_OPTIONS, ROUND_ROBIN)
+                self._channels[scheduler] = own_credentials(self._config).channel(scheduler, options)
+            stub: files_pb2_grpc.FileChecksAsyncStub = files_pb2_grpc.FileChecksStub(self._channels[scheduler])
+            try:
+                with typed_errors():
+                    return await stub.CheckFile(request, timeout=_CHECK_SECONDS)
+            except ZoofleetError as error:
+                failures.append(error)
+        if request.view.HasField("error") and not any(isinstance(each, errors.UnavailableError) for each in failures):
+            return files_pb2.CheckFileResponse(error=request.view.error)  # schedulers before 0.6
+        wait = DeferredError(f"no scheduler could check {shown(request.uri)}: {', '.join(map(str, failures))}")
+        return files_pb2.CheckFileResponse(error=to_status(wait))

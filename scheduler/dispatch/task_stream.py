@@ -20,6 +20,7 @@ from zoofleet._catalog import ModelName
 from zoofleet._inputs.retries import is_throttled, retry_after
 from zoofleet._inputs.staged import label_result, short_status
 from zoofleet._serving.faults import fault
+from zoofleet._values.segment_items import mark_last_result
 from zoofleet._wire.calls import HAS_ENDED, Ending
 from zoofleet._wire.kinds import kind_of
 from zoofleet._wire.limits import BATCH_ITEMS, PART_BYTES
@@ -123,6 +124,8 @@ class Chunk:
         del self.waiting[item.index]
         self.waiting_bytes -= item.size
         label_result(result, item.item_id, item.data, self.model_name, self.digest)
+        if self.is_video:
+            mark_last_result(result.source, vision_pb2.Task.FromString(self.lease.task))
         failed = result.HasField("error")
         if failed and result.error.code == InternalError.code:
             _log.error(

@@ -151,7 +151,7 @@ class _Segments(DecoderThread[vision_pb2.Item]):
             self._start = end
             item = segment_item(self._name, start, end, segment)
             if self._source.name:
-                set_source(item, (self._source.name, self._source.version), fields["last_taken"])
+                set_source(item, (self._source.name, self._source.version), fields["last_results"])
             self._take(item)
 
     def _read(self, offset: int, size: int) -> None:

@@ -50,7 +50,7 @@ def cut_video(
     index = read_index(file, max_pixels, output.go_on, stream=stream, legacy=legacy)
     if asked.describe:
         described = vision_pb2.VideoSegment(placement=describe(name, index, tasks[0].video.recording))
-        output.write_bytes("segment", described.SerializeToString(), start=0, end=len(index), last_taken=0)
+        output.write_bytes("segment", described.SerializeToString(), start=0, end=len(index), last_results={})
         return {}
     video = SegmentedVideo(name, index, tasks, segment_frames, asked.placement if asked.HasField("placement") else None)
     for item in video.items(file, asked.first_frame, output.go_on):
@@ -59,7 +59,7 @@ def cut_video(
         if len(data) > max_bytes:
             error = item_too_large(len(data), max_bytes)
             data = vision_pb2.VideoSegment(error=to_status(error)).SerializeToString()
-        output.write_bytes("segment", data, start=start, end=end, last_taken=video.last_taken)
+        output.write_bytes("segment", data, start=start, end=end, last_results=video.last_results)
     return {}
 
 

@@ -126,7 +126,7 @@ class SegmentItems:
                 continue
             for item in self._items(name, path):
                 if identity is not None:
-                    set_source(item, identity, self._videos.last_frames.get(name, -1))
+                    set_source(item, identity, self._cut[name].last_results if name in self._cut else {})
                     if needs_by_source(name, identity[0]):
                         item.source.by_source = True
                 if self._recording.joined:

@@ -48,7 +48,7 @@ class Result(Viewable):
         duration: seconds from the item's arrival at the worker to its result. 0 if the item never got there.
         precision: what the model ran at: the name of a value of the enum `Precision`, such as `PRECISION_EXACT`.
         source: in a job, the item's location, such as its file's URI. Empty if unknown. Of a video, only the last
-            frame's results have it.
+            result of each task has it.
         source_version: changes with the content at `source`. Empty if unknown.
         task_digest: a hash of the task's weights and options. With the source, it lets `skip_done` recognize a result.
         columns: the item's values of the job's pass-through columns, by name.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
+from zoofleet._catalog import ModelName
+from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.levels import raise_level
 from zoofleet._wire.sources import Identity
 from zoofleet._wire.status import to_status
@@ -15,12 +18,15 @@ from zoofleet.v1 import vision_pb2
 __all__ = [
     "CUTTING_LEVEL",
     "failed_segment",
+    "mark_last_result",
     "mark_sampling",
     "number_of",
     "numbered",
+    "sampling_digest",
     "segment_item",
     "set_source",
     "span_of",
+    "window_of",
 ]
 
 CUTTING_LEVEL: Final = 5
@@ -62,11 +68,39 @@ def segment_item(name: str, start: int, end: int, segment: vision_pb2.VideoSegme
     return vision_pb2.Item(item_id=f"{name}#{start}-{end}", media=[vision_pb2.Media(segment=segment)])
 
 
-def set_source(item: vision_pb2.Item, identity: Identity, last_taken: int) -> None:
-    """Give a segment the source of its video, of which tasks take the frames up to `last_taken`."""
+def window_of(task: vision_pb2.Task) -> tuple[int, int]:
+    """Return how many sampled frames make one result of a task, and how many lie from one result to the next."""
+    kind = kind_of(ModelName.parse(task.model))
+    if kind is TaskKind.ESTIMATE_FLOW:
+        return 2, task.video.clip_stride or 1
+    default = next((option.default for option in kind.options if option.name == "num_frames"), 0)
+    size = task.classify_clip.num_frames or int(default) or 1
+    return size, task.video.clip_stride or size
+
+
+def sampling_digest(task: vision_pb2.Task) -> str:
+    """Return a hash of what decides the frames of a task's results. Resolving or requeuing the task preserves it."""
+    sampling = b"%d %d " % window_of(task) + task.video.SerializeToString(deterministic=True)
+    return hashlib.sha256(sampling).hexdigest()[:16]
+
+
+def set_source(item: vision_pb2.Item, identity: Identity, last_results: Mapping[str, int]) -> None:
+    """Give a segment the source of its video, whose `SegmentedVideo.last_results` these are.
+
+    Resuming compares a segment without its source, so releases may differ in these marks.
+    """
     _, start, end = span_of(item.item_id)
     item.source.name, item.source.version = identity
-    item.source.partial = not start <= last_taken < end
+    item.source.partial = not start <= max(last_results.values(), default=-1) < end
+    if item.source.partial:
+        item.source.ending_samplings[:] = [digest for digest, frame in last_results.items() if start <= frame < end]
+
+
+def mark_last_result(source: vision_pb2.Source, task: vision_pb2.Task) -> None:
+    """Unset `partial` in the source of a segment's result if the task has no later result in the video."""
+    if source.ending_samplings:
+        source.partial = sampling_digest(task) not in source.ending_samplings
+        source.ClearField("ending_samplings")
 
 
 def failed_segment(name: str, start: int, error: ZoofleetError) -> vision_pb2.Item:

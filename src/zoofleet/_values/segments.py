@@ -12,7 +12,7 @@ import numpy.typing as npt
 from zoofleet._catalog import ModelName
 from zoofleet._media.video.times import Times
 from zoofleet._values.recordings import describe, frames_in_range, place
-from zoofleet._values.segment_items import segment_item
+from zoofleet._values.segment_items import sampling_digest, segment_item, window_of
 from zoofleet._wire.kinds import TaskKind, kind_of
 from zoofleet._wire.limits import SEGMENT_FRAMES, SEGMENT_RESULT_BYTES
 from zoofleet._wire.packets import needed_packets
@@ -52,6 +52,7 @@ class SegmentedVideo:
     Attributes:
         seconds: the time from the first to the last frame in the tasks' time range.
         last_taken: the last frame that a task takes.
+        last_results: the frame of each task's last result, or 0 if it has none, by its `sampling_digest`.
         is_empty: whether the tasks take no frame.
 
     Raises:
@@ -83,6 +84,7 @@ class SegmentedVideo:
         self.seconds = float(index.seconds[self._frames[-1]] - index.seconds[self._frames[0]]) if self._frames else 0.0
         self.is_empty = not len(self._taken)
         self.last_taken = 0 if self.is_empty else int(self._taken[-1])
+        self.last_results = {sampling.digest: sampling.last_result() for sampling in self._samplings}
 
     def items(
         self, file: BinaryIO, first_frame: int = 0, on_packet: Callable[[], object] = lambda: None
@@ -178,6 +180,7 @@ class _Sampling:
         self, task: vision_pb2.Task, index: VideoIndex, frames: range, placement: vision_pb2.Placement
     ) -> None:
         self.options = task.video
+        self.digest = sampling_digest(task)
         takes = rule(task.video, legacy=index.legacy)
         earlier, start = placement.earlier_frame_count, placement.start_seconds
         if earlier and task.video.frames_per_second and placement.duration_seconds:
@@ -190,10 +193,12 @@ class _Sampling:
         self.frames = np.array(
             [at for at, (pts, is_key) in times if takes(Times(earlier + at, pts, is_key)) and at in frames], np.int64
         )
-        kind = kind_of(ModelName.parse(task.model))
-        default = next((option.default for option in kind.options if option.name == "num_frames"), 0)
-        self._size = 2 if kind is TaskKind.ESTIMATE_FLOW else task.classify_clip.num_frames or int(default) or 1
-        self._stride = task.video.clip_stride or (1 if kind is TaskKind.ESTIMATE_FLOW else self._size)
+        self._size, self._stride = window_of(task)
+
+    def last_result(self) -> int:
+        """Return the frame that completes the task's last result, or 0 if it has none."""
+        ends = self.frames[self._size - 1 :: self._stride]
+        return int(ends[-1]) if len(ends) else 0
 
     def first_needed(self, start: int) -> int:
         """Return the first frame that is needed for the results of `start` and of those after it."""

@@ -493,17 +493,24 @@ class Source(message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     PARTIAL_FIELD_NUMBER: builtins.int
     BY_SOURCE_FIELD_NUMBER: builtins.int
+    ENDING_SAMPLINGS_FIELD_NUMBER: builtins.int
     COLUMNS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The item's location, such as the URI of its file. Its `item_id` if empty. At most 16 KiB."""
     version: builtins.str
     """Changes when the content does, such as a size and modification time, or an ETag. Empty if unknown. At most 256 bytes."""
     partial: builtins.bool
-    """Set on every segment of a video except the one with the last frame that a task takes."""
+    """Set on every segment of a video except the one with the last result of any task. In a result, it is also unset if the
+    segment has the last result of that task.
+    """
     by_source: builtins.bool
     """Whether `item_id` is only a position or a path, so that `name` identifies the item across jobs. If unset, an ID that
     equals the item's position counts as one.
     """
+    @builtins.property
+    def ending_samplings(self) -> containers.RepeatedScalarFieldContainer[builtins.str]:
+        """For a `partial` segment: opaque digests of the frame sampling of each task whose last result it has."""
+
     @builtins.property
     def columns(self) -> containers.RepeatedCompositeFieldContainer[ColumnValue]:
         """The item's values of `Job.columns`, in that order. At most 64 KiB in total."""
@@ -515,11 +522,12 @@ class Source(message.Message):
         version: builtins.str = ...,
         partial: builtins.bool = ...,
         by_source: builtins.bool | None = ...,
+        ending_samplings: abc.Iterable[builtins.str] | None = ...,
         columns: abc.Iterable[ColumnValue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source", "columns", b"columns", "name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["_by_source", b"_by_source", "by_source", b"by_source", "columns", b"columns", "ending_samplings", b"ending_samplings", "name", b"name", "partial", b"partial", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__by_source: _TypeAlias = typing.Literal["by_source"]  # noqa: Y015
     _WhichOneofArgType__by_source: _TypeAlias = typing.Literal["_by_source", b"_by_source"]  # noqa: Y015

@@ -22,7 +22,7 @@ from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
 from zoofleet.scheduler.outputs.table_sink import TableSink
 from zoofleet.scheduler.outputs.videos import FollowedJobs
 from zoofleet.scheduler.queue.folder_marks import UnsharedFolderError
-from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress
+from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress, copy_limits
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -141,7 +141,8 @@ class OutputWriter:
         is_first = job.committed <= output.rule.results if job.ranges else not output.parts
         drops = output.drops and part.is_stored and not (is_first and part.last)
         dropped = sum(map(len, part.results)) if drops else 0
-        is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped)
+        limits = copy_limits(job.spec.tasks, self._config)
+        is_done = await self._progress.finish_part(claim, part.cursor, len(part.results), entry, dropped, limits)
         if frames is not None and is_done:
             self._videos.keep(job, output.parts + 1, frames)
 

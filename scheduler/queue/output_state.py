@@ -55,15 +55,26 @@ class PartRule:
 def limits_of(tasks: Sequence[vision_pb2.Task], config: SchedulerConfig) -> tuple[int, int]:
     """Return the bytes of a part, and the bytes of results that may be unwritten: 0 if written results stay in Redis.
 
-    Embeddings and tensors are too large to keep twice. Tracking needs them kept: a takeover replays the whole log.
+    Embeddings, tensors, and the label maps and flows of videos may be too large to keep twice. Tracking needs them
+    kept: a takeover replays the whole log.
     """
-    embeds = any(t.classify.embed or t.classify_clip.embed or t.detect.crop_task.classify.embed for t in tasks)
-    is_large = embeds or any(task.HasField("infer") for task in tasks)
+    has_frame_files = any(t.HasField("video") and (t.HasField("segment") or t.HasField("estimate_flow")) for t in tasks)
+    is_large = has_frame_files or _has_vectors(tasks)
     if not is_large or any(task.video.track for task in tasks):
         return config.output_part_bytes, 0
     quota = min(config.max_tenant_bytes, config.max_stored_bytes)
     part = min(config.output_part_bytes, quota // _QUOTA_PARTS + 1)
     return part, _UNWRITTEN_PARTS * part
+
+
+def copy_limits(tasks: Sequence[vision_pb2.Task], config: SchedulerConfig) -> tuple[int, int]:
+    """Return the bytes in Redis, of the tenant and of all, up to which a job keeps results that it could drop."""
+    return (0, 0) if _has_vectors(tasks) else (config.max_tenant_bytes // 2, config.max_stored_bytes // 2)
+
+
+def _has_vectors(tasks: Sequence[vision_pb2.Task]) -> bool:
+    embeds = any(t.classify.embed or t.classify_clip.embed or t.detect.crop_task.classify.embed for t in tasks)
+    return embeds or any(task.HasField("infer") for task in tasks)
 
 
 def lock_of(spec: jobs_pb2.Job) -> str:
@@ -101,7 +112,7 @@ class OutputRecord:
         error: why the last attempt failed; None where it did not.
         published: the parts that have their names. Only a job of ranges has others, which are staged.
         staged: the results in those others.
-        drops: whether results leave Redis once their part is written.
+        drops: whether results may leave Redis once their part is written.
         dropped: the position of the last result that is only in the output; 0 for none.
         pruned: the number of rows that were pruned.
         prune_warning: why none were.
@@ -211,7 +222,13 @@ class Progress:
         return bool(await self._store.run("output_renew", claim.job_id, claim.token, self._lock_ms))
 
     async def finish_part(
-        self, claim: Claim, cursor: str, results: int, entry: Mapping[str, Any], dropped_bytes: int = 0
+        self,
+        claim: Claim,
+        cursor: str,
+        results: int,
+        entry: Mapping[str, Any],
+        dropped_bytes: int = 0,
+        limits: tuple[int, int] = (0, 0),
     ) -> bool:
         """Move an output on by a part whose files are complete, and end the claim.
 
@@ -220,12 +237,13 @@ class Progress:
             cursor: where the next part begins.
             results: the number of results in the part.
             entry: what the manifest says of the part.
-            dropped_bytes: the size of the part's results if they are to leave Redis, else 0.
+            dropped_bytes: the size of the part's results if they may leave Redis, else 0.
+            limits: the job's `copy_limits`.
 
         Returns:
             Whether the claim still held. If not, another replica writes the same part.
         """
-        fields = (cursor, results, json.dumps(entry), dropped_bytes)
+        fields = (cursor, results, json.dumps(entry), dropped_bytes, *limits)
         return bool(await self._store.run("output_part", claim.job_id, claim.token, *fields))
 
     async def wait_for(self, claim: Claim, results: int) -> None:

@@ -41,7 +41,8 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 (see folder_marks.py);
                                 if written results are dropped: output:room (bytes
                                 that may still be committed before `paused` becomes
-                                `output`), output:dropped (last dropped position);
+                                `output`), output:dropped (last dropped position),
+                                output:kept (bytes written but not dropped yet);
                                 with a manifest and an output: mode (items, or for
                                 ranges `RangeState.source`), mode:reason;
                                 of a job of ranges: ranges:planned (entries of the

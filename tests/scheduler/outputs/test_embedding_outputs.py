@@ -1,4 +1,4 @@
-"""A job with embeddings and an output keeps only a few parts in Redis."""
+"""A job with large results and an output keeps only a few parts in Redis."""
 
 import io
 import json
@@ -14,7 +14,7 @@ from tests.support.scheduler.invariants import read_dump, violations
 from tests.support.scheduler.queue_steps import MODEL, spec_of, stored_bytes, try_claim
 from tests.support.waiting import until
 
-from zoofleet import Classification, Classify
+from zoofleet import Classification, Classify, EstimateFlow, Flow, Segment
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import FailedPreconditionError
 from zoofleet.scheduler.outputs.parts import encode_part
@@ -152,6 +152,47 @@ def test_only_embeddings_without_tracking_are_dropped(small):
     plain = Classify(MODEL).to_proto()
     for tasks, drops in (([plain], False), ([plain, embedding], True), ([crops], True), ([embedding, tracked], False)):
         assert bool(limits_of(tasks, small)[1]) is drops
+
+
+@pytest.mark.parametrize("task", [Segment("fcn_resnet50"), EstimateFlow("raft_small")])
+def test_label_maps_and_flows_are_dropped_only_for_videos(small, task):
+    message, _, _ = resolve(vision_pb2.Task(model=task.model))
+    assert not limits_of([message], small)[1]
+    message.video.frame_step = 1
+    assert limits_of([message], small)[1]
+
+
+@pytest.mark.parametrize(("count", "is_readable"), [(20, True), (150, False)])
+async def test_flows_of_a_video_leave_redis_at_half_of_the_quota(store, queue, small, tmp_path, count, is_readable):
+    task, _, _ = resolve(EstimateFlow("raft_small@random").to_proto())
+    task.video.frame_step = 1
+    job_id, flow = uuid.uuid4().hex, Flow(np.ones((2, 1, SIZE), np.float32)).to_proto()
+    ids = [f"a#{index}-{index + 1}" for index in range(count)]
+    await queue.stage(job_id, 0, 1, [StagedItem(item_id, b"data") for item_id in ids])
+    await queue.publish(NewJob(job_id, spec_of(task, output=output_in(tmp_path)), "", "", count, count))
+
+    async def written():
+        while lease := await try_claim(queue, builders=["raft_small"]):
+            for item in lease.items:
+                result = vision_pb2.Result(item_id=item.item_id, model=task.model)
+                result.segment.frames.add(frame_index=item.index).results.add(model=task.model, flow=flow)
+                await queue.commit(lease, [ReadyResult(item.index, False, result.SerializeToString())])
+        return (await queue.get(job_id)).output.end
+
+    async with running(OutputWriter(queue, store, small).run()):
+        await until(written)
+    assert not violations(await read_dump(store.call))
+    job = await queue.get(job_id)
+    assert job.state == jobs_pb2.Job.STATE_SUCCEEDED and job.output.parts > 4
+    assert len(records(tmp_path)) == len(list(tmp_path.glob("out/flows/*"))) == count
+    if is_readable:
+        assert len((await queue.read_results(job_id, 0))[1]) == count
+    else:
+        with pytest.raises(FailedPreconditionError, match="only in its output"):
+            await queue.read_results(job_id, 0)
+        assert await stored_bytes(store) == sum(map(len, ids)) + count  # and a one-letter field name each
+    await queue.delete(job_id)
+    assert await stored_bytes(store) == 0
 
 
 def test_parquet_and_json_lines_hold_the_same_vectors():

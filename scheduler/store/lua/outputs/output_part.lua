@@ -5,7 +5,9 @@
 -- ARGV[3]  cursor after the part's last result
 -- ARGV[4]  number of results in the part
 -- ARGV[5]  what the manifest says of the part
--- ARGV[6]  bytes of the part's results if they are to be dropped from Redis, else 0
+-- ARGV[6]  bytes of the part's results if they may be dropped from Redis, else 0
+-- ARGV[7]  bytes of the tenant above which they are dropped, with all earlier and later parts
+-- ARGV[8]  the same for all tenants
 --
 -- Returns 1, or 0 where another replica has taken over, which then writes the same part.
 
@@ -25,13 +27,17 @@ redis.call('HDEL', name, 'output:token', 'output:error', 'output:since')
 schedule_output(ARGV[1], now_ms())
 if ARGV[6] ~= '0' then
   local last, bytes = tonumber(ARGV[3]), tonumber(ARGV[6])
-  local tenant, archived, held = unpack(redis.call('HMGET', name, 'tenant', 'archived', 'result_bytes'))
-  local freed = math.min(bytes, tonumber(held))
-  -- A segment without a file: an older scheduler then reports these results as lost, instead of misreading the log.
-  redis.call('ZADD', name .. ':segments', last, 'output')
-  redis.call('HSET', name, 'output:dropped', last, 'archived', math.max(last, archived or 0), 'result_bytes', whole(held - freed))
-  redis.call('XTRIM', name .. ':results', 'MINID', (last + 1) .. '-0')
-  count_bytes(tenant, 0 - freed)
+  local tenant, archived, held, dropped = unpack(redis.call('HMGET', name, 'tenant', 'archived', 'result_bytes', 'output:dropped'))
+  local kept = redis.call('HINCRBY', name, 'output:kept', bytes)
+  if dropped or exceeded(tenant, 0, ARGV[7], ARGV[8]) then
+    local freed = math.min(kept, tonumber(held))
+    -- A segment without a file: an older scheduler then reports these results as lost, instead of misreading the log.
+    redis.call('ZADD', name .. ':segments', last, 'output')
+    redis.call('HSET', name, 'output:dropped', last, 'archived', math.max(last, archived or 0), 'result_bytes', whole(held - freed))
+    redis.call('HDEL', name, 'output:kept')
+    redis.call('XTRIM', name .. ':results', 'MINID', (last + 1) .. '-0')
+    count_bytes(tenant, 0 - freed)
+  end
   if redis.call('HINCRBY', name, 'output:room', bytes) > 0 and waits_for_output(ARGV[1]) then
     resume_job(ARGV[1])
   end

@@ -89,7 +89,8 @@ def results(
             "--out",
             "-o",
             callback=local_path,
-            help="Write results.jsonl and other files to this folder. By default, print the results.",
+            help="Write results.jsonl and other files to this folder. By default, print the results, "
+            "with label maps and flows summarized.",
         ),
     ] = None,
     follow: Annotated[
@@ -111,7 +112,7 @@ def results(
 
     With --out, the exit code is 1 if any item failed.
     """
-    from zoofleet._cli.results.collect import collect, collect_videos
+    from zoofleet._cli.results.collect import collect
     from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
     from zoofleet._outputs.json_lines import json_line
     from zoofleet._outputs.records import frame_record, record_of
@@ -128,10 +129,7 @@ def results(
         pictures = _local_picture if annotate or annotate_limit is not None else None
         writer = ResultWriter(out, pictures, merges=job.is_second_run, picture_limit=annotate_limit)
         with interruptible(name), closed_on_sigterm(writer):
-            if job.of_videos:
-                is_whole = collect_videos(client, job, writer.file, follow=follow)
-            else:
-                is_whole = collect(client, job, writer, follow=follow)
+            is_whole = collect(client, job, writer, follow=follow)
     raise typer.Exit(0 if is_whole else 1)
 
 

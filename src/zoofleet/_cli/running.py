@@ -12,7 +12,7 @@ from zoofleet._cli.console import stderr, stdout
 from zoofleet._cli.delta_output import in_turn
 from zoofleet._cli.queueing import Run, queue_jobs
 from zoofleet._cli.reports import WaitNotices, cancelled_on_interrupt, interruptible, print_failures
-from zoofleet._cli.results.collect import await_output, collect, collect_videos
+from zoofleet._cli.results.collect import await_output, collect
 from zoofleet._cli.results.output import ResultWriter, closed_on_sigterm
 from zoofleet._cli.submission import Submission
 
@@ -76,18 +76,16 @@ def _follow(client: Client, run: Run, writer: ResultWriter | None, submission: S
     if writer is None:
         seconds = sum(run.videos.seconds.values()) * len(run.job.tasks) if run.videos else 0.0
         is_whole = await_output(client, run.job, run.unsent, seconds)
-    elif run.job.of_videos:
-        is_whole = collect_videos(
+    else:
+        is_whole = collect(
             client,
             run.job,
-            writer.file,
-            run.videos,
+            writer,
             run.unsent,
-            annotate=submission.annotates_videos,
-            tasks=submission.video_tasks,
+            videos=run.videos,
+            video_tasks=submission.video_tasks,
+            annotates_videos=submission.annotates_videos,
         )
-    else:
-        is_whole = collect(client, run.job, writer, run.unsent)
     if run.manifest is not None:
         run.manifest.unlink(missing_ok=True)
     return is_whole

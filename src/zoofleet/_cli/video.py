@@ -71,12 +71,15 @@ def video(
 ) -> None:
     """Run models on the frames of a video, and write the results to a folder.
 
-    NAME.jsonl has one line per frame, with label maps and flows summarized.
-    NAME.mp4 shows the original next to a panel for each model. Live sources
-    append to NAME.jsonl and report latency and dropped frames. If another
-    camera already uses NAME, the host, path and a hash are used instead.
+    NAME.jsonl has one line per frame, which names its files in label_maps/ and
+    flows/. NAME.mp4 shows the original next to a panel for each model.
+
+    Live sources append to NAME.jsonl, report latency and dropped frames, and
+    only summarize label maps and flows. If another camera already uses NAME,
+    the host, path and a hash are used instead.
     """
-    from zoofleet._cli.results.video_results import open_results
+    from zoofleet import EstimateFlow, Segment
+    from zoofleet._cli.results.video_results import FrameFiles, open_results
     from zoofleet._outputs.records import frame_record
 
     video, names = _opened(source)
@@ -86,10 +89,13 @@ def video(
     file = video if isinstance(video, Path) and video.is_file() else None  # a pipe can be read only once
     if not live:
         warn_unused(context, "without --live", "max_delay")
+    elif any(isinstance(each.task, Segment | EstimateFlow) for each in tasks):
+        warn("the label maps and flows of a live source are only summarized; to store them, analyze a recording")
     if annotate and (live or file is None):
         warn_unused(context, "on a live source, a URI or a pipe", "annotate")
     with ExitStack() as stack:
         records = stack.enter_context(open_results(out, names, live=live))
+        record_of = frame_record if live else FrameFiles(records).save  # an endless source would fill the disk
         picture = records.path.with_suffix(".mp4")
         panels = None
         if file is not None and annotate and not live:
@@ -107,7 +113,7 @@ def video(
         for count, frame in enumerate(analysis):
             if not count and analysis.info and analysis.info.warning:
                 warn(analysis.info.warning)
-            records.write(frame_record(frame) | ({"source": names.source} if names.source else {}))
+            records.write(record_of(frame) | ({"source": names.source} if names.source else {}))
             if panels is not None:
                 panels.add(frame)
             totals.add(frame)

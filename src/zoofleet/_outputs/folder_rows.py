@@ -1,9 +1,9 @@
-"""Turns serialized results into the lines and files of an `--out` folder. Child processes run this for large jobs."""
+"""Turns results into the lines and files of an `--out` folder. Child processes run this for large jobs."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -11,11 +11,12 @@ from typing import Final, NamedTuple
 from zoofleet._media.image.images import decode_image
 from zoofleet._outputs.base import Record
 from zoofleet._outputs.json_lines import result_line
-from zoofleet._outputs.records import array_record, attachment_of
+from zoofleet._outputs.records import array_record, attachment_name, attachment_of, frame_record
 from zoofleet._outputs.updates.identity import needs_by_source
 from zoofleet._outputs.updates.result_file import naming
 from zoofleet._values.pictures import annotate
 from zoofleet._values.results import Classification, Outcome, Result
+from zoofleet._values.video import FrameResults
 from zoofleet._wire.sources import LocalSources
 from zoofleet.errors import ZoofleetError
 from zoofleet.v1 import vision_pb2
@@ -72,6 +73,24 @@ def render(rows: Sequence[Row]) -> Lines:
     return Lines(b"".join(map(result_line, records)), sum("annotated" in record for record in records))
 
 
+def render_frame(frame: FrameResults, folder: Path, new_file: Callable[[str, str], Path]) -> Record:
+    """Save the label maps and flows of a frame, and return its record.
+
+    Args:
+        frame: the frame.
+        folder: the folder of the record's file.
+        new_file: returns a path in `folder`, given a model and a pattern such as `flows/NAME.flo`.
+
+    Raises:
+        OSError: a file cannot be saved.
+    """
+    record = frame_record(frame, named=bool(frame.video))
+    for result, fields in zip(frame.results, record["results"], strict=True):
+        if not isinstance(result.outcome, ZoofleetError) and (name := attachment_name(result.outcome.field)):
+            fields.update(_save_attachment(result.outcome, new_file(result.model, name[1]), folder))
+    return record
+
+
 def located(result: Result, item_id: str, paths: Sequence[str], sources: LocalSources) -> Result:
     """Return a result with the identity of its local files, which errors lack if the item never reached a worker."""
     if not paths or not (result.source or result.error):
@@ -98,16 +117,24 @@ def _render_row(row: Row, sources: LocalSources) -> Record:
         if row.manifest and not result.source:
             record["manifest"] = row.manifest
         return record
-    if (attachment := attachment_of(result.outcome)) is not None:
-        key, _, data = attachment
-        with naming(path := Path(row.attachment)):
-            path.write_bytes(data)
-        record[key] = name_in_record(path)
+    if row.attachment:
+        path = Path(row.attachment)
+        record |= _save_attachment(result.outcome, path, path.parent.parent)
     if row.image:
         record |= _draw(result.outcome, Path(row.image), Path(row.annotated))
     elif row.annotation_error:
         record["annotation_error"] = row.annotation_error
     return record
+
+
+def _save_attachment(outcome: Outcome, path: Path, folder: Path) -> dict[str, str]:
+    """Save an outcome's label map or flow, and return the field that names it in a record in `folder`."""
+    if (attachment := attachment_of(outcome)) is None:
+        return {}
+    key, _, data = attachment
+    with naming(path):
+        path.write_bytes(data)
+    return {key: path.relative_to(folder).as_posix()}
 
 
 def _draw(outcome: Outcome, source: Path, target: Path) -> dict[str, str]:

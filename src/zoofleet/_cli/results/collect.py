@@ -6,7 +6,6 @@ import shlex
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from zoofleet._catalog import ModelName
@@ -24,10 +23,8 @@ from zoofleet._cli.reports import (
 )
 from zoofleet._cli.results.video_jobs import AnnotatedVideos
 from zoofleet._client.client import result_batches
-from zoofleet._outputs.folder_rows import located, name_in_record
-from zoofleet._outputs.records import frame_record
 from zoofleet._portable import WINDOWS
-from zoofleet._wire.sources import LocalSources, uri_name
+from zoofleet._wire.sources import uri_name
 from zoofleet._wire.status import from_status
 
 if TYPE_CHECKING:
@@ -39,7 +36,17 @@ Failures = Sequence[tuple[str, str]]
 """The id and the error of each item that failed."""
 
 
-def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (), *, follow: bool = True) -> bool:
+def collect(
+    client: Client,
+    job: Job,
+    writer: ResultWriter,
+    unsent: Failures = (),
+    *,
+    follow: bool = True,
+    videos: Videos | None = None,
+    video_tasks: Sequence[VideoTask] = (),
+    annotates_videos: bool = False,
+) -> bool:
     """Write a job's results as they arrive, and print a summary.
 
     Args:
@@ -48,38 +55,21 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
         writer: writes the results.
         unsent: the items that failed before the upload.
         follow: wait for further results until the job has finished.
+        videos: the job's videos, if they are on this machine.
+        video_tasks: the tasks of a video job, with its time range and the lines and zones to draw.
+        annotates_videos: write annotated copies of `videos`.
 
     Returns:
-        Whether no item failed and the job did not end early.
+        Whether nothing failed and the job did not end early.
     """
-    failures = list(unsent)
-    started = time.monotonic()
-    count, is_written = 0, True
-    manifest = _start(client, job, writer.file)
+    reader = _Reader(client, job, writer, unsent, follow=follow)
+    if job.of_videos:
+        counts, extra = reader.read_frames(videos, video_tasks, annotate=annotates_videos)
+    else:
+        counts, extra = reader.read_items()
     is_whole = follow or job.finished
-    with progress() as bars, JobMonitor(client, job) as monitor:
-        bar = Bar(bars, "Results", expected_results(job) or None, "results")
-        for results in result_batches(client, job.name, follow=follow):
-            monitor.note_results()
-            writer.expect(monitor.job.result_count, sum(job.skipped.values()))
-            for result in results:
-                count += 1
-                if result.HasField("error"):
-                    failures.append((result.item_id, str(from_status(result.error))))
-                    if count == 1:
-                        is_written = not _is_failed_start(client, job, writer.file)
-                if is_written:
-                    writer.write(result, manifest)
-            writer.flush(wait=False)
-            bar.show(count, total=max(count, expected_results(monitor.job)), errors=len(failures))
-    writer.flush()
-    seconds = time.monotonic() - started
-    counts = (
-        f"{counted(count, 'result')} in {seconds:.1f} s ({count / max(seconds, 1e-9):.1f}/s), {len(failures)} failed"
-    )
-    extra = f", {counted(writer.picture_count, 'annotated image')}" if writer.picture_count else ""
-    is_good = _report(client.get_job(job.name), writer.file, failures, counts, extra, is_whole=is_whole)
-    if writer.undrawn_count:
+    is_good = _report(client.get_job(job.name), writer.file, reader.failures, counts, extra, is_whole=is_whole)
+    if writer.undrawn_count and not job.of_videos:
         folder = f'"{writer.file.path.parent}"' if WINDOWS else shlex.quote(str(writer.file.path.parent))
         stdout().print(
             f"{counted(writer.undrawn_count, 'result')} not annotated because of --annotate-limit. To draw all, run "
@@ -90,69 +80,78 @@ def collect(client: Client, job: Job, writer: ResultWriter, unsent: Failures = (
     return is_good
 
 
-def collect_videos(
-    client: Client,
-    job: Job,
-    file: FolderResults,
-    videos: Videos | None = None,
-    unsent: Failures = (),
-    *,
-    annotate: bool = False,
-    tasks: Sequence[VideoTask] = (),
-    follow: bool = True,
-) -> bool:
-    """Write the results of a video job frame by frame as they arrive, and print a summary.
+class _Reader:
+    """Passes a job's results to a writer, and shows the progress. The arguments are those of `collect`.
 
-    Args:
-        client: a client of the scheduler.
-        job: the job.
-        file: gets the results. Annotated videos are written beside it.
-        videos: the job's videos, if they are on this machine.
-        unsent: the files that failed before the upload.
-        annotate: write annotated copies of `videos`.
-        tasks: the job's tasks, which say what to draw in them.
-        follow: wait for further results until the job has finished.
-
-    Returns:
-        Whether nothing failed and the job did not end early.
+    Attributes:
+        failures: the failures so far.
     """
-    failures = list(unsent)
-    started = time.monotonic()
-    total = round(sum(videos.seconds.values()) * len(job.tasks)) if videos else None
-    reached: dict[tuple[str, str], float] = {}
-    count, done, is_written = 0, 0.0, True
-    last_frames = videos.last_frames if videos and annotate else {}
-    annotated, totals = AnnotatedVideos(file, last_frames, tasks), Totals()
-    manifest, sources = _start(client, job, file), LocalSources()
-    is_whole = follow or job.finished
-    with progress() as bars, JobMonitor(client, job) as monitor, closing(annotated):
-        bar = Bar(bars, "Results", total, "s of video")
-        for count, frame in enumerate(client.read_video_results(job.name, follow=follow), 1):
-            for result in frame.results:
-                done += frame.pts - reached.get((frame.video, result.model), frame.pts)
-                reached[frame.video, result.model] = frame.pts
-                if result.error is not None:
-                    failures.append((frame.video, str(result.error)))
-                    if count == 1:
-                        is_written = not _is_failed_start(client, job, file)
-            if is_written:
-                paths = [frame.video] if videos else []
-                results = tuple(located(result, frame.video, paths, sources) for result in frame.results)
-                record = frame_record(replace(frame, results=results), named=True)
-                if manifest and any(result.error and not result.source for result in results):
-                    record["manifest"] = manifest
-                if (copy := annotated.add(frame)) is not None:
-                    record["annotated"] = name_in_record(copy)
-                file.write(record)
-                totals.add(frame)
-            bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(failures))
-    totals.print()
-    has_range = any(task.recording and (task.recording.since or task.recording.until) for task in tasks)
-    if has_range and not count and not client.get_job(job.name).skipped:
-        failures.append((job.name, "no frame is in the time range; check --since, --until and --time-zone"))
-    counts = f"{counted(count, 'frame')} in {time.monotonic() - started:.1f} s, {counted(len(failures), 'error')}"
-    extra = f", {counted(len({video for video, _ in reached}), 'video')}"
-    return _report(client.get_job(job.name), file, failures, counts, extra, is_whole=is_whole)
+
+    def __init__(self, client: Client, job: Job, writer: ResultWriter, unsent: Failures, *, follow: bool) -> None:
+        self.failures = list(unsent)
+        self._client = client
+        self._job = job
+        self._writer = writer
+        self._follow = follow
+        self._started = time.monotonic()
+        self._manifest = _start(client, job, writer.file)
+        self._count = 0
+        self._is_written = True
+
+    def read_items(self) -> tuple[str, str]:
+        """Read a job of items. Return the summary's counts, and its text after the file's name."""
+        job, writer = self._job, self._writer
+        with progress() as bars, JobMonitor(self._client, job) as monitor:
+            bar = Bar(bars, "Results", expected_results(job) or None, "results")
+            for results in result_batches(self._client, job.name, follow=self._follow):
+                monitor.note_results()
+                writer.expect(monitor.job.result_count, sum(job.skipped.values()))
+                for result in results:
+                    self._count += 1
+                    if result.HasField("error"):
+                        self._add_failure(result.item_id, from_status(result.error))
+                    if self._is_written:
+                        writer.write(result, self._manifest)
+                writer.flush(wait=False)
+                bar.show(self._count, total=max(self._count, expected_results(monitor.job)), errors=len(self.failures))
+        writer.flush()
+        seconds = time.monotonic() - self._started
+        rate = self._count / max(seconds, 1e-9)
+        counts = f"{counted(self._count, 'result')} in {seconds:.1f} s ({rate:.1f}/s), {len(self.failures)} failed"
+        return counts, f", {counted(writer.picture_count, 'annotated image')}" if writer.picture_count else ""
+
+    def read_frames(self, videos: Videos | None, tasks: Sequence[VideoTask], *, annotate: bool) -> tuple[str, str]:
+        """Read a job of videos, print its totals, and return what `read_items` does."""
+        job, writer = self._job, self._writer
+        total = round(sum(videos.seconds.values()) * len(job.tasks)) if videos else None
+        reached: dict[tuple[str, str], float] = {}
+        done, totals = 0.0, Totals()
+        annotated = AnnotatedVideos(writer.file, videos.last_frames if videos and annotate else {}, tasks)
+        with progress() as bars, JobMonitor(self._client, job) as monitor, closing(annotated):
+            bar = Bar(bars, "Results", total, "s of video")
+            for frame in self._client.read_video_results(job.name, follow=self._follow):
+                self._count += 1
+                for result in frame.results:
+                    done += frame.pts - reached.get((frame.video, result.model), frame.pts)
+                    reached[frame.video, result.model] = frame.pts
+                    if result.error is not None:
+                        self._add_failure(frame.video, result.error)
+                if self._is_written:
+                    writer.write_frame(frame, self._manifest, is_local=bool(videos), annotated=annotated.add(frame))
+                    totals.add(frame)
+                bar.show(round(done), total=total or _estimated_total(monitor.job, done), errors=len(self.failures))
+        totals.print()
+        has_range = any(task.recording and (task.recording.since or task.recording.until) for task in tasks)
+        if has_range and not self._count and not self._client.get_job(job.name).skipped:
+            self.failures.append((job.name, "no frame is in the time range; check --since, --until and --time-zone"))
+        seconds = time.monotonic() - self._started
+        counts = f"{counted(self._count, 'frame')} in {seconds:.1f} s, {counted(len(self.failures), 'error')}"
+        return counts, f", {counted(len({video for video, _ in reached}), 'video')}"
+
+    def _add_failure(self, name: str, error: Exception) -> None:
+        self.failures.append((name, str(error)))
+        if self._count == 1:
+            self._is_written = not _is_failed_start(self._client, self._job, self._writer.file)
 
 
 def _start(client: Client, job: Job, file: FolderResults) -> str:

@@ -7,20 +7,23 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from zoofleet._cli.console import notice, stderr
 from zoofleet._cli.results.renderer import Renderer
-from zoofleet._outputs.folder_rows import Lines, Row
-from zoofleet._outputs.records import attachment_name
+from zoofleet._outputs.folder_rows import Lines, Row, located, name_in_record, render_frame
+from zoofleet._outputs.records import attachment_name, harmless_name
 from zoofleet._outputs.updates.merged_results import FolderResults
+from zoofleet._values.video import FrameResults
+from zoofleet._wire.sources import LocalSources
 from zoofleet.v1 import vision_pb2
 
 
 class ResultWriter:
-    """Writes results under a folder: `results.jsonl`, `label_maps/`, `flows/`, `annotated/`.
+    """Writes the results of items and frames under a folder: `results.jsonl`, `label_maps/`, `flows/`, `annotated/`.
 
-    Records are written in batches. They keep their order, and each is written after its image.
+    The records of items are written in batches. All records keep their order, and each is written after its files.
 
     Args:
         folder: the folder, which is created if it is missing.
@@ -51,6 +54,8 @@ class ResultWriter:
         self.picture_count = 0
         self.undrawn_count = 0
         self._renderer = Renderer(self._write_lines)
+        self._sources = LocalSources()
+        self._gaps: dict[str, float] = {}
 
     def expect(self, count: int, skipped: int = 0) -> None:
         """Note the job's known results and skipped files, so that a large job uses all cores from its start."""
@@ -77,6 +82,37 @@ class ResultWriter:
             if picture:
                 row = row._replace(image=str(picture), annotated=str(paths[-1]))
         self._renderer.add(row)
+
+    def write_frame(
+        self, frame: FrameResults, manifest: str = "", *, is_local: bool = False, annotated: Path | None = None
+    ) -> None:
+        """Write the results of a video's frame, with the files that belong to them.
+
+        Args:
+            frame: the frame. One without results gets no line: that would name no model, so no run could replace it.
+            manifest: as for `write`.
+            is_local: whether the video's name is its path on this machine.
+            annotated: the annotated video that begins with this frame.
+        """
+        if frame.gap_seconds:
+            self._gaps[frame.video] = frame.gap_seconds
+        if not frame.results:
+            return
+
+        def new_file(model: str, pattern: str) -> Path:
+            name = f"{harmless_name(frame.video, ascii_only=False)}-{frame.frame_index:06d}"
+            return self.file.new_files(name, model, pattern)[0]
+
+        self.flush()
+        paths = [frame.video] if is_local else []
+        results = tuple(located(result, frame.video, paths, self._sources) for result in frame.results)
+        frame = replace(frame, results=results, gap_seconds=self._gaps.pop(frame.video, 0.0))
+        record = render_frame(frame, self.file.path.parent, new_file)
+        if manifest and any(result.error and not result.source for result in results):
+            record["manifest"] = manifest
+        if annotated is not None:
+            record["annotated"] = name_in_record(annotated)
+        self.file.write(record)
 
     def _next_picture(self, item_id: str) -> Path | None:
         """Return the image to draw a result on, and count it against the limit."""

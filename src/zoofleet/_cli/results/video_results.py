@@ -1,4 +1,4 @@
-"""Chooses the result file of `zoofleet video`, so that no source overwrites or mixes with a camera's results."""
+"""Chooses the result files of `zoofleet video`, so that no source overwrites or mixes with a camera's results."""
 
 from __future__ import annotations
 
@@ -13,12 +13,18 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from zoofleet._cli.console import notice
+from zoofleet._kinds import ATTACHMENTS
+from zoofleet._outputs.folder_rows import render_frame
+from zoofleet._outputs.updates.merged_results import FileNames
 from zoofleet._outputs.updates.result_file import ResultFile
 from zoofleet._portable import legal_name
+from zoofleet._values.video import FrameResults
 from zoofleet.errors import FailedPreconditionError
 
 _MAX_NAME_CHARACTERS: Final = 50
 """Keeps a name below the limit of 255 bytes in any script."""
+
+_FRAME_FILE: Final = re.compile(r"\d{6,}-[\w-]+\.\w+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,36 @@ def open_results(folder: Path, names: SourceNames, *, live: bool) -> ResultFile:
                 return results
             results.close()
     return ResultFile(unique, append=live, notify=notice)
+
+
+class FrameFiles:
+    """The label maps and flows of a result file. They have their own subfolders, which that file's lock covers."""
+
+    def __init__(self, results: ResultFile) -> None:
+        self._results = results
+        self._folder = results.path.parent
+        self._subfolder = f"{results.path.stem}-frames"
+
+    def save(self, frame: FrameResults) -> dict[str, Any]:
+        """Save a frame's files, and return its record. The first frame replaces the results of an earlier run."""
+        if self._results.has_earlier:
+            self._results.begin()
+            self._delete_earlier()
+        names = FileNames()
+
+        def new_file(model: str, pattern: str) -> Path:
+            name = names.new(f"{frame.frame_index:06d}", model)
+            path = self._folder / pattern.replace("NAME", f"{self._subfolder}/{name}")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            return path
+
+        return render_frame(frame, self._folder, new_file)
+
+    def _delete_earlier(self) -> None:
+        for kind in ATTACHMENTS.values():
+            for path in (self._folder / kind / self._subfolder).glob("*"):
+                if _FRAME_FILE.fullmatch(path.name):
+                    path.unlink()
 
 
 def _is_own(record: dict[str, Any], names: SourceNames, *, live: bool) -> bool:

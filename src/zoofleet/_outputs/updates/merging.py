@@ -221,4 +221,6 @@ def _own_files(line: bytes) -> list[str]:
     if not (names := _files(line)):
         return []
     record = _record(line)
-    return [name for name in names if any(record.get(key) == name for key in _FILE_KEYS)]
+    results = record.get("results")
+    owners = [record, *results] if isinstance(results, list) else [record]
+    return [name for name in names if any(owner.get(key) == name for owner in owners for key in _FILE_KEYS)]

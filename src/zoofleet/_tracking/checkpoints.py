@@ -46,7 +46,7 @@ def restored_track(saved: vision_pb2.TrackState) -> Track:
     if not (is_whole and np.isfinite(numbers).all() and max(map(abs, saved.motion[2:4])) < _MAX_LOG_SIDE):
         raise InvalidArgumentError(f"track {saved.track_id} of resume_from is damaged; accepted: a frame's checkpoint")
     seen = -saved.unseen_seconds
-    motion = Motion(numbers[:20].reshape(5, 4), np.zeros(2))
+    motion = Motion(numbers[:20].reshape(5, 4), (0.0, 0.0))
     rest_time, counts = seen - saved.rest_seconds, (saved.missed_count, saved.hit_count)
     return Track(motion, set(saved.labels), seen, numbers[20:24], rest_time, saved.track_id, *counts)
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,6 +18,8 @@ import numpy.typing as npt
 from zoofleet.v1 import vision_pb2
 
 __all__ = ["Counter", "Sighting", "are_inside"]
+
+_Point = tuple[float, float]
 
 _MARGIN: Final = 0.25
 """The margin as a fraction of the box's shorter side."""
@@ -37,8 +40,7 @@ _MAX_REPAIRS: Final = 100
 """Maximum events per frame and total that settle visits of which a checkpoint had only the count."""
 
 
-@dataclass(frozen=True, slots=True)
-class Sighting:
+class Sighting(NamedTuple):
     """A track's box (x0, y0, x1, y1 in pixels) at a time in seconds."""
 
     track_id: int
@@ -109,7 +111,7 @@ class Counter:
 
     def __init__(self, options: vision_pb2.VideoTaskOptions) -> None:
         self._lines = {line.name: _ends(line) for line in options.lines}
-        self._zones = {zone.name: np.array([(point.x, point.y) for point in zone.points]) for zone in options.zones}
+        self._zones = {zone.name: _corners(zone) for zone in options.zones}
         self._is_centered = options.center_anchor
         self._crossings: dict[tuple[str, str], vision_pb2.LineCount] = {}
         self._stays: dict[tuple[str, str], vision_pb2.ZoneCount] = {}
@@ -117,6 +119,8 @@ class Counter:
         self._events: list[vision_pb2.CountEvent] = []
         self._time = 0.0
         self._resuming_until = -math.inf
+        self._is_restored = False
+        """Whether a checkpoint may still owe events."""
 
     def save(self, track: vision_pb2.TrackState, time: float) -> None:
         """Add an object's state to its track, with times relative to `time`."""
@@ -136,6 +140,7 @@ class Counter:
         """Continue from a checkpoint at time 0, whose tracks refer to `lines`. Lines and zones are matched by name."""
         self._crossings = {(each.name, each.category): each for each in totals.lines if each.name in self._lines}
         self._stays = {(each.name, each.category): each for each in totals.zones}
+        self._is_restored = True
         # An object has not crossed a line that was moved past it.
         unmoved = {line.name for line in lines if self._lines.get(line.name) == _ends(line)}
         for track in tracks:
@@ -162,7 +167,8 @@ class Counter:
             had_gap: whether the frame comes after a gap in the video.
         """
         self._time, self._events = time, []
-        if self._settle() or had_gap:
+        self._is_restored = self._is_restored and self._settle()
+        if self._is_restored or had_gap:
             self._resuming_until = time + _RESUME_SECONDS
         for track_id, each in list(self._objects.items()):
             for name, visit in each.visits.items():
@@ -174,13 +180,14 @@ class Counter:
         boxes = np.array([sighting.box for sighting in sightings]).reshape(-1, 4)
         positions = _positions(boxes, self._is_centered)
         margins = np.maximum(_MARGIN * (boxes[:, 2:] - boxes[:, :2]).min(axis=1), _MIN_MARGIN_PIXELS).tolist()
-        depths = {name: _depths(corners, positions, size) for name, corners in self._zones.items()}
+        zones = [(name, _polygon(corners, size)) for name, corners in self._zones.items()]
+        depths = [(name, zone.depths(positions), zone.reachable) for name, zone in zones]
         for index, (sighting, position) in enumerate(zip(sightings, positions.tolist(), strict=True)):
-            votes = self._objects.setdefault(sighting.track_id, _Object()).votes
-            votes[sighting.category] = votes.get(sighting.category, 0.0) + sighting.score
+            found = self._objects.get(sighting.track_id) or self._objects.setdefault(sighting.track_id, _Object())
+            found.votes[sighting.category] = found.votes.get(sighting.category, 0.0) + sighting.score
             for name in self._lines:
                 self._cross(name, sighting, position, margins[index], size)
-            for name, (values, reachable) in depths.items():
+            for name, values, reachable in depths:
                 self._visit(name, sighting, values[index], margins[index], reachable)
         counts = self.totals()
         counts.events.extend(self._events)
@@ -222,17 +229,19 @@ class Counter:
         across = (dx * (y - y0 * height) - dy * (x - x0 * width)) / length
         along = (dx * (x - x0 * width) + dy * (y - y0 * height)) / length**2
         found, inner = self._objects[sighting.track_id], across > 0
-        first_side = inner if abs(across) > _FIRST_MARGIN * margin else None
-        side = found.sides.setdefault(name, _Side(across, along, first_side))
+        if (side := found.sides.get(name)) is None:
+            side = found.sides[name] = _Side(across, along, inner if abs(across) > _FIRST_MARGIN * margin else None)
         if inner != (side.across > 0):
             side.between_ends = 0 <= side.along + (along - side.along) * side.across / (side.across - across) <= 1
         side.across, side.along = across, along
+        if side.inner == inner:
+            return
         # Boxes stop at the frame's edge, so a line near it leaves no room for the whole margin.
         before, extent, forwards = (y, height, dx > 0) if abs(dx) >= abs(dy) else (x, width, dy < 0)
         room = extent - before if inner == forwards else before
         if abs(across) <= min(margin, max(room, 0.0)):
             return
-        if side.inner is not None and side.inner != inner and side.between_ends:
+        if side.inner is not None and side.between_ends:
             category = found.category
             total = self._crossings.setdefault((name, category), vision_pb2.LineCount(name=name, category=category))
             total.in_count += inner
@@ -243,7 +252,7 @@ class Counter:
 
     def _visit(self, name: str, sighting: Sighting, depth: float, margin: float, reachable: float) -> None:
         found = self._objects[sighting.track_id]
-        visit = found.visits.setdefault(name, _Visit())
+        visit = found.visits.get(name) or found.visits.setdefault(name, _Visit())
         if depth < 0:
             visit.frames = 0
             if depth < -margin:
@@ -285,40 +294,56 @@ def are_inside(
     zone: vision_pb2.Zone, boxes: npt.NDArray[np.float64], size: tuple[int, int], is_centered: bool = False
 ) -> list[bool]:
     """Return which objects are in a polygon, given their boxes (N, 4) and the frame's (W, H) in pixels."""
-    corners = np.array([(point.x, point.y) for point in zone.points])
-    return [depth > 0 for depth in _depths(corners, _positions(boxes, is_centered), size)[0]]
+    return [depth > 0 for depth in _polygon(_corners(zone), size).depths(_positions(boxes, is_centered))]
 
 
 def _positions(boxes: npt.NDArray[np.float64], is_centered: bool) -> npt.NDArray[np.float64]:
     centers = (boxes[:, :2] + boxes[:, 2:]) / 2
-    return centers if is_centered else np.stack([centers[:, 0], boxes[:, 3]], axis=1)
+    if not is_centered:
+        centers[:, 1] = boxes[:, 3]
+    return centers
 
 
 def _ends(line: vision_pb2.Line) -> tuple[float, float, float, float]:
     return line.start.x, line.start.y, line.end.x, line.end.y
 
 
-def _depths(
-    corners: npt.NDArray[np.float64], positions: npt.NDArray[np.float64], size: tuple[int, int]
-) -> tuple[list[float], float]:
-    """Return how far each position is inside a polygon (negative outside), and a depth that even a narrow one has.
+class _Polygon:
+    """A zone in a frame of (W, H) pixels, given its K corners in fractions of the frame.
 
-    Args:
-        corners: (K, 2), in fractions of the frame.
-        positions: (N, 2), in pixels.
-        size: the frame's (W, H) in pixels.
+    Attributes:
+        reachable: a depth that even a narrow polygon has.
     """
-    following = np.roll(corners, -1, axis=0)
-    starts, edges = corners * size, (following - corners) * size
-    offsets = np.clip(positions, 0.5, np.subtract(size, 0.5))[:, None] - starts  # (N, K, 2)
-    lengths = np.hypot(*edges.T)
-    shares = np.clip((offsets * edges).sum(axis=2) / np.maximum(lengths**2, 1e-12), 0, 1)
-    distances = np.linalg.norm(offsets - shares[..., None] * edges, axis=2)
-    # Nothing can flicker across a border that lies on the frame's edge.
-    distances[:, ((corners == following) & (corners % 1 == 0)).any(axis=1)] = np.inf
-    # The even-odd rule, with a ray to the right.
-    spans = (offsets[..., 1] < 0) != (np.roll(offsets[..., 1], -1, axis=1) < 0)
-    to_the_right = (edges[:, 0] * offsets[..., 1] - edges[:, 1] * offsets[..., 0] > 0) == (edges[:, 1] > 0)
-    signs = 2 * ((spans & to_the_right).sum(axis=1) % 2) - 1
-    area = abs((starts[:, 0] * edges[:, 1] - starts[:, 1] * edges[:, 0]).sum()) / 2
-    return (signs * distances.min(axis=1)).tolist(), float(area / lengths.sum() / 2)
+
+    def __init__(self, points: Sequence[_Point], size: tuple[int, int]) -> None:
+        corners = np.array(points)
+        self._next = np.roll(np.arange(len(corners)), -1)
+        following = corners[self._next]
+        self._x, self._y = (corners * size).T[..., None]  # (K, 1)
+        self._dx, self._dy = ((following - corners) * size).T[..., None]
+        lengths = np.hypot(self._dx, self._dy)
+        self._squares = np.maximum(lengths**2, 1e-12)
+        self._limits = np.subtract(size, 0.5)
+        # Nothing can flicker across a border that lies on the frame's edge.
+        self._penalties = np.where(((corners == following) & (corners % 1 == 0)).any(axis=1, keepdims=True), np.inf, 0)
+        area = abs((self._x * self._dy - self._y * self._dx).sum()) / 2
+        self.reachable = float(area / lengths.sum() / 2)
+
+    def depths(self, positions: npt.NDArray[np.float64]) -> list[float]:
+        """Return how far positions (N, 2) are inside it, in pixels; negative outside."""
+        within = np.minimum(np.maximum(positions, 0.5), self._limits)
+        x, y, dx, dy = within[:, 0] - self._x, within[:, 1] - self._y, self._dx, self._dy  # (K, N), (K, 1)
+        shares = np.minimum(np.maximum((x * dx + y * dy) / self._squares, 0), 1)
+        distances = np.sqrt(((x - shares * dx) ** 2 + (y - shares * dy) ** 2 + self._penalties).min(axis=0))
+        # The even-odd rule, with a ray to the right.
+        is_above = y < 0
+        crosses = (is_above != is_above[self._next]) & ((dx * y - dy * x > 0) == (dy > 0))
+        depths: list[float] = np.where(np.logical_xor.reduce(crosses), distances, -distances).tolist()
+        return depths
+
+
+_polygon: Final = lru_cache(256)(_Polygon)
+
+
+def _corners(zone: vision_pb2.Zone) -> tuple[_Point, ...]:
+    return tuple((point.x, point.y) for point in zone.points)

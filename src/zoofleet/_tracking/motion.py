@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Array", "Motion", "iou", "log_likelihoods", "measure"]
+__all__ = ["Array", "Motion", "boxes_of", "iou", "log_likelihoods", "measure", "predict", "update"]
 
 Array: TypeAlias = npt.NDArray[np.float64]
 
@@ -52,57 +52,15 @@ class Motion:
     """
 
     state: Array
-    surprise: Array | None = None
+    surprise: Sequence[float] | None = None
 
     @classmethod
     def begin(cls, measured: Array, score: float) -> Motion:
         """Start at a row of `measure`."""
         state = np.zeros((5, 4))
-        state[0], state[2] = measured, _noise(measured, np.array(score))
+        state[0], state[2] = measured, _noise(measured[:, None], score)[:, 0]
         state[4, :2] = (_FIRST_SPEED * np.exp(measured[2:].mean())) ** 2
         return cls(state)
-
-    @property
-    def size(self) -> float:
-        """The geometric mean of width and height, in pixels."""
-        return math.exp((self.state[0, 2] + self.state[0, 3]) / 2)
-
-    @property
-    def box(self) -> Array:
-        """x0, y0, x1, y1 in pixels: (4,)."""
-        center, half = self.state[0, :2], np.exp(self.state[0, 2:]) / 2
-        return np.concatenate([center - half, center + half])
-
-    def predict(self, seconds: float) -> None:
-        """Advance by some time."""
-        value, velocity, variance, covariance, velocity_variance = self.state
-        size, acceleration = self.size, np.zeros(4)
-        acceleration[:2] = seconds * ((_ACCELERATION * size) ** 2 + (_TURNING * velocity[:2]) ** 2)
-        value += velocity * seconds
-        variance += 2 * seconds * covariance + seconds**2 * (velocity_variance + acceleration / 3)
-        variance += seconds * np.array([_DRIFT * size, _DRIFT * size, _GROWTH, _GROWTH]) ** 2
-        covariance += seconds * (velocity_variance + acceleration / 2)
-        velocity_variance += acceleration
-
-    def update(self, measured: Array, score: float, seconds: float) -> None:
-        """Take a row of `measure` that comes `seconds` after the previous one."""
-        value, velocity, variance, covariance, velocity_variance = self.state
-        error, noise = measured - value, _noise((measured + value) / 2, np.array(score))
-        surprise = error[:2] / np.sqrt(variance + noise)[:2]
-        before = surprise if self.surprise is None else self.surprise
-        for axis, (now, last) in enumerate(zip(surprise.tolist(), before.tolist(), strict=True)):
-            if min(now, last) > _SURPRISE or max(now, last) < -_SURPRISE:
-                variance[axis] += error[axis] ** 2
-                covariance[axis] += error[axis] ** 2 / (2 * seconds)
-                velocity_variance[axis] += (error[axis] / (2 * seconds)) ** 2
-        self.surprise = surprise
-        total = variance + noise * np.maximum((_DEGREES + error**2 / (variance + noise)) / (_DEGREES + 1), 1)
-        gain, velocity_gain = variance / total, covariance / total
-        value += gain * error
-        velocity += velocity_gain * error
-        velocity_variance -= velocity_gain * covariance
-        variance *= 1 - gain
-        covariance *= 1 - gain
 
     def rescale(self, factors: Array) -> None:
         """Multiply x and y by `factors`: (2,)."""
@@ -117,34 +75,98 @@ def measure(boxes: Array) -> Array:
     return np.concatenate([boxes[:, :2] + sides / 2, np.log(sides)], axis=1)
 
 
+def predict(motions: Sequence[Motion], seconds: float) -> None:
+    """Advance filters by some time."""
+    if not motions:
+        return
+    value, velocity, variance, covariance, velocity_variance = states = _stacked(motions)
+    size = np.exp((value[2] + value[3]) / 2)  # the geometric mean of width and height
+    acceleration = np.zeros(value.shape)
+    acceleration[:2] = seconds * ((_ACCELERATION * size) ** 2 + (_TURNING * velocity[:2]) ** 2)
+    value += velocity * seconds
+    variance += 2 * seconds * covariance + seconds**2 * (velocity_variance + acceleration / 3)
+    variance[:2] += seconds * (_DRIFT * size) ** 2
+    variance[2:] += seconds * _GROWTH**2
+    covariance += seconds * (velocity_variance + acceleration / 2)
+    velocity_variance += acceleration
+    _store(motions, states)
+
+
+def update(motions: Sequence[Motion], measured: Array, scores: Array, seconds: Sequence[float]) -> None:
+    """Give each filter its row of `measure`, which comes so many seconds after its previous one."""
+    value, velocity, variance, covariance, velocity_variance = states = _stacked(motions)
+    error, noise = measured.T - value, _noise((measured.T + value) / 2, scores)  # (4, T)
+    surprises = (error[:2] / np.sqrt(variance[:2] + noise[:2])).T.tolist()
+    for place, (motion, surprise) in enumerate(zip(motions, surprises, strict=True)):
+        before, motion.surprise = motion.surprise or surprise, surprise
+        for axis in (0, 1):
+            if abs(now := surprise[axis]) > _SURPRISE and before[axis] * math.copysign(1, now) > _SURPRISE:
+                at, period = (axis, place), 2 * seconds[place]
+                variance[at] += error[at] ** 2
+                covariance[at] += error[at] ** 2 / period
+                velocity_variance[at] += (error[at] / period) ** 2
+    total = variance + noise * np.maximum((_DEGREES + error**2 / (variance + noise)) / (_DEGREES + 1), 1)
+    gain, velocity_gain = variance / total, covariance / total
+    value += gain * error
+    velocity += velocity_gain * error
+    velocity_variance -= velocity_gain * covariance
+    states[2:4] *= 1 - gain
+    _store(motions, states)
+
+
+def boxes_of(motions: Sequence[Motion]) -> Array:
+    """Return x0, y0, x1, y1 in pixels: (T, 4)."""
+    values = _stacked(motions)[0]
+    center, half = values[:2], np.exp(values[2:]) / 2
+    return np.concatenate([center - half, center + half]).T
+
+
 def log_likelihoods(motions: Sequence[Motion], measured: Array, scores: Array) -> Array:
     """Return how well each box fits each prediction: (T, N). 0 is an exact box at a certain prediction."""
-    states = np.array([motion.state for motion in motions])
-    blocks = (states[start : start + _BLOCK] for start in range(0, len(states), _BLOCK))
+    blocks = (_stacked(motions[start : start + _BLOCK]) for start in range(0, len(motions), _BLOCK))
     return np.concatenate([_log_likelihoods(block, measured, scores) for block in blocks])
 
 
 def _log_likelihoods(states: Array, measured: Array, scores: Array) -> Array:
-    values, variances = states[:, None, 0], states[:, None, 2]  # (T, 1, 4)
-    least = _noise((values + measured) / 2, np.array(1.0))  # (T, N, 4)
-    total = variances + least * (1 + _LOW_SCORE_NOISE * (1 - scores[:, None])) ** 2
-    costs = (_DEGREES + 1) * np.log1p((measured - values) ** 2 / total / _DEGREES) + np.log(total / least)
-    likelihoods: Array = costs.sum(axis=2) / -2
+    values, variances = states[0, :, :, None], states[2, :, :, None]  # (4, T, 1)
+    boxes = measured.T.copy()[:, None]  # (4, 1, N)
+    least = np.empty((4, states.shape[2], len(scores)))  # the noise of a certain box of the mean size
+    least[:] = (_BOX_NOISE**2)[:, None, None]
+    least[:2] *= np.exp(values[2:]) * np.exp(boxes[2:])
+    total = variances + least * (1 + _LOW_SCORE_NOISE * (1 - scores)) ** 2
+    # The logarithm of a product costs a quarter of the sum of logarithms.
+    errors, spreads = (1 + (boxes - values) ** 2 / total / _DEGREES).prod(axis=0), (total / least).prod(axis=0)
+    likelihoods: Array = ((_DEGREES + 1) * np.log(errors) + np.log(spreads)) / -2
     return likelihoods
+
+
+def _stacked(motions: Sequence[Motion]) -> Array:
+    """Return the states of filters: (5, 4, T)."""
+    return np.array([motion.state for motion in motions]).transpose(1, 2, 0).copy()
+
+
+def _store(motions: Sequence[Motion], states: Array) -> None:
+    for motion, state in zip(motions, states.transpose(2, 0, 1).copy(), strict=True):
+        motion.state = state
 
 
 def iou(first: Array, second: Array) -> Array:
     """Return the intersection over union of two sets of boxes: (N, M)."""
-    corner = np.maximum(first[:, None, :2], second[None, :, :2])
-    common = np.clip(np.minimum(first[:, None, 2:], second[None, :, 2:]) - corner, 0, None).prod(axis=2)
-    areas = [(boxes[:, 2:] - boxes[:, :2]).clip(0).prod(axis=1) for boxes in (first, second)]
-    overlaps: Array = common / np.maximum(areas[0][:, None] + areas[1][None] - common, 1e-9)
+    rows, columns = first.T.copy()[:, :, None], second.T.copy()[:, None]  # (4, N, 1), (4, 1, M)
+    common = _area(np.minimum(rows[2:], columns[2:]) - np.maximum(rows[:2], columns[:2]))
+    overlaps: Array = common / np.maximum(_area(rows[2:] - rows[:2]) + _area(columns[2:] - columns[:2]) - common, 1e-9)
     return overlaps
 
 
-def _noise(measured: Array, score: Array) -> Array:
-    """Return the variances of detections: (..., 4)."""
-    units = np.ones_like(measured)
-    units[..., :2] = np.exp(measured[..., 2:])
-    variances: Array = (units * _BOX_NOISE * (1 + _LOW_SCORE_NOISE * (1 - score))) ** 2
+def _area(sides: Array) -> Array:
+    sides = np.maximum(sides, 0)
+    area: Array = sides[0] * sides[1]
+    return area
+
+
+def _noise(measured: Array, scores: Array | float) -> Array:
+    """Return the variances of detections: (4, N)."""
+    units = np.ones(measured.shape)
+    units[:2] = np.exp(measured[2:])
+    variances: Array = (units * _BOX_NOISE[:, None] * (1 + _LOW_SCORE_NOISE * (1 - scores))) ** 2
     return variances

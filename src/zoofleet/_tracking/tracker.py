@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from zoofleet._tracking.motion import Array, Motion, iou, log_likelihoods, measure
+from zoofleet._tracking.motion import Array, Motion, boxes_of, iou, log_likelihoods, measure, predict, update
 
 __all__ = ["LOW_SCORE", "Track", "Tracker"]
 
@@ -146,25 +146,27 @@ class Tracker:
             embeddings = np.nan_to_num(embeddings / np.linalg.norm(embeddings, axis=1, keepdims=True).clip(1e-9))
             self._note_apart(embeddings[high])
 
+        corners, kinds = boxes.tolist(), labels.tolist()
+        taken: list[tuple[Motion, int, float]] = []
+
         def take(track: Track, place: int) -> None:
             if not track.track_id:
                 self.confirmed[self._assign_id(track)] = track.rest, track.seen
-            track.motion.update(measured[place], scores[place], step * track.missed)
-            if _has_moved(track.rest.tolist(), boxes[place].tolist()):
+            taken.append((track.motion, place, step * track.missed))
+            if _has_moved(track.rest.tolist(), corners[place]):
                 track.rest, track.rest_time = boxes[place], time
             if embeddings is not None:
                 self._note_appearance(track, embeddings[place])
-            track.labels.add(int(labels[place]))
+            track.labels.add(kinds[place])
             track.seen, track.missed, track.hits, ids[place] = time, 0, track.hits + 1, track.track_id
 
         def match(tracks: list[Track], places: _Indices, *, by_overlap: bool) -> _Indices:
             """Give boxes to tracks, and return the places of the remaining boxes."""
             if not tracks or not len(places):
                 return places
-            kinds, columns = np.unique(labels[places], return_inverse=True)
-            is_new = np.array([[kind not in track.labels for kind in kinds.tolist()] for track in tracks])[:, columns]
+            is_new = _lacks_labels(tracks, labels[places].tolist())
             if by_overlap:
-                overlaps = iou(np.array([track.motion.box for track in tracks]), boxes[places])
+                overlaps = iou(boxes_of([track.motion for track in tracks]), boxes[places])
                 fits = np.where(overlaps >= np.where(is_new, _SAME_OBJECT_IOU, _MIN_IOU), overlaps, 0)
             else:
                 fits = log_likelihoods([track.motion for track in tracks], measured[places], scores[places])
@@ -172,14 +174,17 @@ class Tracker:
                 fits -= np.array([_MISSED_COST * (track.missed > 1) + 1 / track.hits for track in tracks])[:, None]
                 if embeddings is not None:
                     fits += self._similarities(tracks, embeddings[places])
-            pairs = _pairs(fits)
-            for row, column in pairs:
-                take(tracks[row], places[column])
-            return np.delete(places, [column for _, column in pairs])
+            left = dict(enumerate(places.tolist()))
+            for row, column in _pairs(fits):
+                take(tracks[row], left.pop(column))
+            return np.array(list(left.values()), np.int64)
 
         high = match(self.tracks, high, by_overlap=self.had_gap)
         # A track that an earlier frame missed comes back only with a box of high score.
         match([track for track in self.tracks if track.track_id and track.missed == 1], low, by_overlap=True)
+        if taken:
+            motions, places, seconds = zip(*taken, strict=True)
+            update(motions, measured.take(places, axis=0), scores.take(places), seconds)
         self.tracks = [track for track in self.tracks if track.track_id]  # what was seen once was a mistake
         for place in high:
             track = Track(
@@ -232,8 +237,8 @@ class Tracker:
             self.tracks = [
                 track for track in self.tracks if time - track.seen <= _LOST_SECONDS or track.missed < _LOST_FRAMES
             ]
+        predict([track.motion for track in self.tracks], 0.0 if self.had_gap else step)
         for track in self.tracks:
-            track.motion.predict(0.0 if self.had_gap else step)
             track.missed += 1
         return elapsed, step
 
@@ -264,6 +269,13 @@ class Tracker:
         return evidence
 
 
+def _lacks_labels(tracks: list[Track], labels: list[int]) -> npt.NDArray[np.bool_]:
+    """Return which tracks have never had which labels: (T, N)."""
+    rows = {label: row for row, label in enumerate(set(labels))}
+    lacks = np.array([[label not in track.labels for track in tracks] for label in rows])
+    return lacks.take([rows[label] for label in labels], axis=0).T
+
+
 def _has_moved(before: list[float], after: list[float]) -> bool:
     """Return whether a box's center has moved by more than a third of its width or height."""
     (x0, y0, x1, y1), (u0, v0, u1, v1) = before, after
@@ -273,7 +285,7 @@ def _has_moved(before: list[float], after: list[float]) -> bool:
 def _duplicates(boxes: Array, scores: Array, labels: _Indices) -> npt.NDArray[np.bool_]:
     """Return which boxes coincide with a better one of another label: (N,)."""
     is_duplicate = np.zeros(len(scores), bool)
-    if len(np.unique(labels)) > 1:
+    if len(set(labels.tolist())) > 1:
         coincide = (iou(boxes, boxes) >= _SAME_OBJECT_IOU) & (labels[:, None] != labels) & (scores[:, None] >= scores)
         for place in sorted(np.flatnonzero(coincide.any(axis=1)).tolist(), key=lambda place: -scores[place]):
             if not is_duplicate[place]:
@@ -287,4 +299,5 @@ def _pairs(fits: Array) -> list[tuple[int, int]]:
     from scipy.optimize import linear_sum_assignment
 
     rows, columns = linear_sum_assignment(np.where(fits > 0, fits, 0), maximize=True)
-    return [(row, column) for row, column in zip(rows, columns, strict=True) if fits[row, column] > 0]
+    is_pair = fits[rows, columns] > 0
+    return list(zip(rows[is_pair].tolist(), columns[is_pair].tolist(), strict=True))

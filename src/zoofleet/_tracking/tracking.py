@@ -98,8 +98,8 @@ class TrackedTask:
             return
         time = round(time, 6)  # so that a recording counts alike at exact thresholds, however it is divided into files
         found = result.detections
-        boxes = np.array(found.boxes, np.float64).reshape(-1, 4)
-        scores = np.array(found.scores, np.float64)
+        boxes = np.array(found.boxes[:], np.float64).reshape(-1, 4)
+        scores = np.array(found.scores[:], np.float64)
         size = max(found.width, 1), max(found.height, 1)
         if self._size is not None and self._size != size:
             self._tracker.rescale(np.divide(size, self._size))
@@ -109,12 +109,12 @@ class TrackedTask:
             alive = self._tracker.alive
             ids = [track_id if track_id in alive else 0 for track_id in self._ids]
         else:
-            ids = self._tracker.update(boxes, scores, np.array(found.labels, np.int64), time, _embeddings(found))
+            ids = self._tracker.update(boxes, scores, np.array(found.labels[:], np.int64), time, _embeddings(found))
             self._ids = ids.copy()
         if self._counter:
             sightings = []
             for track_id, category, box, score in sorted(
-                zip(ids, found.categories, boxes.tolist(), found.scores, strict=True)
+                zip(ids, found.categories[:], boxes.tolist(), scores.tolist(), strict=True)
             ):
                 if track_id in self._tracker.confirmed:  # it may have crossed a line between its first two frames
                     first_box, first_time = self._tracker.confirmed[track_id]
@@ -125,7 +125,7 @@ class TrackedTask:
             found.counts.CopyFrom(counts)
         # They come best first, so that most often the last ones go.
         for place in reversed(range(len(ids))):
-            if scores[place] < self._threshold and not ids[place]:
+            if not ids[place] and scores[place] < self._threshold:
                 remove(found, place)
                 del ids[place]
         found.track_ids.extend(ids)

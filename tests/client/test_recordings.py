@@ -210,3 +210,22 @@ def test_segments_hold_few_packets_except_for_jobs_of_the_last_release(legacy, g
     items = list(SegmentedVideo("a", read_index(file, legacy=legacy), tasks).items(file))
     assert [span_of(item.item_id)[1:] for item in items] == spans
     assert sum(bool(packet.data) for item in items for packet in item.media[0].segment.packets) == sent
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("2027-03-01T08-59-30+0100.mp4", "07:59:30"),
+        ("file:///a/2027-03-01_08-59-30%2B0530.mp4", "03:29:30"),
+        ("2027-03-01T08:59:30-05:00.mp4", "13:59:30"),
+        ("2027-03-01_08-59-30-0000.mp4", "08:59:30"),
+        ("2027-03-01_08-59-30-0500.mp4", None),
+        ("Recording 2027-03-01 at 11.59.30\u202fPM.mov", "23:59:30"),
+        ("2027-03-01 12.59.30 AM.mov", "00:59:30"),
+        ("2027-03-01_12-59-30_amsterdam.mp4", "12:59:30"),
+        ("2027-03-01/08/59.30.mp4", "08:59:30"),
+        ("2027-03-01/08/08.59.30.mp4", None),
+    ],
+)
+def test_a_time_in_a_name_is_read_whole_or_not_at_all(name, expected):
+    assert order_of(name)[0] == (datetime.fromisoformat(f"2027-03-01T{expected}Z").timestamp() if expected else 0)

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -49,6 +49,9 @@ _DATE_TIME: Final = re.compile(
     r"(?:[.,]?\d{3,6})?(Z\b|Z_)?(?!\d)",
     re.ASCII,
 )
+_HALF_DAY: Final = re.compile(r"[ _\u202f]?([AP])M(?![a-z])", re.IGNORECASE)
+_OFFSET: Final = re.compile(r"([+-])(0\d|1[0-4]):?(00|30|45)(?!\d)", re.ASCII)
+_FURTHER_FIELD: Final = re.compile(r"[-_.:]\d\d(?!\d)", re.ASCII)
 _UNIX_TIME: Final = re.compile(r"(?<![\da-f])(1[5-9]\d{8})(?:\d{3})?(?![\da-f])", re.ASCII)
 
 
@@ -253,10 +256,25 @@ def _named_time(name: str, zone: tzinfo, fold: int = 0) -> float | None:
     for found in (*_DATE_TIME.finditer(path, file_start), *_DATE_TIME.finditer(path)):
         if found.end() > file_start:  # a time in a folder's name alone is not that of each file
             with suppress(ValueError):
-                year, month, day, hour, minute, second = map(int, found.groups()[:6])
-                if year in _YEARS:
-                    return datetime(
-                        year, month, day, hour, minute, second, tzinfo=UTC if found[7] else zone, fold=fold
-                    ).timestamp()
+                if int(found[1]) in _YEARS:
+                    return _whole_time(found, zone, fold)
     unix = _UNIX_TIME.search(path, file_start)
     return float(unix[1]) if unix else None
+
+
+def _whole_time(found: re.Match[str], zone: tzinfo, fold: int) -> float | None:
+    """Return the time of a match and of what follows it, or None if the name has two readings."""
+    year, month, day, hour, minute, second = map(int, found.groups()[:6])
+    path, end = found.string, found.end()
+    if path[found.end(4)] == "/" and _FURTHER_FIELD.match(path, end):  # the file's name may repeat its folder's hour
+        return None
+    if hour <= 12 and (half := _HALF_DAY.match(path, end)):
+        hour, end = hour % 12 + 12 * (half[1] in "Pp"), half.end()
+    if found[7]:
+        zone = UTC
+    elif offset := _OFFSET.match(path, end):
+        if offset[1] == "+" or "T" in found[0]:
+            zone = timezone(int(f"{offset[1]}1") * timedelta(hours=int(offset[2]), minutes=int(offset[3])))
+        elif int(offset[2]):  # an offset, a counter or the time of the end
+            return None
+    return datetime(year, month, day, hour, minute, second, tzinfo=zone, fold=fold).timestamp()

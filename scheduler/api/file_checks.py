@@ -50,6 +50,9 @@ _EXCLUDED_SECONDS: Final = 30.0
 _GRACE_SECONDS: Final = 40.0
 """How long a job waits for a source that no worker has read yet."""
 
+_SEARCH_SECONDS: Final = 5.0
+"""For this much of that time, workers keep trying further files without a pause."""
+
 _FEW_ITEMS: Final = 10
 """Remaining items up to which unreadable files say nothing about their source."""
 
@@ -132,7 +135,7 @@ class _Check:
         if able := [each for each in others if self._is_right(each.view)]:
             return await self._exclude(caller, able[0])
         if self._request.is_shard or (is_gone and (self._version or not caller.was_at_fault)):
-            return _reply(self._error)
+            return _reply(self._found.error or own.error or self._error)
         return await self._without_reader(answers, own)
 
     def _is_remote_error(self) -> bool:
@@ -167,22 +170,24 @@ class _Check:
             return await self._wait(grace, fails_job=False) if is_doubtful else _reply(self._error)
         is_outage = any(each.has_lost_access or each.was_at_fault for each in answers)
         if is_outage or isinstance(self._error, errors.CredentialsError):
-            await self._bar(_RETRY_SECONDS)
-            return await self._wait(self._timeout, fails_job=has_many, is_excluded=True)
+            return await self._wait(self._timeout, fails_job=has_many, is_outage=True)
         if job.spec.manifest_uri and has_many:
             # What a second run has left to do may be just the files that are forbidden.
             is_new = job.committed == job.errors and not done_count(job.skipped_counts) + done_count(job.spec.skipped)
             return await self._wait(grace, fails_job=is_new)
         return _reply(self._error)
 
-    async def _wait(self, limit: float, *, fails_job: bool, is_excluded: bool = False) -> files_pb2.CheckFileResponse:
+    async def _wait(self, limit: float, *, fails_job: bool, is_outage: bool = False) -> files_pb2.CheckFileResponse:
         """Retry the item until the job has had no success for `limit` seconds."""
         reason = f"no worker can read the job's files; on {self._request.worker}: {self._error}"
-        if await self._queue.note_unreadable(self._job.job_id, UnavailableError(reason)) >= limit:
+        waited = await self._queue.note_unreadable(self._job.job_id, UnavailableError(reason))
+        if waited >= limit:
             if not fails_job:
                 return _reply(self._error)
             advice = "check the workers' mounts, credentials and --uri-prefix"
             await self._queue.fail(self._job.job_id, errors.FailedPreconditionError(f"{reason}; {advice}"))
+        if is_excluded := is_outage or waited > _SEARCH_SECONDS:  # other jobs can use the worker
+            await self._bar(_RETRY_SECONDS)
         return _reply(DeferredError(reason, _RETRY_SECONDS), is_excluded=is_excluded)
 
     async def _bar(self, seconds: float) -> None:

@@ -189,7 +189,7 @@ class JobFiles:
         history = self._history
         async with self._checks:
             response = history.wait if time.monotonic() < history.wait_until else None
-            if response is None or (request.view.sha256 and not response.is_excluded):
+            if response is None or (request.view.sha256 and history.last_read and not response.is_excluded):
                 response = await self._ask(request)
                 if response.HasField("error") and isinstance(from_status(response.error), DeferredError):
                     history.wait, history.wait_until = response, time.monotonic() + _REUSE_SECONDS

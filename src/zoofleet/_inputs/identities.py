@@ -6,7 +6,9 @@ import os
 import re
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
+from pathlib import PurePosixPath
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
@@ -16,6 +18,7 @@ from zoofleet._wire.sources import Identity, file_version, folder_uri, uri_name
 from zoofleet.errors import ZoofleetError
 
 _NEEDS_QUOTING: Final = re.compile(r"[^\w.-]", re.ASCII)
+_DELETED: Final = "deleted"
 
 
 class Identities:
@@ -28,6 +31,7 @@ class Identities:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._folder = lru_cache(1024)(self._find_folder)
+        self._has_similar = lru_cache(1024)(self._find_similar)
 
     def of(self, uri: str, item_id: str = "") -> Identity:
         """Return the identity of a file. Its version is empty if the scheduler cannot examine the file."""
@@ -55,6 +59,25 @@ class Identities:
             return uris, [""] * len(uris)
         names, versions = zip(*map(self.of, uris, ids), strict=True)
         return names, versions
+
+    def expected_version(self, uri: str, version: str) -> str:
+        """Return the version that `of` has found, or one that no copy has if a local file has been deleted.
+
+        A file counts as deleted if similar ones are nearby. Otherwise, only workers may have its disk.
+        """
+        if version or not uri.startswith("file:"):
+            return version
+        parent, _, name = uri.rpartition("/")
+        if (folder := self._folder(parent)) is None or os.path.lexists(folder[0] + os.fsdecode(unquote_to_bytes(name))):
+            return ""
+        return _DELETED if self._has_similar(parent, PurePosixPath(name).suffix) else ""
+
+    def _find_similar(self, folder: str, suffix: str) -> bool:
+        """Return whether a folder has files with a suffix or, if it is gone, whether the folders beside it do."""
+        for pattern in (f"{folder}/*{suffix}", f"{folder.rpartition('/')[0]}/*/*{suffix}"):
+            with suppress(ZoofleetError):
+                return any(self._storage.list(pattern))
+        return False
 
     def name_of(self, uri: str) -> str:
         """Return only the name of a file's identity, which usually takes no system call."""

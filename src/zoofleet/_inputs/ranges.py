@@ -335,6 +335,8 @@ class RangeReader:
     def _other_item(self, uri: str, entry: ManifestItem) -> RangeItem:
         if self._is_strict and type(entry.item) is ResourceExhaustedError:  # the memory of this machine
             raise entry.item
+        if self._is_strict and any(link.startswith("file:") for link in entry.uris):
+            raise FailedPreconditionError(f"{shown(uri)} links to local files, whose versions a scheduler must record")
         staged = StagedItem.of(entry.item_id, entry.item, self._max_item_bytes, entry.columns)
         return RangeItem(entry.item_id, staged.data, staged.status, uri, entry.member.position if entry.member else 0)
 

@@ -15,7 +15,7 @@ from zoofleet._inputs.identities import Identities
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._inputs.staged import plain_source_field
 from zoofleet._outputs.updates.done_items import DONE_REASONS, DoneItems
-from zoofleet._outputs.updates.identity import needs_by_source, version_with_columns
+from zoofleet._outputs.updates.identity import covers_content, needs_by_source, version_with_columns
 from zoofleet._storage.calls import progress
 from zoofleet._storage.storage import Storage
 from zoofleet._wire.sources import joined
@@ -77,6 +77,8 @@ class Selection:
             self.counts[reason] += 1
             progress()
             return False
+        if len(entry.uris) == 1 and not covers_content(version):
+            version = self._identities.expected_version(entry.uris[0], "") + version
         item.source.name, item.source.version = name, version
         if by_source:
             item.source.by_source = True
@@ -85,6 +87,7 @@ class Selection:
     def source_field(self, item_id: str, uri: str) -> bytes:
         """Return the serialized source of an item that is a plain URI, as `keeps` would set it."""
         name, version = self._identities.of(uri, item_id)
+        version = self._identities.expected_version(uri, version)
         return plain_source_field(item_id, name, version, by_source=_is_by_source(item_id, [uri], name))
 
     def without_runs(self, entries: Iterator[ManifestItem]) -> Iterator[ManifestItem]:

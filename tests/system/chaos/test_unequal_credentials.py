@@ -99,7 +99,7 @@ def test_an_outage_in_the_middle_a_refused_worker_and_a_forbidden_shard(cluster,
         finish(cluster, client, submit(client, ROOT, "list", tmp_path / "renewed"))
 
         bucket.refused["05.tar"] = "AccessDenied"
-        job = client.wait_output(submit(client, ROOT, "tar", tmp_path / "forbidden").name, timeout=30)
+        job = client.wait_output(submit(client, ROOT, "tar", tmp_path / "forbidden").name, timeout=100)
         (error,) = (each.error for each in client.read_results(job.name) if each.error)
         assert isinstance(error, PermissionDeniedError) and not job.damaged_shards
         assert job.committed_count == unequal.COUNT - unequal.COUNT // unequal.SHARDS + 1

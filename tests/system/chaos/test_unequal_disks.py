@@ -120,7 +120,7 @@ def test_missing_edited_and_forbidden_files_cost_only_themselves(cluster, mount,
         (mount / "folder/n0003.png").write_bytes(unequal.image(503))
         for name in "ab":
             cluster.start_worker(name, prefixes=["--uri-prefix", mount.as_uri()])
-        job = client.wait_output(job.name, timeout=30)
+        job = client.wait_output(job.name, timeout=100)
         failed = {each.item_id[-9:]: type(each.error).__name__ for each in client.read_results(job.name) if each.error}
     assert (job.mode, job.warnings) == (mode, ())
     assert failed == {
@@ -129,6 +129,20 @@ def test_missing_edited_and_forbidden_files_cost_only_themselves(cluster, mount,
         "n0003.png": "FailedPreconditionError",
     }
     assert unequal.labels_in(job) == [(number, number if number > 3 else None) for number in NUMBERS]
+
+
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
+def test_a_deleted_file_gets_no_result_from_a_leftover_copy(cluster, mount, tmp_path, mode):
+    shutil.copytree(mount, tmp_path / "copy")
+    unequal.write_files(tmp_path / "copy", {"gone/n0200.png": unequal.image(1), "own/n0201.png": unequal.image(201)})
+    (mount / "folder/n0001.png").unlink()
+    (mount / "own").mkdir()  # the mount point of a disk that only workers have
+    (mount / "list.txt").write_text((mount / "list.txt").read_text() + "\ngone/n0200.png\nown/n0201.png")
+    cluster.start_schedulers(1, *MODES[mode])
+    cluster.start_worker("copy", view=(tmp_path / "copy", mount))
+    with Client(cluster.addresses[0]) as client:
+        job = client.wait_output(submit(client, mount.as_uri(), "list", tmp_path / "out").name, timeout=100)
+    assert unequal.labels_in(job) == [(n, None if n in (1, 200) else n) for n in (*NUMBERS, 200, 201)]
 
 
 def test_a_job_that_no_worker_can_read_says_so_and_fails_unless_one_joins(cluster, mount, tmp_path):

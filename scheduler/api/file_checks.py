@@ -32,6 +32,7 @@ from zoofleet._wire.status import to_status
 from zoofleet.errors import DeferredError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.anchors import UnseenSourceError, require_source
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.v1 import files_pb2, files_pb2_grpc
@@ -134,9 +135,28 @@ class _Check:
             return _reply(DeferredError(str(self._error), 0.1))  # it has recovered
         if able := [each for each in others if self._is_right(each.view)]:
             return await self._exclude(caller, able[0])
+        if not self._request.is_shard and self._has_many and (unseen := await self._unseen_source(own)) is not None:
+            self._error = unseen
+            return await self._wait(self._timeout, fails_job=True, is_outage=True)
         if self._request.is_shard or (is_gone and (self._version or not caller.was_at_fault)):
             return _reply(self._found.error or own.error or self._error)
         return await self._without_reader(answers, own)
+
+    @property
+    def _has_many(self) -> bool:
+        job = self._job
+        return job.unread + job.item_count - job.committed // len(job.spec.tasks) > _FEW_ITEMS
+
+    async def _unseen_source(self, own: FileView) -> ZoofleetError | None:
+        """Return why this scheduler's own failure to find the file proves nothing, or None if it does."""
+        if own.has(self._version):
+            return None
+        try:
+            await in_thread(partial(require_source, self._storage, self._job))
+        except UnseenSourceError as error:
+            return error
+        has_returned = (await self._inspect_here(needs_checksum=False)).has(self._version)
+        return self._error if has_returned else None
 
     def _is_remote_error(self) -> bool:
         """Return whether the error is a web server's response or a transient one, to which the usual retries apply."""
@@ -163,18 +183,20 @@ class _Check:
     async def _without_reader(self, answers: Sequence[_Answer], own: FileView) -> files_pb2.CheckFileResponse:
         """Decide about a file that no worker can read."""
         job, grace = self._job, min(_GRACE_SECONDS, self._timeout)
-        has_many = job.unread + job.item_count - job.committed // len(job.spec.tasks) > _FEW_ITEMS
         if working := [each for each in answers if each.has_access]:
             # If only workers with incomplete copies are left, the one that has all files may be restarting.
             is_doubtful = own.has(self._version) and all(each.was_at_fault for each in working)
             return await self._wait(grace, fails_job=False) if is_doubtful else _reply(self._error)
         is_outage = any(each.has_lost_access or each.was_at_fault for each in answers)
         if is_outage or isinstance(self._error, errors.CredentialsError):
-            return await self._wait(self._timeout, fails_job=has_many, is_outage=True)
-        if job.spec.manifest_uri and has_many:
+            return await self._wait(self._timeout, fails_job=self._has_many, is_outage=True)
+        if job.spec.manifest_uri and self._has_many:
             # What a second run has left to do may be just the files that are forbidden.
             is_new = job.committed == job.errors and not done_count(job.skipped_counts) + done_count(job.spec.skipped)
-            return await self._wait(grace, fails_job=is_new)
+            is_forbidden = isinstance(self._error, errors.PermissionDeniedError) and self._request.uri.startswith(
+                "file:"
+            )
+            return await self._wait(_SEARCH_SECONDS if is_forbidden and not is_new else grace, fails_job=is_new)
         return _reply(self._error)
 
     async def _wait(self, limit: float, *, fails_job: bool, is_outage: bool = False) -> files_pb2.CheckFileResponse:

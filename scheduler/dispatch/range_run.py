@@ -34,6 +34,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.dispatch.task_stream import Chunk, StreamEnd
 from zoofleet.scheduler.fleet.chunk_sizing import expected_rate
 from zoofleet.scheduler.fleet.registry import Fleet, WorkerRecord
+from zoofleet.scheduler.manifests.anchors import require_source
 from zoofleet.scheduler.manifests.listing import Listing
 from zoofleet.scheduler.manifests.shard_access import open_shard
 from zoofleet.scheduler.queue.output_state import PART_RESULTS
@@ -179,6 +180,8 @@ class RangeRun:
         has_copies = any(shard.version and shard.uri.startswith("file:") for shard in self._range.shards)
         level = FILE_CHECKS if has_copies else RANGES
         is_able = self._worker.level >= max(level, level_of(*job.spec.tasks)) and builders <= self._worker.builders
+        # A range of 0.5 lacks the versions of its local files, which its items get here.
+        is_able &= not self._range.witness.version
         is_plain = not self._range.by_items and self._lease.attempts < _CRASHES
         return is_able and is_plain and job.job_id not in self._declined and self._range.ByteSize() < _MAX_RANGE_BYTES
 
@@ -305,10 +308,16 @@ class RangeRun:
         reader = RangeReader(storage, job.spec, self._range, self._cursor, self._config.max_item_bytes, opener)
         account = Account(budget_of(self._config), job.spec.tenant)
 
+        def checked(work: Callable[[], _T]) -> _T:
+            try:
+                return account.run(work)
+            finally:
+                require_source(storage, job)  # or an unmounted disk would pass for missing shards
+
         async def read(work: Callable[[], _T]) -> _T:
             try:
                 async with asyncio.timeout(self._config.load_timeout):
-                    return await in_thread(lambda: account.run(work))
+                    return await in_thread(partial(checked, work))
             except TimeoutError:
                 raise _ReadError(UnavailableError("a shard did not respond in time (--load-timeout)")) from None
             except ZoofleetError as error:

@@ -35,6 +35,7 @@ from zoofleet.scheduler.jobs.legacy_digest import LegacyDigest
 from zoofleet.scheduler.jobs.resumable_uploads import BrokenUploads, Progress
 from zoofleet.scheduler.jobs.skipped_uploads import SkippedUploads
 from zoofleet.scheduler.jobs.validation import check_priority, check_request_id, check_tenant, check_ttl
+from zoofleet.scheduler.manifests.anchors import find_anchor
 from zoofleet.scheduler.manifests.reader import check_manifest
 from zoofleet.scheduler.manifests.selection import check_earlier_outputs, expand_patterns
 from zoofleet.scheduler.outputs.checks import DELTA, check_models, check_output, checked_output
@@ -119,6 +120,7 @@ class Upload:
             self._spec.MergeFrom(amended)
         self._job_id = uuid.uuid4().hex
         self._known = False
+        self._anchor = ""
         self._has_shards = False
         self.published = False
         """Whether it has become a job, so that nothing is left to close."""
@@ -253,6 +255,7 @@ class Upload:
             trace_of(),
             self._has_shards or bool(self._spec.skip_done),
             is_marked=mark is not None,
+            anchor=self._anchor,
         )
         publish = self._queue.publish(job, () if self._known else last, self._resumable_progress)
         self._staging = asyncio.create_task(publish)
@@ -301,6 +304,7 @@ class Upload:
             job.CopyFrom(self._spec)
             job.manifest_uri = uri
             self._has_shards = await check_manifest(storage, job, config)
+            self._anchor = await find_anchor(storage, job, config)
             if job.columns and job.output.format == DELTA:  # now they have types
                 await check_output(job, config, rows=False)
             if self._has_shards:  # 0.3 chooses other columns, and knows neither braces nor lists of shards

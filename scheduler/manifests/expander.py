@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import uuid
 from collections.abc import Collection
 from contextlib import suppress
@@ -20,7 +21,7 @@ from zoofleet.errors import AbortedError, JobNotFoundError, ZoofleetError
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
 from zoofleet.scheduler.manifests.expansion import Expansion
-from zoofleet.scheduler.manifests.feed import LEAST_PAUSE, LONGEST_HOLD, ReadError, Reading
+from zoofleet.scheduler.manifests.feed import LEAST_PAUSE, LONGEST_HOLD, ReadError, Reading, WrongDiskError
 from zoofleet.scheduler.manifests.modes import choose_mode
 from zoofleet.scheduler.manifests.planning import Planner
 from zoofleet.scheduler.manifests.window import Window
@@ -47,24 +48,24 @@ class Expander:
         self._config = config
         storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes)
         self._window = Window(store, config)
+        self._hold = min(config.lease / 2, LONGEST_HOLD)
         self._name = uuid.uuid4().hex
         self._reading = Reading(queue, self._window, fleet, config, storage, self._name)
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
         """Read manifests until cancelled."""
-        hold = min(self._config.lease / 2, LONGEST_HOLD)
         wake = asyncio.Event()
         try:
             with self._store.listening("expand", lambda _: wake.set()):
                 while True:
                     wake.clear()
                     try:
-                        self._follow(await self._window.share(self._name, hold, self._tasks))
+                        self._follow(await self._window.share(self._name, self._hold, self._tasks))
                     except ZoofleetError as error:
                         _log.warning("cannot assign manifests to schedulers: %s", error)
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(min(self._config.sweep_interval, hold / 3)):
+                        async with asyncio.timeout(min(self._config.sweep_interval, self._hold / 3)):
                             await wake.wait()
         finally:
             self._follow(())
@@ -107,3 +108,9 @@ class Expander:
                 await (Planner if job.ranges else Expansion)(self._reading, job, change).run()
         except ReadError as failure:
             await self._queue.fail(job.job_id, failure.error)
+        except WrongDiskError as failure:
+            await self._queue.warn(job.job_id, "input folder", str(failure))
+            if await self._queue.note_unreadable(job.job_id, failure.error) >= self._config.load_timeout:
+                await self._queue.fail(job.job_id, failure.error)
+            # The hold lapses early by a random time, or this scheduler would always be the first to take it again.
+            await self._window.shorten_hold(job.job_id, self._hold * random.uniform(0.4, 0.9))  # noqa: S311

@@ -20,7 +20,6 @@ from zoofleet._wire.backoff import backoff
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     DataLossError,
-    FailedPreconditionError,
     InternalError,
     InvalidArgumentError,
     PermissionDeniedError,
@@ -31,6 +30,7 @@ from zoofleet.errors import (
 )
 from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.fleet.registry import Fleet
+from zoofleet.scheduler.manifests.anchors import UnseenSourceError, require_source
 from zoofleet.scheduler.manifests.estimate import Estimate
 from zoofleet.scheduler.manifests.paging import PagedReader
 from zoofleet.scheduler.manifests.window import Window
@@ -137,6 +137,14 @@ class ReadError(Exception):
         self.error = error
 
 
+class WrongDiskError(Exception):
+    """What the reader has found is void. Another scheduler, or this one later, must continue from the stored place."""
+
+    def __init__(self, error: ZoofleetError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
 class Feed:
     """Fills a reader's page on demand. Its user reads and stores each page within one `attempt`.
 
@@ -154,10 +162,11 @@ class Feed:
         self._change = change
         self._guard = DeathGuard(reading, job.job_id)
         self._first = reader.first
-        self._has_read = False
+        self._inputs = reading.storage.of(job.spec.tenant)
+        self._outputs = Storage(reading.config.output_prefixes).of(job.spec.tenant)
         self._hindered_since: float | None = None
         self._pauses = backoff(_FIRST_RETRY, _LONGEST_RETRY)
-        self.estimate = Estimate(reading.storage.of(job.spec.tenant), job, reading.config, reading.surveys, change.set)
+        self.estimate = Estimate(self._inputs, job, reading.config, reading.surveys, change.set)
 
     async def aclose(self) -> None:
         """Close the manifest."""
@@ -204,12 +213,13 @@ class Feed:
         was_complete = reader.is_complete
         notices = asyncio.create_task(self._explain_waits())
         try:
-            await self._check_table()
             await reader.read(most)
         except ZoofleetError as error:
+            await self.check_disks()
             raise ReadError(error) from error
         finally:
             notices.cancel()
+        await self.check_disks()
         done = 0
         if reader.is_complete:
             found = reader.skipped.by_reason
@@ -245,16 +255,16 @@ class Feed:
         self._change.clear()
         await asyncio.sleep(LEAST_PAUSE)
 
-    async def _check_table(self) -> None:
-        """Fail the job if this scheduler would take finished items from another disk's copy of its table."""
+    async def check_disks(self) -> None:
+        """Raise WrongDiskError unless this scheduler sees the job's files, and the table that it skips items by."""
         job = self._job
-        if not self._has_read and job.spec.output.uri in job.spec.skip_done:
-            storage = Storage(self._config.output_prefixes).of(job.spec.tenant)
-            try:
-                await in_thread(functools.partial(require_shared, storage, job))
-            except UnsharedFolderError as error:
-                raise FailedPreconditionError(str(error)) from None
-        self._has_read = True
+        try:
+            if job.anchor:
+                await in_thread(functools.partial(require_source, self._inputs, job))
+            if job.spec.output.uri in job.spec.skip_done:
+                await in_thread(functools.partial(require_shared, self._outputs, job))
+        except (UnseenSourceError, UnsharedFolderError) as error:
+            raise WrongDiskError(error) from None
 
     async def _explain_waits(self) -> None:
         said = ""

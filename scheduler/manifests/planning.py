@@ -107,6 +107,7 @@ class Planner:
 
     async def _plan_items(self, items: Sequence[StagedItem]) -> None:
         ranges = await in_thread(partial(list_ranges, self._storage, items, self._range_items))
+        await self._feed.check_disks()  # the files' versions were found only now
         await self._store(ranges, items, last=items[-1].item_id, tail=digest(items[-1]))
         self._estimate.note(self._reader.first, items)
         self._reader.drop(len(items))

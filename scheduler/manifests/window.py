@@ -21,6 +21,7 @@ from zoofleet.scheduler.config import SchedulerConfig
 from zoofleet.scheduler.manifests.reader import digest
 from zoofleet.scheduler.queue.records import JobRecord, StagedItem
 from zoofleet.scheduler.queue.retention import make_room
+from zoofleet.scheduler.store import keys
 from zoofleet.scheduler.store.store import Store
 
 _QUOTA_RETRY: Final = 5.0
@@ -76,6 +77,10 @@ class Window:
         """
         jobs = await self._store.run("share", scheduler, round(duration * 1000), *held)
         return frozenset(job.decode() for job in jobs)
+
+    async def shorten_hold(self, job_id: str, seconds: float) -> None:
+        """Let other schedulers take a job's manifest so many seconds sooner."""
+        await self._store.call("ZADD", f"{keys.ROOT}:expanding", "XX", "INCR", -round(1000 * seconds), job_id)
 
     async def extend(
         self,

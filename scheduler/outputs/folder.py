@@ -6,6 +6,8 @@ import hashlib
 import io
 import json
 import re
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
 
@@ -17,6 +19,7 @@ from zoofleet._storage.folder_files import FolderFiles
 from zoofleet._wire.names import job_name
 from zoofleet.errors import (
     AlreadyExistsError,
+    DataLossError,
     FailedPreconditionError,
     NotFoundError,
 )
@@ -31,6 +34,7 @@ _VERSION: Final = re.compile(rb'"format_version":\s*(\d+)')
 
 _PROBE: Final = "_probe"
 _OWNER_BYTES: Final = 4096
+_PARALLEL_CHECKS: Final = 32
 
 
 SET_ASIDE: Final = "_set_aside-"
@@ -67,6 +71,23 @@ class Folder(FolderFiles):
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
         self._storage.delete(f"{self._uri}/{name}")
+
+    def require_sizes(self, sizes: Mapping[str, int]) -> None:
+        """Raise DataLossError unless these files exist, with these sizes in bytes."""
+
+        def check(name: str) -> None:
+            try:
+                with self.open(name) as file:
+                    fate = "" if file.seek(0, io.SEEK_END) == sizes[name] else "changed"
+            except NotFoundError:
+                fate = "deleted"
+            if fate:
+                raise DataLossError(
+                    f"{name} was {fate} before the output was complete; rerun the job into a new output"
+                )
+
+        with ThreadPoolExecutor(_PARALLEL_CHECKS, "output") as threads:
+            list(threads.map(check, sizes))
 
     def any_file(self) -> str | None:
         """Return the name of a file that is not hidden, or None if there are only those of a table yet to be made."""

@@ -13,7 +13,6 @@ from zoofleet._outputs.image_ids import ENTRY_KEY, ImageIds
 from zoofleet._outputs.registry import FORMATS
 from zoofleet._tracking.frames_in_order import FramesInOrder
 from zoofleet._wire.names import job_name
-from zoofleet.errors import DataLossError
 from zoofleet.scheduler.outputs.amend import amend_folder
 from zoofleet.scheduler.outputs.folder import MANIFEST, SET_ASIDE
 from zoofleet.scheduler.outputs.log import Slice
@@ -98,8 +97,7 @@ class FolderSink(Sink):
         earlier = set_aside_parts(folder)
         if salvaged := earlier if can_salvage(job.spec) else []:
             public = salvage(folder, job, salvaged, public)
-        if missing := sorted({entry["name"] for entry in public}.difference(folder.list("part-*"))):
-            raise DataLossError(f"{missing[0]} was deleted before the output was complete; rerun the job")
+        folder.require_sizes({entry["name"]: entry["bytes"] for entry in public})
         # The manifest is what completes the output, so it has the state that follows.
         folder.write(MANIFEST, encode_manifest(replace(job, output=None).to_proto(), public))
         for name in salvaged:

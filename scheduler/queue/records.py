@@ -45,6 +45,7 @@ class NewJob:
         trace: the context of the trace that it is part of, as `traceparent` has it; empty for none.
         is_reserved: whether older schedulers must not read its manifest, because they lack shards and `skip_done`.
         is_marked: whether its output's folder has a `FolderMark`.
+        anchor: as in `JobRecord`.
     """
 
     job_id: str
@@ -57,6 +58,7 @@ class NewJob:
     trace: str = ""
     is_reserved: bool = False
     is_marked: bool = False
+    anchor: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,7 @@ class JobRecord:
         mode_reason: why it has that mode.
         ranges: how far its ranges are; None if it has none.
         unread: the estimated items that `item_count` still lacks.
+        anchor: one of its local files, for `manifests/anchors.py`; empty if it has none.
         item_bytes: the size of its items and ranges in Redis; 0 in a record that was not read from there.
     """
 
@@ -127,6 +130,7 @@ class JobRecord:
     mode_reason: str = ""
     ranges: RangeState | None = None
     unread: int = 0
+    anchor: str = ""
     item_bytes: int = field(default=0, compare=False)
 
     @classmethod
@@ -173,6 +177,7 @@ class JobRecord:
             mode_reason=fields.get(b"mode:reason", b"").decode(),
             ranges=RangeState.parse(fields),
             unread=number(b"unread") if b"expanding" in fields else 0,
+            anchor=fields.get(b"anchor", b"").decode(),
             item_bytes=number(b"bytes"),
         )
 

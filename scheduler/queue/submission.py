@@ -238,6 +238,7 @@ class Submission(JobControl):
             "retries": spec.max_item_retries if spec.HasField("max_item_retries") else config.max_item_retries,
             "weight": max(map(weight_of, spec.tasks)),
             "trace": job.trace,
+            "anchor": job.anchor,
             "folder": lock_of(spec),
             "amends": int(bool(spec.output.amends)),
             "is_marked": int(job.is_marked),

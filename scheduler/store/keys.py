@@ -29,7 +29,7 @@ make the names below from it. The Lua scripts in `lua/` write them.
                                 Status);
                                 access:warnings (JSON, by topic), access:reason,
                                 access:successes, access:since and access:last (see
-                                unreadable.lua);
+                                unreadable.lua), anchor (see anchors.py);
                                 of its output: output:rule (where parts end),
                                 output:folder, output:cursor (where the next part
                                 begins), output:parts, output:written (results in

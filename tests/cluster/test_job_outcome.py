@@ -1,5 +1,6 @@
 """A job's one outcome and its backlog, as the API, commands, metrics and the status page report them."""
 
+import os
 import re
 import subprocess
 from contextlib import closing
@@ -13,7 +14,7 @@ from tests.support.waiting import block_until
 from tests.system.chaos import unequal
 from tests.system.chaos.unequal import COUNT, MODES, finish, submit, watch
 
-from zoofleet import Classify, Client, JobMode, JobState
+from zoofleet import Classify, Client, JobMode, JobState, OutputFormat
 from zoofleet.errors import DataLossError, FailedPreconditionError
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -59,6 +60,18 @@ def test_all_views_count_images_and_report_a_lost_part(cluster, tmp_path):
         block_until(lambda: metric("zoofleet_jobs_failed_total") == 1, "a counted failure")
         block_until(lambda: 'class="state failed"' in fetch(page), "a failed job on the page")
         assert metric("zoofleet_scheduler_leased_items_total") == COUNT
+
+
+def test_a_truncated_part_fails_its_job(cluster, tmp_path):
+    cluster.start_schedulers(1, *MODES[JobMode.RANGES])
+    with Client(cluster.addresses[0]) as client:
+        for kind in (OutputFormat.JSONL, OutputFormat.DELTA):
+            cluster.start_worker("a", seconds=0.1)
+            job = submit(client, tmp_path.as_uri(), "tar", tmp_path / kind.name, kind)
+            block_until(lambda job=job: client.get_job(job.name).output.part_count, "a part")
+            os.truncate(next((tmp_path / kind.name).glob("part-*")), 100)
+            cluster.start_worker("a")
+            assert client.wait_output(job.name, timeout=100).state is JobState.FAILED
 
 
 def test_a_job_that_waits_for_its_output_runs_until_it_is_cancelled(cluster, tmp_path):

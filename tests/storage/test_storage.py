@@ -18,6 +18,7 @@ from zoofleet.errors import (
     ItemTooLargeError,
     NotFoundError,
     PermissionDeniedError,
+    UnavailableError,
     ZoofleetError,
 )
 
@@ -293,3 +294,15 @@ def test_a_writer_that_is_killed_leaves_the_old_file_or_the_new_one(inside: Path
         data = storage.read(uri, 5_000_000)
         assert data in (b"1" * 5_000_000, b"2" * 5_000_000)
         assert list(storage.list(f"file://{inside}/")) == [uri]
+
+
+def test_a_listing_does_not_end_early_if_its_folder_is_swapped(tmp_path):
+    storage, top = Storage([tmp_path.as_uri()]), tmp_path / "mnt"
+    for name in ("a/1", "b/2"):
+        storage.write(f"{top.as_uri()}/{name}", b"")
+    listing = storage.list(f"{top.as_uri()}/")
+    next(listing)
+    top.rename(tmp_path / "away")
+    top.mkdir()
+    with pytest.raises(UnavailableError, match="unmounted"):
+        next(listing)

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import re
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent import futures
 from contextlib import ExitStack
@@ -209,6 +210,7 @@ class WorkerFiles(files_pb2_grpc.WorkerFilesServicer):
     def __init__(self, config: WorkerConfig, name: str) -> None:
         self._config = config
         self._name = name
+        self._schedulers = deque(config.schedulers)
         self._channels: dict[str, grpc.aio.Channel] = {}
         window = config.resolved_inflight_items()
         self.storage = Storage(config.uri_prefixes, config.uri_networks, config.anonymous_prefixes, window)
@@ -230,7 +232,8 @@ class WorkerFiles(files_pb2_grpc.WorkerFilesServicer):
     async def _ask(self, request: files_pb2.CheckFileRequest) -> files_pb2.CheckFileResponse:
         request.worker = self._name
         failures: list[ZoofleetError] = []
-        for scheduler in self._config.schedulers:
+        self._schedulers.rotate()  # one of them may lack the job's disk
+        for scheduler in list(self._schedulers):
             if scheduler not in self._channels:
                 options = (*CHANNEL_OPTIONS, ROUND_ROBIN)
                 self._channels[scheduler] = own_credentials(self._config).channel(scheduler, options)

@@ -126,6 +126,8 @@ class JobTable:
         pruner = None if inventory is None else Pruner(self._job, inventory, inputs, self.table.folder)
 
         def plan(snapshot: Snapshot, change: Change) -> None:
+            own = [file for file in (*snapshot.files, *waiting) if self._job.job_id in file.name]
+            self.table.folder.require_sizes({file.name: file.size for file in own})
             self._merge(snapshot, change, waiting, pruner, is_last=True)
             change.is_forced = bool(parts)  # marks the output as complete
 

@@ -99,6 +99,7 @@ class LocalFiles:
         # What is percent-encoded stands for itself.
         pattern = re.sub("%(2A|3F|5B)", lambda sign: f"[{unquote(sign[0])}]", pattern, flags=re.IGNORECASE)
         top = self._place(folder, self._path(folder))
+        before = top.stat()
 
         def names(below: str, first: str) -> Iterator[str]:
             progress()
@@ -107,6 +108,8 @@ class LocalFiles:
             except (FileNotFoundError, NotADirectoryError):
                 if not below:  # those below may go while their neighbours are listed
                     raise
+                if not os.path.samestat(before, top.stat()):
+                    raise OSError("the folder was replaced or unmounted while it was being listed") from None
 
         for path in walk(_decoded(pattern), names, _decoded(after.removeprefix(folder)), hidden=everything):
             if everything or not path.endswith(LINK_MARK):

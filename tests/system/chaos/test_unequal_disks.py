@@ -145,6 +145,38 @@ def test_a_deleted_file_gets_no_result_from_a_leftover_copy(cluster, mount, tmp_
     assert unequal.labels_in(job) == [(n, None if n in (1, 200) else n) for n in (*NUMBERS, 200, 201)]
 
 
+@pytest.mark.parametrize("view", ["empty", "stale"])
+def test_a_scheduler_without_the_files_leaves_manifests_to_another(cluster, mount, tmp_path, view):
+    unequal.write_files(tmp_path / "stale", unequal.files_of(shift=500))
+    (tmp_path / "list.txt").write_text("".join(f"mnt/folder/n{n:04}.png\n" for n in NUMBERS))
+    cluster.start_schedulers(2, *MODES[JobMode.RANGES], last_view=(tmp_path / view, mount))
+    cluster.start_worker("healthy")
+    cluster.start_worker("stale", view=(tmp_path / "stale", mount))
+    with Client(cluster.addresses[0]) as client:
+        wait_for_workers(client, "healthy", "stale")
+        sources = [(tmp_path, "list"), (mount, "folder"), (mount, "tar")] * 2
+        for job in [submit(client, top.as_uri(), kind, tmp_path / f"out-{n}") for n, (top, kind) in enumerate(sources)]:
+            finish(cluster, client, job)
+
+
+def test_a_disk_that_is_unmounted_everywhere_is_waited_for(cluster, mount, tmp_path):
+    cluster.start_schedulers(1, *MODES[JobMode.RANGES])
+    with Client(cluster.addresses[0]) as client:
+        jobs = submit_all(client, mount, tmp_path / "out")
+        listing = client.create_job(Manifest(f"{mount.as_uri()}/folder/"), [Classify(CLASSIFIER)])
+        for job in (*jobs, listing):
+            block_until(lambda job=job: "no worker" in str(client.get_job(job.name).wait_reason), "queued work")
+        mount.rename(tmp_path / "away")
+        mount.mkdir()
+        cluster.start_worker("a")
+        for job in (*jobs, listing):
+            block_until(lambda job=job: "not mounted" in str(client.get_job(job.name).wait_reason), "a wait reason")
+        (tmp_path / "away").rename(mount)
+        for job in jobs:
+            finish(cluster, client, job)
+        assert sorted(each.outcome.labels[0] for each in client.read_results(listing.name, follow=True)) == [*NUMBERS]
+
+
 def test_a_job_that_no_worker_can_read_says_so_and_fails_unless_one_joins(cluster, mount, tmp_path):
     cluster.start_schedulers(1, *MODES[JobMode.RANGES], "--load-timeout", "3")
     cluster.start_worker("restricted", prefixes=[])

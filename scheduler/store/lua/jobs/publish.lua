@@ -20,6 +20,7 @@
 -- @retries        max_item_retries
 -- @weight         how many plain items each item counts as
 -- @trace          the context of its trace, or ''
+-- @anchor         see anchors.py; or ''
 -- @folder         the output's folder, or '' without an output
 -- @amends         1 if it adds to another job's output, and so takes its folder only when that is free; else 0
 -- @is_marked      1 if the folder has the job's mark, else 0
@@ -173,6 +174,9 @@ if weight ~= '1' then
 end
 if level_offset(level) > 0 then
   set('level', level)
+end
+if anchor ~= '' then
+  set('anchor', anchor)
 end
 if trace ~= '' then
   set('trace', trace)

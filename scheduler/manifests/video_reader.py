@@ -345,7 +345,7 @@ class VideoReader(ManifestReader):
         source = video.request.item.source
         if source.name and isinstance(item, vision_pb2.Item):
             is_last = bool(item.source.name) and not item.source.partial
-            item.source.CopyFrom(source)
+            item.source.MergeFrom(source)  # keeps `ending_samplings`
             item.source.partial = not is_last
         staged = StagedItem.of(item_id, item, self._max_item_bytes, source.SerializeToString())
         cursor = Cursor(placement=video.request.placement.SerializeToString()) if self._recording.joined else None

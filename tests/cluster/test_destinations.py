@@ -266,7 +266,8 @@ SAMPLINGS = {
 """Tasks for a video whose second segment starts at frame 250, and the frames of their last results."""
 
 
-@pytest.mark.parametrize(("sampling", "route"), [("clips", "upload"), ("clips", "manifest"), ("mixed", "upload")])
+@pytest.mark.parametrize("route", ["upload", "manifest"])
+@pytest.mark.parametrize("sampling", SAMPLINGS)
 def test_the_last_result_of_each_task_has_the_source(client, home, tmp_path, sampling, route):
     (tasks, last_frames), path = SAMPLINGS[sampling], home / "long.mkv"
     routes = {"upload": Videos([path]), "manifest": Manifest(path.as_uri())}

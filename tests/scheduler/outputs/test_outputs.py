@@ -409,7 +409,7 @@ async def test_a_job_is_not_deleted_before_its_output_is_written(cluster: Cluste
     # Where nothing but an error keeps it, the user decides.
     (tmp_path / "file").mkdir()
     name = await client.create([b"x"], output=Output(uri=f"{tmp_path.as_uri()}/file"))
-    (tmp_path / "file").rmdir()
+    shutil.rmtree(tmp_path / "file")
     (tmp_path / "file").touch()
     await client.jobs.CancelJob(jobs_pb2.CancelJobRequest(name=name))
     await has_error(client, name)

@@ -84,7 +84,9 @@ async def test_a_revived_job_adopts_its_complete_output(cluster, tmp_path, kind)
 async def test_a_revived_job_keeps_the_parts_of_an_incomplete_folder(cluster, tmp_path, kind):
     redis, out = Restorable(cluster, tmp_path), tmp_path / "out"
     name, backup = await redis.paused_job(Output(out.as_uri(), kind))
+    (mark,) = out.iterdir()
     await redis.end(name, "resume")
+    mark.touch()  # it is deleted only after the manifest is written
     (out / "manifest.json").unlink()
     max(out.glob("part-*")).unlink()
     with pytest.warns(UserWarning, match="incomplete"):

@@ -61,7 +61,7 @@ class FollowedJobs:
                 await asyncio.to_thread(_pass_over, part, frames)
                 cursor = part.cursor
             self.keep(job, output.parts, frames)
-        return copy.deepcopy(frames)  # the part may have to be written again
+        return await asyncio.to_thread(copy.deepcopy, frames)  # the part may have to be written again
 
     def keep(self, job: JobRecord, parts: int, frames: FramesInOrder) -> None:
         """Take what has seen the results of so many parts, for the next one."""

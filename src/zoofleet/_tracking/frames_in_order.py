@@ -38,7 +38,7 @@ class _Place:
             identified by their numbers instead.
         pts: the time of the last frame.
         waiting: results that came before their turn, with the frame after each, by their first frame.
-        tracker: follows objects. None where nothing is followed.
+        tracker: follows objects. None where nothing is followed, and after the video's end.
         video: the video of the last segment.
         gap: the seconds of outages since the last frame. None before the first.
     """
@@ -130,6 +130,8 @@ class FramesInOrder:
             # Outages can be told only in order.
             gap, place.gap = place.gap or 0.0, None if self._only_tracked and place.tracker is None else 0.0
             yield replace(shown, recording_seconds=seconds, gap_seconds=gap) if is_joined else shown
+        if result.source.version and not result.source.partial and not is_joined:
+            place.tracker = None  # the task has no later result in this video
         if result.segment.HasField("error"):
             damage = vision_pb2.Result(
                 item_id=result.item_id,

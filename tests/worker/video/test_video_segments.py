@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import os
 from collections.abc import Callable
@@ -25,6 +26,8 @@ from zoofleet._media.video.segments import decode, is_predictable
 from zoofleet._media.video.sparse_reader import SparseReader
 from zoofleet._media.video.videos import Frame, VideoReader
 from zoofleet._tracking.frames_in_order import FramesInOrder
+from zoofleet._tracking.tracking import TrackedTask
+from zoofleet._values.segment_items import segment_item
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._wire.kinds import resolve
 from zoofleet.errors import InvalidMediaError
@@ -217,6 +220,27 @@ async def test_segments_give_what_the_whole_gives(worker: Worker, tmp_path: Path
     assert sum(len(frame.results) for frame in whole) > 1
     for one, other in zip(found, whole, strict=True):
         assert_same(one, other)
+
+
+def test_only_unfinished_videos_keep_a_tracker():
+    def trackers():
+        gc.collect()
+        return sum(type(each) is TrackedTask for each in gc.get_objects())
+
+    def add(name, start, *, is_last):
+        item = segment_item(name, start, start + 1, vision_pb2.VideoSegment())
+        result = vision_pb2.Result(item_id=item.item_id, model=task.model)
+        result.source.version, result.source.partial = "1", not is_last
+        result.segment.frames.add(frame_index=start)
+        return [frame.frame_index for frame in ordered.add(result)]
+
+    (task,) = video_tasks([VideoTask(Detect("ssdlite320_mobilenet_v3_large@random"), track=True)])
+    ordered, before = FramesInOrder([task]), trackers()
+    assert add("a.mp4", 1, is_last=True) == [] and add("b.mp4", 0, is_last=False) == [0]
+    assert trackers() - before == 2
+    assert add("a.mp4", 0, is_last=False) == [0, 1]
+    assert add("a.mp4", 2, is_last=False) == [2]  # a segment that only another task samples
+    assert trackers() - before == 1
 
 
 async def test_what_is_wrong_with_a_segment_is_its_result(worker: Worker, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from tests.support.waiting import block_until
 from tests.system.chaos import unequal
 from tests.system.chaos.unequal import FORMATS, MODES, NUMBERS, SOURCES, finish, submit, wait_for_workers, watch
 
-from zoofleet import Classify, Client, JobMode, JobState, Manifest, Output, VideoTask, read_output
+from zoofleet import Classify, Client, JobMode, JobState, Manifest, Output, OutputFormat, VideoTask, read_output
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -219,3 +219,18 @@ def test_a_scheduler_with_its_own_disk_loses_no_result_silently(cluster, mount, 
         for job in submit_all(client, mount, out):
             if watch(cluster, job).returncode:
                 assert "share" in str(client.get_job(job.name).error)
+
+
+def test_a_second_run_with_only_forbidden_files_left_does_not_fail(cluster, mount, tmp_path):
+    forbidden = NUMBERS[4::10]
+    for number in forbidden:
+        link = mount / f"folder/n{number:04}.png"
+        link.symlink_to(link.rename(tmp_path / link.name))
+    cluster.start_schedulers(1)
+    cluster.start_worker("a", prefixes=["--uri-prefix", mount.as_uri()])
+    with Client(cluster.addresses[0]) as client:
+        for count in (len(NUMBERS), len(forbidden)):
+            job = submit(client, mount.as_uri(), "folder", tmp_path / "out", OutputFormat.DELTA)
+            job = client.wait_output(job.name, timeout=100)
+            assert (job.state, job.item_count, job.error_count) == (JobState.SUCCEEDED, count, len(forbidden))
+            assert unequal.labels_in(job) == [(n, None if n in forbidden else n) for n in NUMBERS]

@@ -16,8 +16,9 @@ from zoofleet._inputs.formats import shortened
 from zoofleet._inputs.source import ManifestItem
 from zoofleet._storage.calls import in_thread
 from zoofleet._storage.storage import Storage
-from zoofleet._values.recordings import clock_warning, consecutive_warning, order_of, place
+from zoofleet._values.recordings import place
 from zoofleet._values.segment_items import CUTTING_LEVEL, failed_segment, numbered, span_of
+from zoofleet._values.video_names import NameCheck, clock_warning, consecutive_warning, order_of
 from zoofleet._wire.backoff import backoff
 from zoofleet._wire.calls import typed_errors
 from zoofleet._wire.levels import level_of
@@ -210,6 +211,8 @@ class VideoReader(ManifestReader):
     async def _list(self, last: str, ahead: asyncio.Queue[_Video | None], has_room: asyncio.Event) -> None:
         """Start cutting the videos from that of the item `last` on, as many at a time as the workers allow."""
         name, start, end = span_of(last)
+        if not last and (self._recording.joined or self._recording.layout):
+            await self._check_names()
         listed = self._typed(self._open(0))
         if last:
             listed = dropwhile(lambda row: _name_of(row.item_id) != name, listed)
@@ -243,10 +246,20 @@ class VideoReader(ManifestReader):
                 has_room.clear()
                 await has_room.wait()
 
+    async def _check_names(self) -> None:
+        """Read the whole manifest, so that files which do not fit the recording are refused before any work."""
+        rows, check, previous = self._typed(self._open(0)), NameCheck(self._recording), ""
+        while (row := await self._next_row(rows)) is not None:
+            check.add(name := _name_of(row.item_id))
+            if previous:
+                self._check_order(previous, name)
+            previous = name
+
     def _check_order(self, earlier: str, later: str) -> None:
         if warning := consecutive_warning(earlier, later, self._tasks):
             self.choices.warn(warning)
-        if self._recording.joined and self.listing is not None and order_of(later) < order_of(earlier):
+        layout = self._recording.layout
+        if self._recording.joined and self.listing is not None and order_of(later, layout) < order_of(earlier, layout):
             raise InvalidArgumentError(
                 f"{self.uri} lists {earlier!r} before {later!r}, which is not the order of one recording; pass a list "
                 "of the files in their order"

@@ -12,9 +12,10 @@ from zoofleet import Detect, Line, Recording, Videos, VideoTask
 from zoofleet._client.video_segments import SegmentItems, video_tasks
 from zoofleet._media.video import cutting
 from zoofleet._media.video.cutting import read_index
-from zoofleet._values.recordings import check_recording, order_of
+from zoofleet._values.recordings import check_recording
 from zoofleet._values.segment_items import span_of
 from zoofleet._values.segments import SegmentedVideo
+from zoofleet._values.video_names import order_of
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import jobs_pb2
 

@@ -178,3 +178,17 @@ def test_a_table_gains_the_time_of_a_recording(cluster, tmp_path):
             assert run(listed, Recording(joined=False)) == (skipped, [0, 0.4, 0.8, 1, 1.4, 1.8], [0, 2, 4, 0, 2, 4])
         for videos, table in ((uploaded, "table"), (listed, "table"), (listed, "new")):
             assert run(videos, Recording(), table) == (0, [0, 0.4, 0.8, 1.2, 1.6], [0, 2, 4, 1, 3])
+
+        for name in ("08/door/00.00", "10/door/00.00", "11/yard/00.00"):
+            (path := tmp_path / f"frigate/2027-03-01/{name}.mp4").parent.mkdir(parents=True)
+            write(path, frames[:1], rate)
+        stated, door = Recording(layout="%Y-%m-%d/%H/{camera}/%M.%S"), "frigate/*/*/door/*.mp4"
+        for videos in (Videos(list(tmp_path.glob(door))), Manifest(f"{tmp_path.as_uri()}/{door}")):
+            run(videos, stated, "door")
+            assert sorted(time.hour for time in read_output(tmp_path / "door")["time"].to_pylist()) == [8, 10]
+        for recording in (stated, Recording()):
+            task = VideoTask(Classify("mobilenet_v3_small@random"), recording=recording)
+            name = client.create_job(Manifest(f"{tmp_path.as_uri()}/frigate/"), [task]).name
+            block_until(lambda name=name: client.get_job(name).error, "a refusal")
+            job = client.get_job(name)
+            assert "different cameras" in str(job.error) and job.item_count == 0

@@ -144,6 +144,15 @@ def submit(
             rich_help_panel="Video",
         ),
     ] = False,
+    layout: Annotated[
+        str,
+        typer.Option(
+            metavar="PATTERN",
+            help="Where the videos' paths have their time, such as '%Y-%m-%d/%H/{camera}/%M.%S'. "
+            "Implies --one-recording.",
+            rich_help_panel="Video",
+        ),
+    ] = "",
     start_time: Annotated[
         str,
         typer.Option(
@@ -216,7 +225,7 @@ def submit(
         raise typer.BadParameter("--column, --image-column and --member-suffix need --manifest")
     destination = Destination.of(context)
     folder = destination.folder
-    recording = recording_of(start_time, since, until, time_zone, joined=one_recording)
+    recording = recording_of(start_time, since, until, time_zone, layout, joined=one_recording)
     tasks = tasks_of(model_names(context, model, options), options)
     if not can_write(destination.copy, tasks):
         destination = replace(destination, copy=None)

@@ -14,11 +14,12 @@ from zoofleet._client.items import item_ids
 from zoofleet._client.skip_done import Skipper
 from zoofleet._media.sources import read_error
 from zoofleet._outputs.updates.identity import needs_by_source
-from zoofleet._values.recordings import clock_warning, consecutive_warning, describe, order_of, place
+from zoofleet._values.recordings import describe, place
 from zoofleet._values.segment_items import failed_segment, numbered, set_source, span_of
 from zoofleet._values.segments import SegmentedVideo
 from zoofleet._values.tasks import Task
 from zoofleet._values.video import VideoTask
+from zoofleet._values.video_names import NameCheck, clock_warning, consecutive_warning, order_of
 from zoofleet._wire.limits import SEGMENT_FRAMES, SEGMENT_ID_BYTES
 from zoofleet._wire.sampling import stream_of
 from zoofleet.errors import FailedPreconditionError, InvalidArgumentError, ZoofleetError
@@ -84,6 +85,7 @@ class SegmentItems:
 
     Raises:
         FailedPreconditionError: PyAV is not installed.
+        InvalidArgumentError: the names do not fit the recording.
     """
 
     def __init__(
@@ -99,7 +101,10 @@ class SegmentItems:
             raise InvalidArgumentError(f"a single path {os.fspath(videos.paths)!r}; accepted: a list of paths")
         self._files = item_ids((Path(path) for path in videos.paths), room=SEGMENT_ID_BYTES)
         self._recording, self._stream = tasks[0].video.recording, stream_of(task.video for task in tasks)
-        names = sorted(self._files, key=order_of)
+        names = sorted(self._files, key=lambda name: order_of(name, self._recording.layout))
+        check = NameCheck(self._recording)
+        for name in names:
+            check.add(name)
         if self._recording.joined:
             self._files = {name: self._files[name] for name in names}
         found = (consecutive_warning(*pair, tasks) for pair in pairwise(sorted(names)))

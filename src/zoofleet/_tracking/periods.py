@@ -164,8 +164,8 @@ class RecordingCounts:
                 continue
             if frame.time is None:
                 raise FailedPreconditionError(
-                    f"{frame.video} has no clock time; submit it with --start-time, or with --one-recording or "
-                    "--time-zone if its name or metadata has the time"
+                    f"{frame.video} has no clock time; submit it with --layout or --start-time, or with "
+                    "--one-recording or --time-zone if its name or metadata has the time"
                 )
             key = (frame.video if frame.recording_seconds is None else "", result.model)
             end = round(frame.time.timestamp() * _MICRO)

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
 
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zoofleet._media.discovery import natural_key
+from zoofleet._values.layouts import check_layout
+from zoofleet._values.video_names import YEARS, named_time, zone_of
 from zoofleet._wire.time_zones import time_zone
 from zoofleet.errors import InvalidArgumentError
 from zoofleet.v1 import jobs_pb2, vision_pb2
@@ -27,11 +25,8 @@ if TYPE_CHECKING:
 __all__ = [
     "Recording",
     "check_recording",
-    "clock_warning",
-    "consecutive_warning",
     "describe",
     "frames_in_range",
-    "order_of",
     "place",
 ]
 
@@ -40,19 +35,6 @@ _TOLERANCE: Final = 1.5
 
 _UNKNOWN_GAP: Final = 3.0
 """Seconds assumed for an unreadable file between files without times: enough for tracks to end."""
-
-_YEARS: Final = range(1990, 2100)
-"""Other years come from a clock that was never set."""
-
-_DATE_TIME: Final = re.compile(
-    r"(?<!\d)((?:19|20)\d\d)[-_./]?(\d\d)[-_./]?(\d\d)(?:[-_./T ]{0,3}| at )(\d\d)[-_.:h/]?(\d\d)[-_.:m]?(\d\d)"
-    r"(?:[.,]?\d{3,6})?(Z\b|Z_)?(?!\d)",
-    re.ASCII,
-)
-_HALF_DAY: Final = re.compile(r"[ _\u202f]?([AP])M(?![a-z])", re.IGNORECASE)
-_OFFSET: Final = re.compile(r"([+-])(0\d|1[0-4]):?(00|30|45)(?!\d)", re.ASCII)
-_FURTHER_FIELD: Final = re.compile(r"[-_.:]\d\d(?!\d)", re.ASCII)
-_UNIX_TIME: Final = re.compile(r"(?<![\da-f])(1[5-9]\d{8})(?:\d{3})?(?![\da-f])", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +49,7 @@ class Recording:
         time_zone: the IANA time zone of times in file names, and of naive datetimes here.
         since: analyze no earlier frames. A clock time, or seconds from the start of the recording.
         until: the exclusive end, likewise.
+        layout: where the paths have their time and camera, such as `%Y-%m-%d/%H/{camera}/%M.%S`. Every file must match.
     """
 
     joined: bool = True
@@ -74,6 +57,7 @@ class Recording:
     time_zone: str = "UTC"
     since: datetime | float | None = None
     until: datetime | float | None = None
+    layout: str = ""
 
     @classmethod
     def from_proto(cls, proto: vision_pb2.Recording) -> Recording:
@@ -86,7 +70,8 @@ class Recording:
 
     def to_proto(self) -> vision_pb2.Recording:
         """Return the message of the same name. Raises InvalidArgumentError for an unknown time zone."""
-        proto, zone = vision_pb2.Recording(joined=self.joined, time_zone=self.time_zone), time_zone(self.time_zone)
+        proto = vision_pb2.Recording(joined=self.joined, time_zone=self.time_zone, layout=self.layout)
+        zone = time_zone(self.time_zone)
         for name, value in (("start", self.start_time), ("since", self.since), ("until", self.until)):
             if isinstance(value, datetime):
                 getattr(proto, f"{name}_time").FromDatetime(value if value.tzinfo else value.replace(tzinfo=zone))
@@ -104,7 +89,9 @@ def check_recording(job: jobs_pb2.Job, *, skips_done: bool = False) -> None:
         for task in job.tasks
     ):
         raise InvalidArgumentError("the tasks differ in recording; accepted: the same in all", "recording")
-    _zone(options)
+    zone_of(options)
+    if options.layout:
+        check_layout(options.layout)
     if options.HasField("start_time") and not options.joined:
         raise InvalidArgumentError("start_time is the start of one recording, so it requires joined", "start_time")
     if options.joined and (skips_done or job.skip_done):
@@ -123,48 +110,18 @@ def check_recording(job: jobs_pb2.Job, *, skips_done: bool = False) -> None:
         raise InvalidArgumentError(f"until is {low - high:g} s before since; accepted: a later time", "until")
 
 
-def order_of(name: str) -> tuple[float, list[list[str | int]]]:
-    """Return the key that sorts the files of a recording: the time in the name, then the natural order."""
-    return _named_time(name, UTC) or 0.0, [natural_key(part) for part in name.split("/")]
-
-
-def consecutive_warning(earlier: str, later: str, tasks: Sequence[vision_pb2.Task]) -> str:
-    """Return a warning if tasks count separately in two files whose names differ only in numbers, else nothing."""
-    counts = any((task.video.lines or task.video.zones) and not task.video.recording.joined for task in tasks)
-    patterns = {
-        (folder, re.sub(r"\d+", "0", file)) for folder, _, file in (each.rpartition("/") for each in (earlier, later))
-    }
-    if not counts or len(patterns) > 1:
-        return ""
-    return (
-        "some files look like parts of one recording, but each is counted separately, which miscounts objects at "
-        "their borders; pass --one-recording to join them"
-    )
-
-
-def clock_warning(name: str, options: vision_pb2.Recording) -> str:
-    """Return a warning if the time in a file's name occurs twice in its time zone, else nothing."""
-    zone = _zone(options)
-    if (time := _named_time(name, zone)) is None or time >= (_named_time(name, zone, fold=1) or 0):
-        return ""
-    return (
-        f"some names are in the hour that {options.time_zone} repeats on {datetime.fromtimestamp(time, zone):%Y-%m-%d}"
-        ", and are taken for its first pass; to place them exactly, name the files in UTC, as in 20270301T080000Z.mp4"
-    )
-
-
 def describe(name: str, index: VideoIndex, options: vision_pb2.Recording) -> Placement:
     """Return the properties of a file that do not depend on other files."""
     steps = np.diff(index.seconds[-10:])
     duration = float(index.seconds[-1]) + (float(np.median(steps)) if len(steps) else 1 / (index.frame_rate or 25))
     own = Placement(frame_count=len(index), duration_seconds=duration, lead_seconds=index.lead_seconds)
-    stated = _named_time(name, _zone(options))
+    stated = named_time(name, options)
     own.is_named = stated is not None
     if stated is None and not options.HasField("start_time"):
         with suppress(ValueError):
             created = datetime.fromisoformat(index.creation_time)
-            if created.year in _YEARS:
-                stated = (created if created.tzinfo else created.replace(tzinfo=_zone(options))).timestamp()
+            if created.year in YEARS:
+                stated = (created if created.tzinfo else created.replace(tzinfo=zone_of(options))).timestamp()
     if stated is not None:
         own.stated_time.FromMicroseconds(round(stated * 1e6))
     return own
@@ -220,7 +177,7 @@ def frames_in_range(seconds: npt.NDArray[np.float64], placement: Placement, opti
     if start is None and (options.HasField("since_time") or options.HasField("until_time")):
         raise InvalidArgumentError(
             "the time range needs the video's clock time, which neither its name nor its metadata has; pass "
-            "--start-time, or give the range as durations from the start"
+            "--layout or --start-time, or give the range as durations from the start"
         )
     # Times are rounded to microseconds, so a frame exactly on a limit may seem just before it.
     limits = np.subtract(_limits(options, start or 0.0, placement.start_seconds), 1e-5)
@@ -243,38 +200,3 @@ def _limits(options: vision_pb2.Recording, start_time: float, start_seconds: flo
 def _time(message: Placement | vision_pb2.Recording, field: str) -> float | None:
     time: Timestamp = getattr(message, field)
     return time.seconds + time.nanos / 1e9 if message.HasField(field) else None  # type: ignore[arg-type]
-
-
-def _zone(options: vision_pb2.Recording) -> tzinfo:
-    return time_zone(options.time_zone) if options.time_zone else UTC
-
-
-def _named_time(name: str, zone: tzinfo, fold: int = 0) -> float | None:
-    """Return the time in a file's name, which may begin in its folders' names, in seconds since the epoch."""
-    path = unquote(name.partition("?")[0]) if "://" in name else name
-    file_start = path.rfind("/") + 1
-    for found in (*_DATE_TIME.finditer(path, file_start), *_DATE_TIME.finditer(path)):
-        if found.end() > file_start:  # a time in a folder's name alone is not that of each file
-            with suppress(ValueError):
-                if int(found[1]) in _YEARS:
-                    return _whole_time(found, zone, fold)
-    unix = _UNIX_TIME.search(path, file_start)
-    return float(unix[1]) if unix else None
-
-
-def _whole_time(found: re.Match[str], zone: tzinfo, fold: int) -> float | None:
-    """Return the time of a match and of what follows it, or None if the name has two readings."""
-    year, month, day, hour, minute, second = map(int, found.groups()[:6])
-    path, end = found.string, found.end()
-    if path[found.end(4)] == "/" and _FURTHER_FIELD.match(path, end):  # the file's name may repeat its folder's hour
-        return None
-    if hour <= 12 and (half := _HALF_DAY.match(path, end)):
-        hour, end = hour % 12 + 12 * (half[1] in "Pp"), half.end()
-    if found[7]:
-        zone = UTC
-    elif offset := _OFFSET.match(path, end):
-        if offset[1] == "+" or "T" in found[0]:
-            zone = timezone(int(f"{offset[1]}1") * timedelta(hours=int(offset[2]), minutes=int(offset[3])))
-        elif int(offset[2]):  # an offset, a counter or the time of the end
-            return None
-    return datetime(year, month, day, hour, minute, second, tzinfo=zone, fold=fold).timestamp()

@@ -2485,6 +2485,7 @@ class Recording(message.Message):
     SINCE_SECONDS_FIELD_NUMBER: builtins.int
     UNTIL_TIME_FIELD_NUMBER: builtins.int
     UNTIL_SECONDS_FIELD_NUMBER: builtins.int
+    LAYOUT_FIELD_NUMBER: builtins.int
     joined: builtins.bool
     """The files are one recording: sampling, tracks and counts continue from each file to the next."""
     time_zone: builtins.str
@@ -2493,6 +2494,8 @@ class Recording(message.Message):
     """Seconds from the start of the recording."""
     until_seconds: builtins.float
     """Seconds from the start of the recording."""
+    layout: builtins.str
+    """Where the files' paths have their time and camera, such as `%Y-%m-%d/%H/{camera}/%M.%S`. Every file must match it."""
     @builtins.property
     def start_time(self) -> timestamp_pb2.Timestamp:
         """The time of the recording's first frame. If unset, file names and then metadata provide it."""
@@ -2515,10 +2518,11 @@ class Recording(message.Message):
         since_seconds: builtins.float = ...,
         until_time: timestamp_pb2.Timestamp | None = ...,
         until_seconds: builtins.float = ...,
+        layout: builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = typing.Literal["since", b"since", "since_seconds", b"since_seconds", "since_time", b"since_time", "start_time", b"start_time", "until", b"until", "until_seconds", b"until_seconds", "until_time", b"until_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = typing.Literal["joined", b"joined", "since", b"since", "since_seconds", b"since_seconds", "since_time", b"since_time", "start_time", b"start_time", "time_zone", b"time_zone", "until", b"until", "until_seconds", b"until_seconds", "until_time", b"until_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = typing.Literal["joined", b"joined", "layout", b"layout", "since", b"since", "since_seconds", b"since_seconds", "since_time", b"since_time", "start_time", b"start_time", "time_zone", b"time_zone", "until", b"until", "until_seconds", b"until_seconds", "until_time", b"until_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_since: _TypeAlias = typing.Literal["since_time", "since_seconds"]  # noqa: Y015
     _WhichOneofArgType_since: _TypeAlias = typing.Literal["since", b"since"]  # noqa: Y015

@@ -29,14 +29,17 @@ def names_videos(manifest: str) -> bool:
     return Path(manifest.partition("?")[0] if is_uri(manifest) else manifest).suffix.lower() in VIDEO_SUFFIXES
 
 
-def recording_of(start_time: str, since: str, until: str, time_zone: str, *, joined: bool) -> Recording | None:
+def recording_of(
+    start_time: str, since: str, until: str, time_zone: str, layout: str, *, joined: bool
+) -> Recording | None:
     """Return the recording that the options of `submit` describe, or None if none is given."""
     from zoofleet import Recording
 
-    if not (start_time or since or until or time_zone or joined):
+    if not (start_time or since or until or time_zone or layout or joined):
         return None
     return Recording(
-        joined=joined or bool(start_time),
+        joined=joined or bool(start_time or layout),
+        layout=layout,
         start_time=_time(start_time, "--start-time") if start_time else None,
         time_zone=time_zone or local_time_zone(),
         since=_time_or_duration(since, "--since") if since else None,

@@ -1,0 +1,111 @@
+"""Reads the time and the camera from a video's path, by a layout that the user states."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Final
+
+from zoofleet.errors import InvalidArgumentError
+
+EXAMPLE: Final = "%Y-%m-%d/%H/{camera}/%M.%S"
+
+_CAMERA: Final = "{camera}"
+_WILDCARDS: Final = {_CAMERA: ".+", "*": ".*"}
+_CODES: Final = {
+    "%Y": r"\d{4}",
+    **dict.fromkeys(("%y", "%m", "%d", "%H", "%I", "%M", "%S"), r"\d\d"),
+    "%p": "[AaPp][Mm]",
+    "%z": r"Z|[+-]\d\d:?\d\d",
+    "%s": r"\d{10}",
+}
+_FIELDS: Final = _CODES | _WILDCARDS
+_WHOLE_TIMES: Final = [
+    {year, "%m", "%d", *hour, "%M", "%S", *offset}
+    for year in ("%Y", "%y")
+    for hour in (["%H"], ["%I", "%p"])
+    for offset in ([], ["%z"])
+] + [{"%s"}]
+
+_PIECE: Final = re.compile(r"%.?|\{[^{}]*\}|.", re.DOTALL)
+_MAX_LENGTH: Final = 256
+_MAX_WILDCARDS: Final = 2
+"""Per folder or file name. Each one multiplies the time that matching can take."""
+
+
+@dataclass(frozen=True, slots=True)
+class Named:
+    """What a path states: a time, which is naive unless it has an offset, and a camera or nothing."""
+
+    time: datetime
+    camera: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Component:
+    """The pattern of a folder or file name, and the fields of its groups."""
+
+    pattern: re.Pattern[str]
+    fields: tuple[str, ...]
+
+
+def check_layout(layout: str) -> None:
+    """Raise InvalidArgumentError if a layout is malformed, or does not state a whole time."""
+    _components(layout)
+
+
+def read_path(layout: str, path: str) -> Named:
+    """Match the last names of a path with a layout, which may omit the file's extension.
+
+    Raises:
+        InvalidArgumentError: the layout is invalid, or the path does not match it.
+    """
+    components = _components(layout)
+    for candidate in (path.rpartition(".")[0], path):
+        with suppress(ValueError):
+            return _match(components, candidate.split("/")[-len(components) :])
+    raise InvalidArgumentError(
+        f"{path!r} does not match the layout {layout!r}; correct --layout, or leave the file out", "layout"
+    )
+
+
+def _match(components: tuple[_Component, ...], names: list[str]) -> Named:
+    values: dict[str, str] = {}
+    for component, name in zip(components, names, strict=True):
+        if (found := component.pattern.fullmatch(name)) is None:
+            raise ValueError(name)
+        for field, value in zip(component.fields, found.groups(), strict=True):
+            if field != "*" and values.setdefault(field, value) != value:
+                raise ValueError(name)
+    camera = values.pop(_CAMERA, "")
+    if "%s" in values:
+        return Named(datetime.fromtimestamp(int(values["%s"]), UTC), camera)
+    time = datetime.strptime(" ".join(values.values()), " ".join(values))
+    if not 1970 <= time.year < 2300:  # the fields are in another order
+        raise ValueError(time)
+    return Named(time, camera)
+
+
+@lru_cache(64)
+def _components(layout: str) -> tuple[_Component, ...]:
+    def invalid(fault: str, accepted: str) -> InvalidArgumentError:
+        return InvalidArgumentError(f"layout {layout[:_MAX_LENGTH]!r} {fault}; accepted: {accepted}", "layout")
+
+    if len(layout) > _MAX_LENGTH:
+        raise invalid(f"has {len(layout)} characters", f"at most {_MAX_LENGTH}")
+    components = []
+    for name in layout.split("/"):
+        pieces = _PIECE.findall(name)
+        for piece in pieces:
+            if piece[0] in "%{" and piece != "%%" and piece not in _FIELDS:
+                raise invalid(f"has the unknown field {piece!r}", f"{', '.join(_FIELDS)}, %%")
+        if sum(piece in _WILDCARDS for piece in pieces) > _MAX_WILDCARDS:
+            raise invalid("has too many wildcards", f"{_MAX_WILDCARDS} of * and {_CAMERA} per folder or file name")
+        pattern = "".join(f"({_FIELDS[piece]})" if piece in _FIELDS else re.escape(piece[0]) for piece in pieces)
+        components.append(_Component(re.compile(pattern, re.ASCII), tuple(filter(_FIELDS.__contains__, pieces))))
+    if {field for each in components for field in each.fields if field in _CODES} not in _WHOLE_TIMES:
+        raise invalid("does not state one whole time", f"a date and a time with seconds, as in {EXAMPLE!r}, or %s")
+    return tuple(components)

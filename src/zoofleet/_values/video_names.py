@@ -1,0 +1,156 @@
+"""What the names of videos say: their time, their order, and whether they can be one recording."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from typing import Final
+from urllib.parse import unquote
+
+from zoofleet._media.discovery import natural_key
+from zoofleet._values.layouts import EXAMPLE, read_path
+from zoofleet._wire.time_zones import time_zone
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import vision_pb2
+
+YEARS: Final = range(1990, 2100)
+"""Other years come from a clock that was never set."""
+
+_DATE_TIME: Final = re.compile(
+    r"(?<!\d)((?:19|20)\d\d)[-_./]?(\d\d)[-_./]?(\d\d)(?:[-_./T ]{0,3}| at )(\d\d)[-_.:h/]?(\d\d)[-_.:m]?(\d\d)"
+    r"(?:[.,]?\d{3,6})?(Z\b|Z_)?(?!\d)",
+    re.ASCII,
+)
+_HALF_DAY: Final = re.compile(r"[ _\u202f]?([AP])M(?![a-z])", re.IGNORECASE)
+_OFFSET: Final = re.compile(r"([+-])(0\d|1[0-4]):?(00|30|45)(?!\d)", re.ASCII)
+_FURTHER_FIELD: Final = re.compile(r"[-_.:]\d\d(?!\d)", re.ASCII)
+_UNIX_TIME: Final = re.compile(r"(?<![\da-f])(1[5-9]\d{8})(?:\d{3})?(?![\da-f])", re.ASCII)
+
+_SCATTERED_TIME: Final = re.compile(
+    r"(?:^|/)(?:19|20)\d\d[-/]\d\d[-/]\d\d/(?P<before>(?:[^/]+/){0,2})"
+    r"[0-2]\d/(?P<after>(?:[^/]+/)?)\d\d[-_.]\d\d(?!\d)[^/]*$",
+    re.ASCII,
+)
+"""Folders for the date and the hour, as Frigate and Dahua have them. The other folders may name a camera."""
+
+_GOPRO: Final = re.compile(r"(?:GOPR|G[HXLPS](?P<chapter>\d\d))(?P<take>\d{4})(?=\.\w+$)", re.ASCII | re.IGNORECASE)
+
+
+class NameCheck:
+    """Refuses files that do not match a recording's layout, or that cannot be joined. They may come in any order."""
+
+    def __init__(self, options: vision_pb2.Recording) -> None:
+        self._options = options
+        self._seen: dict[float | None, tuple[str, str]] = {}
+        """The first camera and file of each time, or of the whole recording under None."""
+
+    def add(self, name: str) -> None:
+        """Take a video's name. Raises InvalidArgumentError."""
+        options, path = self._options, _path(name)
+        if options.layout:
+            self._note(None, read_path(options.layout, path).camera, name)
+        elif (time := named_time(name, options)) is not None:
+            # Chapters share a time, but differ only after it.
+            starts = [each.start() for pattern in (_DATE_TIME, _UNIX_TIME) for each in pattern.finditer(path)]
+            self._note(time, path[: min(starts)], name)
+        elif found := _SCATTERED_TIME.search(path):
+            if options.HasField("start_time"):
+                raise InvalidArgumentError(
+                    f"{name!r} seems to have a time, without which --start-time would hide outages; state it with "
+                    f"--layout, such as {EXAMPLE!r}",
+                    "layout",
+                )
+            self._note(None, path[: found.start()] + found["before"] + found["after"], name)
+
+    def _note(self, time: float | None, camera: str, name: str) -> None:
+        if not self._options.joined:
+            return
+        first_camera, first = self._seen.setdefault(time, (camera, name))
+        if camera != first_camera:
+            raise InvalidArgumentError(
+                f"{first!r} and {name!r} are from different cameras by their names, so they are not one recording; "
+                "submit each camera separately, or state what the names mean with --layout",
+                "layout",
+            )
+
+
+def order_of(name: str, layout: str = "") -> tuple[float, list[list[str | int]]]:
+    """Return the key that sorts the files of a recording: the time in the name, then the natural order."""
+    *folders, file = name.split("/")
+    if gopro := _GOPRO.match(file):  # its names have the chapter before the take
+        file = f"G{gopro['take']}-{gopro['chapter'] or 0}"
+    return named_time(name, vision_pb2.Recording(layout=layout)) or 0.0, list(map(natural_key, (*folders, file)))
+
+
+def consecutive_warning(earlier: str, later: str, tasks: Sequence[vision_pb2.Task]) -> str:
+    """Return a warning if tasks count separately in two files whose names differ only in numbers, else nothing."""
+    counts = any((task.video.lines or task.video.zones) and not task.video.recording.joined for task in tasks)
+    patterns = {
+        (folder, re.sub(r"\d+", "0", file)) for folder, _, file in (each.rpartition("/") for each in (earlier, later))
+    }
+    if not counts or len(patterns) > 1:
+        return ""
+    return (
+        "some files look like parts of one recording, but each is counted separately, which miscounts objects at "
+        "their borders; pass --one-recording to join them"
+    )
+
+
+def clock_warning(name: str, options: vision_pb2.Recording) -> str:
+    """Return a warning if the time in a file's name occurs twice in its time zone, else nothing."""
+    zone = zone_of(options)
+    if (time := named_time(name, options)) is None or time >= (named_time(name, options, fold=1) or 0):
+        return ""
+    return (
+        f"some names are in the hour that {options.time_zone} repeats on {datetime.fromtimestamp(time, zone):%Y-%m-%d}"
+        ", and are taken for its first pass; to place them exactly, name the files in UTC, as in 20270301T080000Z.mp4"
+    )
+
+
+def zone_of(options: vision_pb2.Recording) -> tzinfo:
+    """Return the time zone of names. Raises InvalidArgumentError if it is unknown."""
+    return time_zone(options.time_zone) if options.time_zone else UTC
+
+
+def named_time(name: str, options: vision_pb2.Recording, fold: int = 0) -> float | None:
+    """Return the time in a file's name, which may begin in its folders' names, in seconds since the epoch.
+
+    Raises:
+        InvalidArgumentError: the name does not match the layout.
+    """
+    path, zone = _path(name), zone_of(options)
+    if options.layout:
+        time = read_path(options.layout, path).time
+        return time.replace(tzinfo=time.tzinfo or zone, fold=fold).timestamp()
+    file_start = path.rfind("/") + 1
+    for found in (*_DATE_TIME.finditer(path, file_start), *_DATE_TIME.finditer(path)):
+        if found.end() > file_start:  # a time in a folder's name alone is not that of each file
+            with suppress(ValueError):
+                if int(found[1]) in YEARS:
+                    return _whole_time(found, zone, fold)
+    unix = _UNIX_TIME.search(path, file_start)
+    return float(unix[1]) if unix else None
+
+
+def _path(name: str) -> str:
+    return unquote(name.partition("?")[0]) if "://" in name else name
+
+
+def _whole_time(found: re.Match[str], zone: tzinfo, fold: int) -> float | None:
+    """Return the time of a match and of what follows it, or None if the name has two readings."""
+    year, month, day, hour, minute, second = map(int, found.groups()[:6])
+    path, end = found.string, found.end()
+    if path[found.end(4)] == "/" and _FURTHER_FIELD.match(path, end):  # the file's name may repeat its folder's hour
+        return None
+    if hour <= 12 and (half := _HALF_DAY.match(path, end)):
+        hour, end = hour % 12 + 12 * (half[1] in "Pp"), half.end()
+    if found[7]:
+        zone = UTC
+    elif offset := _OFFSET.match(path, end):
+        if offset[1] == "+" or "T" in found[0]:
+            zone = timezone(int(f"{offset[1]}1") * timedelta(hours=int(offset[2]), minutes=int(offset[3])))
+        elif int(offset[2]):  # an offset, a counter or the time of the end
+            return None
+    return datetime(year, month, day, hour, minute, second, tzinfo=zone, fold=fold).timestamp()

@@ -1,0 +1,102 @@
+"""Layouts give the times of videos, and names show which files cannot be one recording."""
+
+import re
+from datetime import UTC, datetime
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from zoofleet import Detect, Recording, Videos, VideoTask
+from zoofleet._client.video_segments import SegmentItems, video_tasks
+from zoofleet._values.recordings import check_recording
+from zoofleet._values.video_names import clock_warning, named_time, order_of
+from zoofleet.errors import InvalidArgumentError
+from zoofleet.v1 import jobs_pb2
+
+TIME = datetime(2027, 3, 1, 8, 59, 30, tzinfo=UTC)
+FRIGATE = "%Y-%m-%d/%H/{camera}/%M.%S"
+
+
+def tasks(**options):
+    return video_tasks([VideoTask(Detect("ssdlite320_mobilenet_v3_large"), recording=Recording(**options))])
+
+
+def test_the_manuals_layouts_read_its_paths():
+    rows = re.findall(r"\| `(.+)` \| `(.*%.*)` \|", (Path(__file__).parents[2] / "docs/videos.md").read_text())
+    assert len(rows) == 4
+    for path, layout in rows:
+        for name in (path, f"/mnt/a.b/{path}", f"s3://bucket/{quote(path)}"):
+            assert named_time(name, Recording(layout=layout).to_proto()) == TIME.timestamp()
+
+
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        ("01.03.27 09.59.30 am.mov", "%d.%m.%y %I.%M.%S %p"),
+        ("20270301035930-0500.mp4", "%Y%m%d%H%M%S%z.mp4"),
+        (f"100%_{TIME.timestamp():.0f}.ts", "100%%_%s"),
+        ("2027-03-01/09/Tür (1)/59.30", FRIGATE),
+    ],
+)
+def test_a_layout_uses_the_time_zone_unless_the_name_has_one(name, layout):
+    assert named_time(name, Recording(layout=layout, time_zone="Europe/Berlin").to_proto()) == TIME.timestamp()
+
+
+def test_a_layout_warns_of_the_repeated_hour():
+    options = Recording(layout=FRIGATE, time_zone="Europe/Berlin").to_proto()
+    assert "repeats" in clock_warning("2026-10-25/02/door/10.00.mp4", options)
+
+
+@pytest.mark.parametrize(
+    ("layout", "message"),
+    [
+        ("%Y%m%d%H%M", "whole time"),
+        ("%Y%m%d%I%M%S", "whole time"),
+        ("{cam}/%s", "unknown field '{cam}'"),
+        ("%s%", "unknown field '%'"),
+        ("*a*a*%s", "too many wildcards"),
+        ("%s" + 300 * "a", "302 characters"),
+    ],
+)
+def test_invalid_layouts(layout, message):
+    with pytest.raises(InvalidArgumentError, match=re.escape(message)):
+        check_recording(jobs_pb2.Job(tasks=tasks(layout=layout)))
+
+
+@pytest.mark.parametrize(
+    ("names", "options"),
+    [
+        (["2027-03-01/08/cam1/59.30.mp4", "2027-03-01/09/cam2/00.03.mp4"], {}),
+        (["2027-03-01/08/cam1/59.30.mp4", "2027-03-01/09/cam2/00.03.mp4"], {"layout": FRIGATE}),
+        (["2027-03-01/001/dav/08/08.59.30-09.00.00.dav", "2027-03-01/002/dav/08/08.59.31-09.00.00.dav"], {}),
+        (["door/20270301_085930.mp4", "yard/20270301_085930.mp4"], {}),
+        (["ch1_20270301085930.mp4", "ch2_20270301085930.mp4"], {}),
+        (["2027-03-01/08/door/59.30.mp4"], {"start_time": TIME}),
+        (["08/door/59.30.mp4"], {"layout": FRIGATE}),
+        (["2027-02-30/08/door/59.30.mp4"], {"layout": FRIGATE}),
+        (["2027-03-01/08/door/08.59.30.mp4"], {"layout": FRIGATE, "joined": False}),
+        (["20270301/07/085930.mp4"], {"layout": "%Y%m%d/%H/%H%M%S"}),
+    ],
+)
+def test_files_are_refused_by_name(names, options):
+    with pytest.raises(InvalidArgumentError, match="--layout"):
+        SegmentItems(Videos(names), tasks(**options))
+
+
+@pytest.mark.parametrize(
+    ("names", "options"),
+    [
+        (["2027-03-01/23/door/59.50.mp4", "2027-03-02/00/door/00.00.mp4"], {}),
+        (["normal/20270301_085930.mp4", "event/20270301_090030.mp4", "normal/20270301_090130.mp4"], {}),
+        (["2027-03-01/a/1.mp4", "2027-03-01/b/1.mp4"], {"start_time": TIME}),
+        (["2027-03-01/08/door/59.30.mp4", "2027-03-01/08/yard/59.30.mp4"], {"layout": FRIGATE, "joined": False}),
+        (["28022027_235950.mp4", "01032027_000000.mp4"], {"layout": "%d%m%Y_%H%M%S"}),
+        (["GH010042.MP4", "GH020042.MP4", "GX010043.MP4", "GH010044.MP4"], {}),
+        (["GOPR0042.MP4", "GP010042.MP4", "GOPR0043.MP4"], {}),
+    ],
+)
+def test_other_files_are_accepted_in_their_order(names, options):
+    SegmentItems(Videos(names), tasks(**options))
+    backwards = names[::-1]
+    assert sorted(backwards, key=lambda name: order_of(name, options.get("layout", ""))) == names

@@ -25,6 +25,7 @@ from zoofleet.scheduler.manifests.feed import LEAST_PAUSE, LONGEST_HOLD, ReadErr
 from zoofleet.scheduler.manifests.modes import choose_mode
 from zoofleet.scheduler.manifests.planning import Planner
 from zoofleet.scheduler.manifests.window import Window
+from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
 from zoofleet.scheduler.store.store import Store
@@ -110,7 +111,9 @@ class Expander:
             await self._queue.fail(job.job_id, failure.error)
         except WrongDiskError as failure:
             await self._queue.warn(job.job_id, "input folder", str(failure))
-            if await self._queue.note_unreadable(job.job_id, failure.error) >= self._config.load_timeout:
+            # A job from a backup of Redis may have ended since and deleted its mark, which never returns.
+            limit = UNSHARED_SECONDS if isinstance(failure.error, UnsharedFolderError) else self._config.load_timeout
+            if await self._queue.note_unreadable(job.job_id, failure.error) >= limit:
                 await self._queue.fail(job.job_id, failure.error)
             # The hold lapses early by a random time, or this scheduler would always be the first to take it again.
             await self._window.shorten_hold(job.job_id, self._hold * random.uniform(0.4, 0.9))  # noqa: S311

@@ -21,7 +21,7 @@ from zoofleet.scheduler.outputs.log import Slice, read_slice
 from zoofleet.scheduler.outputs.sink import PERMANENT, Sink, SinkError
 from zoofleet.scheduler.outputs.table_sink import TableSink
 from zoofleet.scheduler.outputs.videos import FollowedJobs
-from zoofleet.scheduler.queue.folder_marks import UnsharedFolderError
+from zoofleet.scheduler.queue.folder_marks import UNSHARED_SECONDS, UnsharedFolderError
 from zoofleet.scheduler.queue.output_state import Claim, OutputRecord, Progress, copy_limits
 from zoofleet.scheduler.queue.queue import Queue
 from zoofleet.scheduler.queue.records import JobRecord
@@ -36,8 +36,6 @@ _LOCK: Final = 6.0
 """Most seconds until another replica goes on with the output of one that was killed."""
 
 _FOLDER_TOPIC: Final = "output folder"
-_UNSHARED_SECONDS: Final = 30.0
-"""How long an output waits for a scheduler that sees its folder."""
 
 _BATCH_PARTS: Final = 256
 """Parts that are published in one step."""
@@ -96,7 +94,7 @@ class OutputWriter:
             limit = 0.0 if isinstance(failure.error, PERMANENT) else math.inf
             if isinstance(failure.error, UnsharedFolderError):
                 await self._queue.warn(job.job_id, _FOLDER_TOPIC, str(failure.error))
-                limit = _UNSHARED_SECONDS
+                limit = UNSHARED_SECONDS
             await self._fail(claim, failure.error, limit)
 
     async def _adopt(self, claim: Claim, sink: Sink, job: JobRecord, output: OutputRecord) -> bool:

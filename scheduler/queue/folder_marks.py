@@ -8,11 +8,15 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Final
 
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import shown
 from zoofleet.errors import NotFoundError, UnavailableError, ZoofleetError
 from zoofleet.scheduler.queue.records import JobRecord
+
+UNSHARED_SECONDS: Final = 30.0
+"""How long a job waits for a scheduler that sees its output's folder."""
 
 
 class UnsharedFolderError(UnavailableError):

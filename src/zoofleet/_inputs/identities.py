@@ -12,13 +12,13 @@ from pathlib import PurePosixPath
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
+from zoofleet._outputs.updates.identity import DELETED
 from zoofleet._storage.storage import Storage
 from zoofleet._storage.uris import Listed
 from zoofleet._wire.sources import Identity, file_version, folder_uri, uri_name
 from zoofleet.errors import ZoofleetError
 
 _NEEDS_QUOTING: Final = re.compile(r"[^\w.-]", re.ASCII)
-_DELETED: Final = "deleted"
 
 
 class Identities:
@@ -70,7 +70,7 @@ class Identities:
         parent, _, name = uri.rpartition("/")
         if (folder := self._folder(parent)) is None or os.path.lexists(folder[0] + os.fsdecode(unquote_to_bytes(name))):
             return ""
-        return _DELETED if self._has_similar(parent, PurePosixPath(name).suffix) else ""
+        return DELETED if self._has_similar(parent, PurePosixPath(name).suffix) else ""
 
     def _find_similar(self, folder: str, suffix: str) -> bool:
         """Return whether a folder has files with a suffix or, if it is gone, whether the folders beside it do."""

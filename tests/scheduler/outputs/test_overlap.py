@@ -70,7 +70,8 @@ def test_a_job_reads_each_of_its_data_files_once(tmp_path, monkeypatch):
     parts = [[result(f"a{n}", f"s3://a/{n}"), result(f"line {n}", None) | error] for n in range(10)]
     rows, _ = write(tmp_path, job_record(manifest_uri="s3://a/list.txt"), parts)
     assert len(rows) == 20
-    assert [count for name, count in opened.items() if name.startswith("part-")] == [1 + 1] * 10  # and `write` once
+    # The job also opens each to check its size, and `write` reads it.
+    assert [count for name, count in opened.items() if name.startswith("part-")] == [1 + 2] * 10
     assert not list(tmp_path.glob("*/fingerprints*/*"))
 
 

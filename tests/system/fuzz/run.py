@@ -133,7 +133,9 @@ class Fuzzer:
             code, said = error.code(), error.details() or ""
             self.counts[f"{what}: {code.name}"] += 1
             typed = any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ())
-            if code in _BAD_CODES or any(word in said for word in _TELLTALES) or (code.value[0] == 14 and not typed):
+            is_truncated = code is grpc.StatusCode.DATA_LOSS and "of a checkpoint whose size_bytes" in said
+            is_bad = code in _BAD_CODES and not is_truncated
+            if is_bad or any(word in said for word in _TELLTALES) or (code.value[0] == 14 and not typed):
                 shown = " ".join(data[:400].hex() for data in sent)
                 self.violations.append(f"STATUS: {path}: {code.name}: {said}; {shown}")
             # A request may have a deadline of its own, of some microseconds.

@@ -29,6 +29,9 @@ FILE_VERSION: Final = r"--[0-9a-f]{12}$"
 """How `add_model` ends a name: with a hash of the model's files."""
 
 _NEVER_RAN: Final = frozenset({"CancelledError", "AbortedError", "DeadlineExceededError"})
+DELETED: Final = "deleted"
+"""The version of a listed file that the scheduler does not find, so that no leftover copy matches it."""
+
 _COLUMNS_MARK: Final = "+columns-"
 _SECOND_URI: Final = re.compile(r" (?=[a-z][a-z0-9+]*://)")
 _SHARD_ROW: Final = re.compile(r"\w+://[^#]*#(\d+)/")
@@ -168,7 +171,7 @@ def version_with_columns(version: str, source: vision_pb2.Source) -> str:
 
 def covers_content(version: str) -> bool:
     """Return whether a version changes with the item's content."""
-    return bool(version) and not version.startswith(_COLUMNS_MARK)
+    return bool(version) and not version.startswith(_COLUMNS_MARK) and without_columns(version) != DELETED
 
 
 def without_columns(version: str) -> str:

@@ -86,6 +86,8 @@ class Blobs:
         self._threads = ThreadPoolExecutor(_THREADS, "blobs")
         self._home = ""
         """The URI of the folder, once it is known to be there."""
+        self._created: set[str] = set()
+        """Folders that this replica has offered to Redis. Only the one that Redis accepts may be used."""
 
     @property
     def is_open(self) -> bool:
@@ -119,6 +121,8 @@ class Blobs:
         if name is None:  # this is the first replica, or Redis has lost its data
             name = await self._found()
         home = f"{self._root}/{name.decode()}"
+        if not self._home and home in self._created:
+            self._home = home  # if it is missing now, the disk is at fault, not the setting
         if home != self._home and not await self._is_there(home):
             if self._home:
                 await self.check()  # where the one before is away as well, it is the disk, not the setting
@@ -150,8 +154,7 @@ class Blobs:
         if is_new:
             await self._run(lambda: self._storage.write(f"{home}/format", b"%d" % BLOB_FORMAT))
             await self._run(lambda: self._storage.write(f"{home}/identity", name))
-            # Known before anybody hears of it, so that a store that goes away from now on is one that was there.
-            self._home = home
+            self._created.add(home)
         else:
             await self.check()
         await self._store.call("SETNX", keys.BLOB_STORE, name)
@@ -159,8 +162,6 @@ class Blobs:
         if is_new and chosen != name:  # another replica, or another call here, was faster
             await self._run(lambda: self._storage.delete(f"{home}/identity"))
             await self._run(lambda: self._storage.delete(f"{home}/format"))
-            if self._home == home:
-                self._home = ""
         return chosen
 
     async def put_items(self, job_id: str, first: int, items: Sequence[StagedItem], tenant: str) -> list[StagedItem]:

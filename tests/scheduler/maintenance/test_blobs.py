@@ -394,3 +394,20 @@ async def test_a_replica_follows_redis_to_another_folder(cluster: Cluster, tmp_p
     for index, name in enumerate(names):
         results = await cluster.client.results(name)
         assert results["item-0"].classification.labels == [label(b"%d " % index + bytes(70_000))]
+
+
+async def test_calls_that_open_a_new_store_together_use_one_folder(cluster, tmp_path):
+    async def use(blobs, delay):
+        await asyncio.sleep(delay)
+        for _ in range(5):
+            await blobs.check()
+        return blobs.name
+
+    for attempt in range(20):
+        await cluster.store.call("FLUSHALL")
+        config = SchedulerConfig(blob_uri=str(tmp_path / str(attempt)))
+        replicas = [Blobs(cluster.store, config) for _ in range(2)]
+        names = await asyncio.gather(*(use(replicas[n % 2], n / 4000) for n in range(20)))
+        for blobs in replicas:
+            blobs.close()
+        assert set(names) == {(await cluster.store.call("GET", keys.BLOB_STORE)).decode()}

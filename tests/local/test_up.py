@@ -6,6 +6,7 @@ import asyncio
 import io
 import re
 import signal
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -22,7 +23,7 @@ from tests.support.waiting import block_until
 from zoofleet import Client, JobState, Output, Task
 from zoofleet._local.program import Program
 from zoofleet._local.redis_server import RedisServer
-from zoofleet._local.up import UpConfig, _metrics, _patience, _status_port
+from zoofleet._local.up import UpConfig, _free_port, _metrics, _patience, _status_port
 from zoofleet.errors import ItemTooLargeError, PermissionDeniedError
 from zoofleet.worker import WorkerConfig
 
@@ -179,6 +180,16 @@ def test_each_program_has_a_port_for_its_metrics(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_chosen_port_is_reserved_for_its_server():
+    with ExitStack() as stack:
+        chosen = {_free_port(0, stack) for _ in range(500)}
+        assert len(chosen) == 500
+        for _ in range(500):
+            with socket.create_server(("127.0.0.1", 0)) as other:
+                assert other.getsockname()[1] not in chosen
+        socket.create_server(("127.0.0.1", chosen.pop())).close()
+
+
 def test_two_that_start_together_do_not_both_take_the_default_status_port(monkeypatch):
     default = free_port()
     monkeypatch.setattr(sys.modules[_status_port.__module__], "DEFAULT_STATUS_PORT", default)

@@ -18,6 +18,7 @@ import re
 import shutil
 import signal
 import socket
+import sys
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -124,12 +125,12 @@ async def up(config: UpConfig) -> int:
     console = Console(highlight=False)
     with ExitStack() as stack:
         lock = stack.enter_context(locked(config.data_dir))
-        address = f"127.0.0.1:{_free_port(config.port)}"
+        address = f"127.0.0.1:{_free_port(config.port, stack)}"
         lock.write(address.encode())
         status_address = f"127.0.0.1:{_status_port(config.status_port, stack)}"
         http = {}
         if config.http_port is not None:
-            http[_HTTP_ADDRESS] = f"127.0.0.1:{_free_port(config.http_port, '--http-port')}"
+            http[_HTTP_ADDRESS] = f"127.0.0.1:{_free_port(config.http_port, stack, '--http-port')}"
         devices = await _devices(console, config)
         redis: RedisServer | None = None
         scheduler = {_REDIS_URL: config.redis_url or ""}
@@ -145,8 +146,8 @@ async def up(config: UpConfig) -> int:
         return await cluster.run(redis, config)
 
 
-def _free_port(port: int, option: str = "--port") -> int:
-    """Return the port, or a free one in the place of 0."""
+def _free_port(port: int, stack: ExitStack, option: str = "--port") -> int:
+    """Return the port, or for 0 a free one, which stays reserved until `stack` closes."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as the server does: old connections do not count
         try:
@@ -155,19 +156,22 @@ def _free_port(port: int, option: str = "--port") -> int:
             raise FailedPreconditionError(
                 f"port {port} of 127.0.0.1: {error.strerror}; choose another with {option}, or 0 for a free port"
             ) from None
+        if not port and sys.platform == "linux":
+            # The server can bind beside a socket that does not listen, but the kernel gives the port to nobody else.
+            stack.enter_context(probe.dup())
         name: tuple[str, int] = probe.getsockname()
         return name[1]
 
 
 def _status_port(port: int | None, stack: ExitStack) -> int:
     if port is not None:
-        return _free_port(port, "--status-port")
+        return _free_port(port, stack, "--status-port")
     try:
         # The scheduler binds the port seconds later. Holding its UDP twin keeps another `up` from choosing it too.
         stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", DEFAULT_STATUS_PORT))
-        return _free_port(DEFAULT_STATUS_PORT)
+        return _free_port(DEFAULT_STATUS_PORT, stack)
     except (OSError, FailedPreconditionError):  # such as the page of another `up`
-        return _free_port(0)
+        return _free_port(0, stack)
 
 
 async def _devices(console: Console, config: UpConfig) -> list[str]:

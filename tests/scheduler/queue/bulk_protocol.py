@@ -150,11 +150,13 @@ class BulkProtocol(Protocol):
         for job_id, job in dump.jobs.items():
             if moved := job.number("archived"):
                 fields = {name: value for name, value in job.fields.items() if name != "archived"}
+                ids = job.ids
                 if "output:dropped" in fields:  # a quota needed the space of results that the output has
                     assert job.number("output:written") >= moved
                     self.known.archived[job_id] = self.known.logs[job_id][:moved]
+                    ids = [f"i{index}" for index in range(job.number("base"), job.number("items"))]
                 log = self.known.archived[job_id][:moved] + job.log
-                dump.jobs[job_id] = dataclasses.replace(job, fields=fields, log=log)
+                dump.jobs[job_id] = dataclasses.replace(job, fields=fields, log=log, ids=ids)
         return dump
 
     # Outputs --------------------------------------------------------------------------------------------------------
